@@ -14,7 +14,7 @@ TIE_ERRORS = 0.25  # losses within this many standard errors of their difference
 ALONE_ERRORS = 1.0  # the lead that training alone needs, because it knows nothing of the other sites' cases
 AUC_ERRORS = 2.0
 CLEAR_ERRORS = 2.0  # the lead that any candidate needs over the first
-MIN_EVIDENCE = 5.0  # the same as a log likelihood ratio; true risks lose by this much in under 1% of samples
+MIN_EVIDENCE = 7.0  # the same as a log likelihood ratio; true risks lose by this much in about 1 of 1,000 samples
 
 
 def choose(scores: Mapping[str, Scores]) -> str:

@@ -277,6 +277,8 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
     lines.append(describe_exact(policy))
     if limits.min_sites == 3:
         lines.append("with exactly 3 sites, the ε of a statistic assumes that no site colludes with the server")
+    elif (fewest := policy.for_queries(entry.columns, noisy=True).count_needed()) < limits.min_sites:
+        lines.append(f"with noise, also over {fewest} or more sites, of which one may collude with the server")
     if task is None or policy.dataset_of(TABULAR_TASK) != policy.data.dataset:
         lines.append("no training" if task is None else f"training as [tasks.{TABULAR_TASK}] in policy.toml specifies")
     else:
