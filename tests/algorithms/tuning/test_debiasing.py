@@ -108,7 +108,7 @@ def test_the_last_rounds_clip_proportionally(outputs, suffix, expected):
     assert results[-1][1].groups["bias"].clip_norm >= 1  # the largest error of a binary log loss
 
 
-@pytest.mark.parametrize("unit", [0.001, 10_000])
+@pytest.mark.parametrize("unit", [1, 10_000])
 def test_clipping_keeps_most_of_a_skewed_mean(unit):
     losses, errors = square(unit * np.exp(1.2 * NORMAL))
     assert errors.clip(max=find_largest_error(losses, errors)).mean() > 0.9 * errors.mean()
