@@ -88,6 +88,7 @@ test-mutations: $(VENV)/.installed-dev
 	$(TEST_ENV) $(BIN)/python tests/support/mutations.py $(MUTATIONS)
 
 test-gpu: $(VENV)/.installed-dev
+	-$(BIN)/python benchmarks/private_steps.py --device cuda
 	TEST_DEVICE=cuda $(TEST_ENV) $(BIN)/pytest tests/gpu $(ARGS)
 
 test-deploy: $(VENV)/.installed-dev

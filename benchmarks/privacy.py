@@ -4,7 +4,7 @@
     python benchmarks/privacy.py --page docs/results/privacy.md
 
 Times are geometric means of forward, backward, clipping, noise and optimizer step, on one thread and interleaved in
-random order. "foedus" is the batched path, and "default" processes one example at a time. Their peer is the fastest
+random order. "foedus" is the batched path, and "loop" processes one example at a time. Their peer is the fastest
 mode of Opacus that runs the model; its noise here is not cryptographically secure. "time_to_peer" is their time divided
 by the peer's, with a 95% confidence interval from the paired steps; "samples" allows pooling several runs. "noise"
 compares noise generation with torch's, and "probe" is the check of the task before each round. Memory is what a step
@@ -50,10 +50,10 @@ CLASSES, WORDS, LENGTH = 10, 1000, 64
 LEARNING_RATE = 0.01
 QUIET = {"KINETO_LOG_LEVEL": "99", "TORCH_CPP_LOG_LEVEL": "ERROR"}  # silences torch's memory profiler
 OPACUS_MODES = ("hooks", "ghost", "functorch")
-STEPS = ("plain", "foedus", "default", "probe", *OPACUS_MODES, "noise")
+STEPS = ("plain", "foedus", "loop", "probe", *OPACUS_MODES, "noise")
 CHARTED = {
     "foedus": "foedus, batched",
-    "default": "foedus, one at a time",
+    "loop": "foedus, one at a time",
     "opacus hooks": "Opacus, hooks",
     "opacus ghost": "Opacus, ghost clipping",
 }
@@ -191,7 +191,7 @@ def make_dpsgd_step(model: nn.Module, data: Batches, *, batched: bool) -> Worklo
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 100 * data.batch_size, data.batch_size, 1, 1.0)
     losses = Losses(lambda module, batch: example_losses(module, batch).mean(), example_losses if batched else None)
-    path = choose_path(model, data, losses, None)
+    path = choose_path(model, data, losses, None if batched else 1)
     clipper, written = path.build(model), path.writes_frozen
     method = DpSgd(model, data, losses.loss, losses.example_losses, terms, clipper, path.at_once, writes_frozen=written)
 
@@ -282,7 +282,7 @@ def measure(name: str, repeats: int, steps: Sequence[str], onednn: bool = True) 
     builders: dict[str, Callable[[nn.Module], Workload]] = {
         "plain": lambda model: make_sgd_step(model, data),
         "foedus": lambda model: make_dpsgd_step(model, data, batched=True),
-        "default": lambda model: make_dpsgd_step(model, data, batched=False),
+        "loop": lambda model: make_dpsgd_step(model, data, batched=False),
         "probe": lambda model: partial(choose_path, model, data, Losses(example_losses, example_losses), None),
     }
     workloads = {work: build(subject.model()) for work, build in builders.items() if work in steps}
@@ -299,7 +299,7 @@ def measure(name: str, repeats: int, steps: Sequence[str], onednn: bool = True) 
         values: dict[str, Any] = {"peak_mb": memory[work], "memory_to_limit": None, "samples": times[work]}
         if limit in workloads:
             values["memory_to_limit"] = memory[work] / memory[limit]
-        if fastest and work in ("foedus", "default"):
+        if fastest and work in ("foedus", "loop"):
             ratio, *interval = estimate_ratio(times[work], times[fastest])
             values |= {"peer": fastest, "ratio_to_peer": 1 / ratio, "time_to_peer": ratio, "interval_95": interval}
         return make_row(f"{name}: {work}", seconds[work], seconds.get(limit), **values)

@@ -1,18 +1,22 @@
 """Per-sample gradients of operations without a rule, by giving each example its own view of the weights.
 
 Autograd then returns one gradient per view. A broadcasting operation takes the views as rows of an expanded tensor and
-still runs once. Any other operation runs once per example, while the rest of the model stays batched.
+still runs once. Any other operation runs once per example, while the rest of the model stays batched. That is
+slower than ``vmap``, and serves sharded models and others that cannot use it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ...core.memory import is_out_of_memory
 from .provenance import Provenance, list_tensors
 
 # These save no operand that would change shape, so activation checkpointing can recompute them without the views.
@@ -23,6 +27,18 @@ _ATTENTION = "scaled_dot_product_attention"
 _CHUNK = 1 << 22  # gradient values in memory at a time
 
 Observe = Callable[[Tensor, Tensor, Callable[[Tensor], Iterator[Tensor]]], Tensor]
+
+_looped: ContextVar[list[str]] = ContextVar("foedus_looped_operations")
+
+
+@contextmanager
+def watch_loops() -> Iterator[list[str]]:
+    """Collect the names of the operations that run once per example."""
+    token = _looped.set([])
+    try:
+        yield _looped.get()
+    finally:
+        _looped.reset(token)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +65,12 @@ class Fallback:
         writes |= name.startswith(("__i", "__set")) or kwargs.get("max_norm") is not None or "out" in kwargs
         if writes or (name == "batch_norm" and kwargs.get("training", True)) or is_checkpointed():
             return None
+        _looped.get([]).append(name)
         try:
             return self._loop(func, args, kwargs, inputs)
-        except torch.OutOfMemoryError:
-            raise
-        except (RuntimeError, ValueError, IndexError, AssertionError):  # the operation is not row-wise
+        except (RuntimeError, ValueError, IndexError, AssertionError) as error:  # the operation is not row-wise
+            if is_out_of_memory(error):
+                raise
             return None
 
     def _broadcast(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], inputs: Sequence[Tensor]) -> Any:

@@ -24,7 +24,7 @@ from torch import Tensor
 from ...core.memory import is_out_of_memory
 from ...errors import ConfigError
 from ...privacy.mechanisms.poisson import PoissonSampler as PoissonSampler
-from ..training.batch_types import batch_leaves, batch_structure, map_batch
+from ..training.batch_types import batch_leaves, batch_structure, map_batch, to_device
 from ..training.examples import read_example
 from ..training.loading import CPU, Load
 from ..training.rng import read_generators, seed_everything
@@ -102,41 +102,36 @@ class _Loader:
 
     def load(self, part: Indices) -> Iterator[MicroBatch]:
         members = part.tolist()
-        is_stacked = len(members) > 1 and is_stacking(self.host.collate)
-        batch = gather_batch(self.host, part) if is_stacked else None
-        if batch is None and is_stacked:
-            batch = stack_examples(self.host, self._call_seeded(partial(read_example, self.host.examples), members))
-        if batch is not None and not self.vmap:
-            yield self._describe(batch, members)
-        elif batch is not None and all(map(is_dense, batch_leaves(batch))):
-            yield self._describe(map_batch(lambda leaf: leaf[:, None], batch), members)
-        else:
-            yield from self._collate_each(members)
+        host = self.host
+        if len(members) == 1 or not is_stacking(host.collate):
+            return self._group(members, self._call_seeded(lambda index: host.load([index]), members))
+        batch = gather_batch(host, part)
+        if batch is None:
+            examples = self._call_seeded(partial(read_example, host.examples), members)
+            batch = stack_examples(host, examples)
+            if batch is None or (self.vmap and not all(map(is_dense, batch_leaves(batch)))):
+                singles = [one if isinstance(one, Exception) else _attempt(host.collate, [one]) for one in examples]
+                return self._group(members, singles)
+        if self.vmap:
+            batch = map_batch(lambda leaf: leaf[:, None], batch)
+        return iter([self._describe(batch, members)])
 
-    def _collate_each(self, members: list[int]) -> Iterator[MicroBatch]:
+    def _group(self, members: list[int], loaded: list[Any]) -> Iterator[MicroBatch]:
         singles, indices = [], []
-        for index, single in zip(members, self._call_seeded(lambda one: self.host.batch([one]), members), strict=True):
+        for index, single in zip(members, loaded, strict=True):
             if isinstance(single, Exception):
                 yield MicroBatch(None, 0, 0, [index], f"{type(single).__name__}: {single}")
             else:
                 singles.append(single)
                 indices.append(index)
-        for places in list_stackable(singles) if self.vmap else _list_equal_shapes(singles):
+        for places in list_stackable(singles, None if self.vmap else _describe_row):
             join = stack if self.vmap and len(places) > 1 else concatenate
             group = [singles[place] for place in places]
-            yield self._describe(join(group), [indices[place] for place in places], group)
+            yield self._describe(to_device(join(group), CPU), [indices[place] for place in places], group)
 
     def _call_seeded(self, function: Callable[[int], Any], members: list[int]) -> list[Any]:
         """Return each example's result or error under its own seed. Seeding is slow, and skipped if nothing draws."""
-
-        def attempt(index: int) -> Any:
-            try:
-                return function(index)
-            except Exception as error:
-                if is_out_of_memory(error):
-                    raise
-                return error.with_traceback(None)
-
+        attempt = partial(_attempt, function)
         first, *others = members
         seed_everything(self._derive("data", first, 8), self.device)
         if not others:
@@ -166,6 +161,15 @@ class _Loader:
         return int.from_bytes(hashlib.blake2b(label, key=self.secret, digest_size=size).digest())
 
 
+def _attempt(function: Callable[[Any], Any], argument: Any) -> Any:
+    try:
+        return function(argument)
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
+        return error.with_traceback(None)
+
+
 def list_loads(indices: Indices, limit: int, secret: bytes, seed: int, **options: bool) -> list[Load[list[MicroBatch]]]:
     """Divide the work of ``micro_batches`` into loads for a ``Prefetcher``, one per physical batch."""
     return [partial(_load, part, limit, secret, seed, **options) for part in split_batch(indices, limit)]
@@ -177,18 +181,13 @@ def _load(part: Indices, limit: int, secret: bytes, seed: int, data: Batches, **
 
 def group_by_shape(singles: Sequence[Any]) -> list[list[Any]]:
     """Group one-example batches that can be concatenated without padding."""
-    return [[singles[place] for place in places] for places in _list_equal_shapes(singles)]
+    return [[singles[place] for place in places] for places in list_stackable(singles, _describe_row)]
 
 
-def _list_equal_shapes(singles: Sequence[Any]) -> list[list[int]]:
-    groups: dict[Hashable, list[int]] = {}
-    for number, single in enumerate(singles):
-        leaves = batch_leaves(single)
-        stackable = all(leaf is None or (isinstance(leaf, Tensor) and leaf.shape[:1] == (1,)) for leaf in leaves)
-        shapes = (None if leaf is None else (leaf.shape, leaf.dtype) for leaf in leaves)
-        key = (batch_structure(single), *shapes) if stackable else number
-        groups.setdefault(key, []).append(number)
-    return list(groups.values())
+def _describe_row(leaf: Any) -> Hashable:
+    if isinstance(leaf, Tensor) and leaf.shape[:1] == (1,):
+        return leaf.shape, leaf.dtype, leaf.device
+    return "absent" if leaf is None else None
 
 
 def concatenate(group: Sequence[Any]) -> Any:
@@ -200,15 +199,11 @@ def concatenate(group: Sequence[Any]) -> Any:
 
 def _hash_contents(batch: Any, size: int, seed: int) -> list[int]:
     """Derive each example's seed from a batch of one or a stack of tensors. Skipping a value is safe."""
-    digests = [hashlib.sha256(b"%d" % seed) for _ in range(size)]
-    leaves = batch_leaves(batch if batch_structure(batch) else [batch, getattr(batch, "__dict__", None)])
-    for leaf in leaves:
+    columns = [np.frombuffer(b"%d" % seed * size, np.uint8).reshape(size, -1)]
+    for leaf in batch_leaves(batch if batch_structure(batch) else [batch, getattr(batch, "__dict__", None)]):
         with suppress(TypeError, RuntimeError):  # numpy lacks some dtypes
-            contents = memoryview(_to_bytes(leaf))
-            length = len(contents) // size
-            for row, digest in enumerate(digests):
-                digest.update(contents[row * length : (row + 1) * length])
-    return [int.from_bytes(digest.digest()[:8]) for digest in digests]
+            columns.append(np.frombuffer(_to_bytes(leaf), np.uint8).reshape(size, -1))
+    return [int.from_bytes(hashlib.sha256(row).digest()[:8]) for row in np.hstack(columns)]
 
 
 def _to_bytes(leaf: Any) -> bytes:

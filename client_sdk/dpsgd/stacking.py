@@ -112,6 +112,8 @@ def _is_dense(tensor: Any) -> bool:
 def _list_types(example: Any) -> Hashable:
     if type(example) is Tensor:
         return example.dtype
+    if type(example) in (int, float):
+        return type(example)
     if isinstance(example, (tuple, list)):
         return type(example), *map(_list_types, example)
     if isinstance(example, Mapping):

@@ -17,9 +17,9 @@ from torch import Tensor
 
 def map_batch(function: Callable[..., Any], *batches: Any) -> Any:
     """Apply ``function`` to the corresponding leaves of batches of one structure. The batches are not modified."""
-    children = [_children(batch) for batch in batches]
-    if (first := children[0]) is None:
+    if (first := _children(batches[0])) is None:
         return function(*batches)
+    children = [first, *map(_children, batches[1:])]
     return _rebuild(batches, {key: map_batch(function, *((each or {})[key] for each in children)) for key in first})
 
 
@@ -33,6 +33,14 @@ def batch_structure(batch: Any) -> Hashable:
     """Return a value that is equal for batches with the same containers and keys."""
     children = _children(batch)
     return None if children is None else (type(batch), *((key, batch_structure(v)) for key, v in children.items()))
+
+
+def describe_batch(describe: Callable[[Any], Hashable], batch: Any) -> Hashable:
+    """Return a value that is equal for batches with the same containers and keys, whose leaves are described alike."""
+    children = _children(batch)
+    if children is None:
+        return describe(batch)
+    return type(batch), *children, *[describe_batch(describe, child) for child in children.values()]
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
@@ -57,10 +65,10 @@ def _children(batch: Any) -> dict[Any, Any] | None:
     """Return the contents of a container by key, or None for a leaf."""
     if isinstance(batch, Tensor):
         return None
-    if isinstance(batch, Mapping):
-        return dict(batch.items())
     if isinstance(batch, (tuple, list)):
         return dict(enumerate(batch))
+    if isinstance(batch, Mapping):
+        return dict(batch.items())
     if isinstance(batch, SimpleNamespace):
         return dict(vars(batch))
     if is_dataclass(batch) and not isinstance(batch, type):

@@ -54,6 +54,17 @@ def test_large_batches_are_measured() -> None:
     assert list(rows("large_batches", "--sizes", "16", "--repeats", "1")) == ["linear, 16", "CNN, 16"]
 
 
+def test_private_steps_are_compared_with_opacus() -> None:
+    row = rows("private_steps", "--only", "ordinal")["ordinal"]
+    assert row["path"] == "vmap"
+    assert row["default_operators"] < 3
+
+
+def test_private_rounds_are_measured() -> None:
+    measured = rows("private_rounds", "--only", "one", "dp", "opacus-dp", "--examples", "16", "--repeats", "1")
+    assert measured["dp"]["limit_seconds"] == measured["one"]["seconds"]
+
+
 def test_private_coordinators_are_measured() -> None:
     assert rows("private_coordinators", "--cases", "gossip-ring", "--rounds", "2")["gossip-ring"]["epsilon"] <= 8
 

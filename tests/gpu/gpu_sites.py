@@ -4,9 +4,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import cluster_models
+import foedus
 import numpy as np
 import pytest
 import torch
+from foedus.client_sdk.adaptation.engine import adapt
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.diagnostics.doctor import check_tasks
@@ -82,6 +84,31 @@ def check_private(folder, kind):
     assert train_model(task, received, PRIVATE).num_steps == 2
     assert all("loss" in metrics for metrics in task.evaluate_examples(received))
     assert all(finding.ok for finding in check_tasks(entries, home, devices="auto")[0])
+
+
+def check_default_study():
+    """Run the README's plan with its final evaluation, and adapt the result to a site."""
+    inputs, devices = torch.randn(1500, 8, generator=torch.Generator().manual_seed(0)), set()
+    examples = [(x, int(x.sum() > 0)) for x in inputs]
+
+    def loss(model, batch):
+        devices.add(batch[0].device.type)
+        return cross_entropy(model(batch[0]), batch[1])
+
+    task = foedus.TorchTask(
+        name="gpu",
+        model=lambda: torch.nn.Sequential(foedus.Standardize(8), torch.nn.Dropout(0.05), torch.nn.Linear(8, 2)),
+        loss=loss,
+        train_data=lambda: examples[:1000],
+        test_data=lambda: examples[1000:],
+        device="cuda",
+    )
+    plan = {"rounds": "auto", "protection": "auto", "aggregator": "robust", "privacy": {"target_epsilon": 8}}
+    history = foedus.simulate(task, sites=4, **plan)
+    assert history.reported.curve("accuracy")[-1][1] > 0.8
+    adapted = adapt(replace(task, train_data=lambda: examples[:150]), history.model).model
+    assert task.evaluate(adapted).metrics["loss"] < 0.4
+    assert devices == {"cuda"}
 
 
 def check_cpu_only(folder):

@@ -39,6 +39,11 @@ def test_ranks_sum_and_evaluate_privately_like_the_cpu(worker, tmp_path, layout)
     worker.call("check_site", name="check_private_cluster", folder=str(tmp_path), layout=layout)
 
 
+def test_the_default_plan_its_evaluation_and_adaptation_run_on_the_gpu(worker):
+    worker.require_emulator()
+    worker.call("check_site", name="check_default_study")
+
+
 def test_code_for_cpus_is_refused_where_its_failure_would_be_silent(worker, tmp_path):
     worker.require_emulator()
     worker.call("check_site", name="check_cpu_only", folder=str(tmp_path))

@@ -61,6 +61,8 @@ def test_training_on_gpus_matches_one_cpu_process(worker, tmp_path, name):
 @pytest.mark.parametrize(
     ("model", "variant", "clipping"),
     [
+        ("tied", "plain", "flat"),
+        ("cnn", "plain", "flat"),
         ("tied", "example-losses", "adaptive"),
         ("adapted", "example-losses", "flat"),
         ("cnn-grouped", "example-losses", "flat"),

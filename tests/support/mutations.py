@@ -486,6 +486,22 @@ MUTATIONS = {
     "one-dtype-promotes-the-batch": Mutation(
         "stacking._list_types", "test_an_example_of_another_dtype_changes_no_other"
     ),
+    "group-follows-its-first-example": Mutation(
+        "ExampleGroup.require_agreement", "test_a_group_takes_few_passes_and_matches_the_loop"
+    ),
+    "group-shares-python-randomness": Mutation(
+        "ExampleGroup.map", "test_an_example_that_leaves_its_group_changes_no_other", "read_python_generators()", "0"
+    ),
+    "fallback-shares-a-buffer": Mutation(
+        "MappedOperations._run_each",
+        "test_the_loop_is_explained_and_does_not_depend_on_the_trial",
+        "torch.equal(tensor, saved)",
+        "True",
+    ),
+    "masks-by-position": Mutation(
+        "ExampleRandomness._get_keys", "test_layers_take_one_pass", "self._seeds", "range(len(self._seeds))"
+    ),
+    "state-outlasts-its-pass": Mutation("ModelState.restore", "test_an_example_that_leaves_its_group_changes_no_other"),
     "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
     "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
     "undecided-outcome": Mutation("refuse_undecided", "test_words_in_an_outcome_need_a_decision"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from ...dpsgd.encoder_cache.store import OutputStore
 from ..mesh import Mesh
@@ -28,6 +29,7 @@ class ResidentState:
         mesh: The mesh, whose process groups are costly to create.
         base: The frozen tensors.
         encoder_outputs: The outputs of frozen encoders that DP-SGD has cached.
+        verdicts: The results of DP-SGD's probe and of its trial of class weights, for the latest run.
         history: The training monitor's state.
         history_key: The settings of the jobs for which ``history`` is valid.
     """
@@ -37,6 +39,7 @@ class ResidentState:
     mesh: Mesh | None = None
     base: ResidentBase = field(default_factory=ResidentBase)
     encoder_outputs: OutputStore | None = None
+    verdicts: dict[str, tuple[Any, Any]] = field(default_factory=dict)
     history: MonitorHistory = field(default_factory=MonitorHistory)
     history_key: object = None
 

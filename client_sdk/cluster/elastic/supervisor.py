@@ -20,6 +20,7 @@ from .slurm_request import SlurmRequest
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
+POLLS_PER_CHECK = 4
 LOST_SECONDS = 10.0  # a machine without a heartbeat for this long is considered lost
 SETTLE_SECONDS = 15.0  # time to wait for a root cause when ranks only report a lost peer
 JOIN_SECONDS = 60.0  # time to wait for all machines before starting with min_machines
@@ -204,7 +205,7 @@ class Supervisor:
             generation, StallDetector(self._job.settings.collective_timeout_seconds, time.monotonic())
         )
         while True:
-            time.sleep(POLL_SECONDS)
+            self._wait_briefly(generation)
             over, cause = self._check_generation(state, time.monotonic())
             if over:
                 return cause
@@ -222,6 +223,13 @@ class Supervisor:
             elif why := self._detect_membership_change(generation):
                 log_event(log, why, task=self._job.task, generation=generation.number)
                 self._request_stop(state, "save")
+
+    def _wait_briefly(self, generation: Generation) -> None:
+        """Sleep until the next check is due or the ranks are done, so that a short job does not wait for the check."""
+        for _ in range(POLLS_PER_CHECK):
+            time.sleep(POLL_SECONDS / POLLS_PER_CHECK)
+            if self._control.is_done(generation.number, self._job.number):
+                return
 
     def _check_generation(self, state: GenerationState, now: float) -> tuple[bool, FailureCause | None]:
         """Return whether the generation has left the job, and the failure to charge to the restart budget."""

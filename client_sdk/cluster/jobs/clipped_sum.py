@@ -12,7 +12,16 @@ from ..elastic.rank import RankContext
 from ..training.dpsgd import build_rank_dp_sgd
 from .exact_results import write_sums
 from .isolation import reload_task
-from .train import UNTRAINED, commit_result, load_model, open_cache, open_received, read_privacy, read_training_job
+from .train import (
+    UNTRAINED,
+    commit_result,
+    load_model,
+    open_cache,
+    open_received,
+    read_privacy,
+    read_training_job,
+    recall_verdicts,
+)
 
 
 def run_clipped_sum_job(rank: RankContext) -> None:
@@ -22,6 +31,7 @@ def run_clipped_sum_job(rank: RankContext) -> None:
     people = task.find_units(data.examples)
     terms, tuning = read_privacy(rank, job, len(people or data.examples))
     model, _ = load_model(rank, task, device, UNTRAINED, data, open_received(rank))
+    recall_verdicts(rank, task)
     size = rank.local.job.settings.micro_batch_size
     method = build_rank_dp_sgd(model, task, data, job.seed, terms, size, people, tuning, open_cache(rank, task))
     statistics_S = None

@@ -115,6 +115,16 @@ def open_cache(rank: RankContext, task: TorchTask) -> OutputStore:
     return rank.resident.encoder_outputs
 
 
+def recall_verdicts(rank: RankContext, task: TorchTask) -> None:
+    """Give a reloaded task the results of DP-SGD's checks in the run's previous job."""
+    job, losses = rank.local.job, task.private_losses
+    key = repr((job.run, job.code_sha256, rank.local.entry, job.settings, job.data_rules))
+    verdicts, trials = rank.resident.verdicts.get(key, ({}, {}))
+    losses.verdicts.update(verdicts)
+    losses.weights.trials.update(trials)
+    rank.resident.verdicts = {key: (losses.verdicts, losses.weights.trials)}
+
+
 def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     job, settings, training_job = rank.local.job, rank.local.job.settings, read_training_job(rank)
     data = replace(task.training_batches(training_job, device, private=job.privacy is not None), check=no_check)
@@ -141,6 +151,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     terms = load_correction(rank.folder, job.correction, model, shard_map) if job.correction else []
     dpsgd = None
     if job.privacy is not None:
+        recall_verdicts(rank, task)
         at_once, store = settings.micro_batch_size, open_cache(rank, task)
         dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, at_once, people, tuning, store)
     monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from ...training.batch_types import batch_leaves, batch_structure
 from ...training.frozen import view_bytes
+from ..model_state import local_values
 
 _SCALARS = (str, bytes, int, float, type(None), np.generic, torch.dtype, torch.device)
 
@@ -64,6 +65,19 @@ def hash_module(module: nn.Module, *, allow_trainable: bool = False) -> bytes:
             else:
                 digest.update(f"{leaf!r};".encode(errors="backslashreplace"))
     return digest.digest()
+
+
+def hash_shards(module: nn.Module) -> bytes:
+    """Return a digest of this rank's tensors and of the scalar attributes. The hooks of sharding differ in each job."""
+    values: list[Any] = []
+    for name, layer in module.named_modules():
+        values += [name, type(layer).__name__]
+        for key, value in (vars(layer) | layer._parameters | layer._buffers).items():
+            if isinstance(value, Tensor):
+                values += [key, value.requires_grad, local_values(value)]
+            elif isinstance(value, _SCALARS):
+                values += [key, value]
+    return hash_rows(values)[0]
 
 
 def _serialize(leaf: Any, num_rows: int) -> tuple[bytes, memoryview]:

@@ -35,7 +35,7 @@ from ..hooks import UnbatchableError, force_eager
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics, local_values
 from ..sampling import concatenate, group_by_shape
-from .digests import hash_module, hash_rows
+from .digests import hash_module, hash_rows, hash_shards
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4
@@ -171,35 +171,29 @@ class Probe:
     def find_batching_obstacle(self) -> str | None:
         """Return the reason why clipping a batch would differ from clipping its examples one at a time, if any.
 
-        A comparison that passed is not repeated while its inputs stay the same. They include every value from the
-        server that the probe has not replaced, such as buffers and frozen weights.
-
         Raises:
             ConfigError: the batched clipper does not even support one example.
         """
         size = min(_GRADIENT_BATCH_SIZE, self._limit)
         largest = max(group_by_shape([self._collate([e]) for e in self._examples]), key=len)
         candidates = [largest[index] for index in spread_indices(len(largest), size)]
-        digest = self._hash_inputs(candidates, size)
-        batchable = self._losses.batchable
-        if not self._runner.any(digest not in batchable):
-            return None
-        batchable.clear()
-        obstacle = self._compare_clipping(candidates, size)
-        if obstacle is None and digest is not None:
-            batchable.add(digest)
-        return obstacle
+        return self._compare_clipping(candidates, size)
 
-    def _hash_inputs(self, candidates: list[Any], size: int) -> bytes | None:
-        """Return a digest of the model, examples and settings, or None unless the model is small and on a CPU."""
+    def hash_inputs(self) -> bytes | None:
+        """Return a digest of the model, examples and settings, or None unless the model is small and on a CPU.
+
+        It covers every value from the server that the probe has not replaced, such as buffers and frozen weights.
+        """
         model = self._runner.model
-        if self._runner.is_sharded or any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
-            return None  # their tensors are not all among the modules' attributes
-        settings = (size, current_parameters(), get_run_labels(), self._losses.weights.clips_by_class)
+        if any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
+            return None  # its tensors are not among its attributes
+        losses = self._losses
+        settings = (self._limit, current_parameters(), get_run_labels(), losses.weights.clips_by_class)
         with _IgnoreErrors(self._runner):
             if sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers())) <= _MAX_HASHED_BYTES:
-                (digest,) = hash_rows([hash_module(model, allow_trainable=True), candidates, repr(settings)])
-                return digest
+                state = hash_shards(model) if self._runner.is_sharded else hash_module(model, allow_trainable=True)
+                singles = [self._collate([example]) for example in self._examples]
+                return hash_rows([state, singles, losses.example_losses is None, repr(settings)])[0]
         return None
 
     def _compare_clipping(self, candidates: list[Any], size: int) -> str | None:

@@ -19,6 +19,7 @@ from ...losses import PerExampleLoss
 from ...training.trainer import Batches
 from ..clipper import Clipper, GhostClipper, SingleExampleClipper
 from ..failures import log_locally
+from ..fallback import watch_loops
 from ..losses import Losses
 from ..model_state import has_statistics
 from ..vmap.clipper import VmapClipper
@@ -85,7 +86,6 @@ def choose_path(
     runner = runner or Runner(model)
     with open_probe(runner, data, losses, at_once) as probe:
         if probe.is_usable:
-            _warn_of_changes(model, probe, losses)
             probe.require_repeatable()
         else:  # failing would reveal it, and a server can cause it with the frozen weights
             _log(
@@ -94,28 +94,47 @@ def choose_path(
                 reason="every example that was tried raises or has no finite loss, so DP-SGD may train on noise alone",
                 hint="stop the site before it spends more of its budget, and run 'foedus task check'",
             )
-        path = _choose_clipper(runner, probe, data, losses, at_once)
-    is_slow = path.name == LOOP and at_once != 1
-    _log("dp_sgd_path_chosen", logging.WARNING if is_slow else logging.INFO, path=path.name, reason=path.reason)
+        path = _recall_or_choose(runner, probe, data, losses, at_once)
+    _log("dp_sgd_path_chosen", logging.INFO, path=path.name, reason=path.reason)
+    if path.name == LOOP and at_once != 1:
+        reason = f"DP-SGD runs one example at a time, which is slow, because {path.reason}"
+        _log("dp_sgd_slow_path", reason=reason, hint='see "Making DP-SGD faster" in the differential privacy guide')
     del probe
     trim_heap()  # the probe's copies would add to the peak of the first step
     return path
 
 
+def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
+    """Repeat the checks that found a fast path only if their inputs have changed."""
+    digest = probe.hash_inputs()
+    if not runner.any(digest not in losses.verdicts):
+        writes_frozen, name, reason = losses.verdicts[digest]
+        return ClippingPath(VmapClipper if name == VMAP else runner.build_clipper, at_once, writes_frozen, name, reason)
+    losses.verdicts.clear()
+    if probe.is_usable:
+        _warn_of_changes(runner.model, probe, losses)
+    path = _choose_clipper(runner, probe, data, losses, at_once)
+    if digest is not None and path.name != LOOP:
+        losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
+    return path
+
+
 def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
-    reason = _find_ghost_obstacle(runner, probe, losses)
+    with watch_loops() as looped:
+        reason = _find_ghost_obstacle(runner, probe, losses)
     writes_frozen = probe.writes_frozen
     if at_once == 1:
         build = SingleExampleClipper if reason and not runner.is_sharded else runner.build_clipper
         return ClippingPath(build, 1, writes_frozen, LOOP, "examples_at_once or the free memory allows no more")
+    obstacle: str | None = f"the model is sharded, and {reason}"
+    if not runner.is_sharded and runner.any(bool(reason or looped)):
+        obstacle = find_vmap_obstacle(runner, losses, data, probe.state)
+        if not runner.any(obstacle is not None):
+            return ClippingPath(VmapClipper, at_once, writes_frozen, VMAP, reason or "a layer has no batched rule")
     if reason is None:
         return ClippingPath(runner.build_clipper, at_once, writes_frozen, BATCHED, "independence is known or declared")
-    if runner.is_sharded:
-        return ClippingPath(runner.build_clipper, 1, writes_frozen, LOOP, f"the model is sharded, and {reason}")
-    obstacle = find_vmap_obstacle(runner, losses, data, probe.state)
-    if runner.any(obstacle is not None):
-        return ClippingPath(SingleExampleClipper, 1, writes_frozen, LOOP, obstacle or "vmap fails on another rank")
-    return ClippingPath(VmapClipper, at_once, writes_frozen, VMAP, reason)
+    build = runner.build_clipper if runner.is_sharded else SingleExampleClipper
+    return ClippingPath(build, 1, writes_frozen, LOOP, obstacle or "vmap fails on another rank")
 
 
 def _find_ghost_obstacle(runner: Runner, probe: Probe, losses: Losses) -> str | None:

@@ -48,7 +48,7 @@ class VmapClipper(SingleExampleClipper):
             return super().capture(losses, size)
         capture = _MappedCapture(self._model, group, self._frozen_linears)
         with force_eager():
-            with MappedOperations(group), capture:
+            with capture:
                 losses_B = losses()
             return capture.differentiate(losses_B.sum()) if losses_B.requires_grad else {}
 
@@ -68,6 +68,7 @@ class _MappedCapture(Capture):
     def __init__(self, model: nn.Module, group: ExampleGroup, frozen_linears: FrozenLinears) -> None:
         super().__init__(model, group.size, _StackedView(), frozen_linears)
         self._group = group
+        self._operations = MappedOperations(group)
         self._provenance = None
         self._reshaped: dict[int, Tensor] = {}
 
@@ -77,7 +78,7 @@ class _MappedCapture(Capture):
         if not self._group.is_mapping or name in METADATA:
             return func(*args, **kwargs)
         if name == "__get__" and getattr(func.__self__, "__name__", "") not in _TRANSPOSES:
-            return func(*args)
+            return self._operations.call(func, args, kwargs)
         inputs = list_inputs(name, args, kwargs)
         if any(map(self._is_weight, inputs)) and torch.is_grad_enabled() and name != "detach":
             if is_checkpointed():
@@ -92,8 +93,9 @@ class _MappedCapture(Capture):
         elif func is nn.functional.linear and (result := self._run_frozen(func, args, kwargs)) is not None:
             return result
         if is_weighted_loss(func, kwargs):
-            return self._class_weights.run(func, args, kwargs)
-        return func(*args, **kwargs)
+            with self._operations:
+                return self._class_weights.run(func, args, kwargs)
+        return self._operations.call(func, args, kwargs)
 
     def _run(self, func: Any, args: Any, kwargs: Any, inputs: Sequence[Tensor]) -> Tensor | None:
         """Run a layer with the shared weights and tap its output, or return None if no rule covers it."""
@@ -104,7 +106,7 @@ class _MappedCapture(Capture):
             rules = self._select_rules(call)
             if rules is None or any(is_batched(tensor) for tensor in inputs if tensor is not call.input):
                 continue
-            output = func(*args, **kwargs)
+            output = self._operations.call(func, args, kwargs)
             with group.suspend():
                 output_B = group.unwrap(output)
                 if not is_batched(output):  # as for position embeddings

@@ -31,7 +31,10 @@ class MappedOperations(TorchFunctionMode):
         self._group = group
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
+        return self.call(func, args, kwargs or {})
+
+    def call(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run one operation. Another mode can call this, so that its own operations pass through no mode."""
         name = getattr(func, "__name__", "")
         if not self._group.is_mapping or name in METADATA:
             return func(*args, **kwargs)
@@ -58,6 +61,8 @@ class MappedOperations(TorchFunctionMode):
         group = self._group
         if name in _READS and is_batched(args[0]):
             return func(self._read(name, args[0]))
+        if name in ("__repr__", "__format__") and is_batched(args[0]):  # the text would show the whole group
+            group.refuse("the model or the loss prints a tensor")
         if name in ("__getitem__", "__setitem__") and _is_mask(args[1], args[0]):
             return self._index_by_mask(func, *args)
         if name == "one_hot":  # vmap would accept a class that is out of range
@@ -130,7 +135,9 @@ class MappedOperations(TorchFunctionMode):
             group.refuse(f"{name} draws random numbers")
         # Some kernels update their arguments, as batch_norm does with its statistics.
         tensors = list_tensors([*args, *kwargs.values()])
-        shared = [(tensor, tensor.clone()) for tensor in tensors if is_dense(tensor) and not is_batched(tensor)]
+        shared = [
+            (tensor, tensor.clone()) for tensor in tensors if tensor.layout == torch.strided and not is_batched(tensor)
+        ]
         try:
             return group.call_each(name, lambda own, named: func(*own, **named), (args, kwargs))
         finally:

@@ -73,7 +73,7 @@ class ExampleRandomness(TorchFunctionMode):
     def _draw_integers(self, shape: Sequence[int], device: torch.device) -> Tensor:
         """Return uniform 32-bit integers."""
         count = math.prod(shape)
-        with self._group.suspend() if self._group else nullcontext():
+        with self._group.suspend() if self._group else nullcontext(), torch._C.DisableTorchFunction():
             # A task that rewinds PyTorch's generator gets the same token, and so repeats the draw.
             (token,) = torch.randint(1 << 62, (1,), device="cpu").tolist()
             start = _WORDS_PER_DRAW * self._draws.setdefault(token, len(self._draws))
@@ -154,7 +154,7 @@ class ExampleRandomness(TorchFunctionMode):
 
     def recur(self, *args: Any, func: Any) -> tuple[Tensor, ...] | None:
         """Run a recurrent network, whose fused kernels draw their own dropout masks."""
-        return run_recurrent(func, args, len(self._seeds), self.dropout)
+        return run_recurrent(func, args, self.dropout)
 
     def attend_with_heads(self, *args: Any, **kwargs: Any) -> Any:
         """Run the function of ``nn.MultiheadAttention`` under this mode."""

@@ -12,13 +12,17 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-_MIN_UNROLLED = 24  # examples; for fewer, and long sequences, one fused call for each is faster
+from .group import get_group
+
+# Longer sequences take one fused call per example. The choice must not depend on the size of the group, because only
+# unrolled layers have ghost norms, whose safety margins can change a clipped gradient.
+_MAX_UNROLLED = 48
 
 
 def run_recurrent(
-    func: Any, args: Sequence[Any], size: int, dropout: Callable[[Tensor, float], Tensor | None]
+    func: Any, args: Sequence[Any], dropout: Callable[[Tensor, float], Tensor | None]
 ) -> tuple[Tensor, ...] | None:
-    """Compute ``torch.lstm`` or ``torch.gru`` layer by layer for ``size`` examples, or return None if unsupported."""
+    """Compute ``torch.lstm`` or ``torch.gru`` layer by layer, or return None if unsupported."""
     is_packed = not isinstance(args[3], bool)
     if is_packed:
         args = (args[0][:, None], *args[2:], False)
@@ -35,7 +39,7 @@ def run_recurrent(
             values_TNF = dropout(values_TNF, p)
         own = weights[layer * per_layer : (layer + 1) * per_layer]
         state = [one[layer * directions : (layer + 1) * directions] for one in states]
-        if size > min(len(values_TNF), _MIN_UNROLLED):
+        if get_group() is not None and len(values_TNF) <= _MAX_UNROLLED:
             values_TNF, *final = _unroll(values_TNF, state, own)
         else:
             hidden = state[0] if func is torch.gru else state

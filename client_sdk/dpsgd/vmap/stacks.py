@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from ...training.batch_types import batch_leaves, batch_structure, map_batch
+from ...training.batch_types import describe_batch, map_batch
 from .group import UnbatchableError, is_dense
 
 
-def list_stackable(singles: Sequence[Any]) -> list[list[int]]:
-    """Return the places of the batches that differ only in their tensors' values and their strings."""
+def list_stackable(singles: Sequence[Any], describe: Callable[[Any], Hashable] | None = None) -> list[list[int]]:
+    """Return the places of the batches that differ only in their tensors' values and their strings.
+
+    ``describe`` replaces that rule. It returns what must be equal for a leaf, or None if the leaf cannot be joined.
+    """
+    rule = describe or _describe
     groups: dict[Hashable, list[int]] = {}
     for place, single in enumerate(singles):
-        key = (batch_structure(single), *map(_describe, batch_leaves(single)))
-        groups.setdefault(place if None in key[1:] else key, []).append(place)
+        groups.setdefault(describe_batch(lambda leaf: rule(leaf) or object(), single), []).append(place)
     return list(groups.values())
 
 

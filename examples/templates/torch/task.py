@@ -29,10 +29,10 @@ def build_model():
     return nn.Sequential(Standardize(NUM_FEATURES), nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, NUM_CLASSES))
 
 
-def compute_losses(model, batch):
-    """Return the loss of each example."""
+def compute_loss(model, batch):
+    """Return the mean loss of a batch."""
     features, labels = batch
-    return nn.functional.cross_entropy(model(features), labels, reduction="none")
+    return nn.functional.cross_entropy(model(features), labels)
 
 
 def make_task(site=0):
@@ -40,9 +40,7 @@ def make_task(site=0):
     return TorchTask(
         name="{{name}}",
         model=build_model,
-        loss=lambda model, batch: compute_losses(model, batch).mean(),
-        # This lets DP-SGD process whole batches. Remove it if your model or loss mixes the examples of a batch.
-        example_losses=compute_losses,
+        loss=compute_loss,
         metrics=PooledMetrics("multiclass", NUM_CLASSES),
         train_data=lambda: load_data(site, "train"),
         test_data=lambda: load_data(site, "test"),

@@ -220,9 +220,7 @@ def test_declared_path_is_bounded_and_falls_back_where_needed(layer, logged):
     task = make_task(LAYERS[layer], example_losses=PER_EXAMPLE, collate=mix)
     records, found = check_bound(task, 1)
     assert distance(found, reference(task, records, PER_EXAMPLE)) < 1e-4
-    assert (logged()[0]["path"] == "batched") == (
-        layer in ("plain", "batch norm", "stateful", "sparse", "lstm", "no rule")
-    )
+    assert (logged()[0]["path"] == "batched") == (layer in ("plain", "batch norm", "stateful", "sparse"))
 
 
 @pytest.mark.parametrize("declared", [False, True])

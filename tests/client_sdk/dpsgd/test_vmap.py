@@ -155,6 +155,7 @@ LOOPED = {
     "buffer": (with_hidden(lambda m, h: h + m.mean.add_(h.detach()[0, 0])), "buffer"),
     "statistics": (with_hidden(update_statistics), "buffer"),
     "logging": (with_term(lambda out, _: 0 * out.sum().item()), "item()"),
+    "text": (lambda m, x, y: plain(m, x, y) * (-1) ** len(str(x)), "prints"),
     "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), "checkpointing"),
 }
 
@@ -193,6 +194,7 @@ LAYERS = {
     "spectral norm": (lambda: nn.utils.parametrizations.spectral_norm(nn.Conv1d(5, 5, 1)), plain),
     "lstm": (partial(nn.LSTM, 4, 2, 2, batch_first=True, bidirectional=True), RECURRENT),
     "gru with dropout": (partial(nn.GRU, 4, 4, 2, batch_first=True, dropout=0.3), RECURRENT),
+    "long lstm": (partial(nn.LSTM, 4, 4, batch_first=True), with_hidden(lambda m, h: m.layer(h.repeat(1, 10, 1))[0])),
     "packed gru": (partial(nn.GRU, 4, 4, bias=False), with_hidden(run_packed)),
 }
 

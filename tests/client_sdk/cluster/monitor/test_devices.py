@@ -2,8 +2,10 @@
 
 import pytest
 import torch
+from foedus.client_sdk.cluster.elastic.processes import count_usable_cpus
 from foedus.client_sdk.cluster.monitor.devices import peak_flops
 from foedus.client_sdk.devices.memory import cgroup_free_bytes
+from foedus.core.memory import is_out_of_memory
 
 TERAFLOPS = {
     "NVIDIA A100-SXM4-80GB": 312,
@@ -42,3 +44,24 @@ def test_free_memory_respects_the_tightest_cgroup_limit(tmp_path):
         (folder / "memory.current").write_text(f"{used}\n")
         (folder / "memory.stat").write_text("anon 500\ninactive_file 30\nactive_file 20\n")
     assert cgroup_free_bytes(tmp_path) == 350
+
+
+def test_cgroup_v1_limits_count_where_a_container_sees_its_group_as_the_root(tmp_path):
+    files = {
+        "proc/self/cgroup": "5:memory:/docker/a\n4:cpu,cpuacct:/docker/a\n0::/\n",
+        "sys/fs/cgroup/memory/memory.limit_in_bytes": "1000\n",
+        "sys/fs/cgroup/memory/memory.usage_in_bytes": "700\n",
+        "sys/fs/cgroup/memory/memory.stat": "active_file 1\ntotal_inactive_file 20\ntotal_active_file 30\n",
+        "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "50000\n",
+        "sys/fs/cgroup/cpu/cpu.cfs_period_us": "100000\n",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert (cgroup_free_bytes(tmp_path), count_usable_cpus(tmp_path)) == (350, 1)
+
+
+def test_the_memory_errors_of_cuda_libraries_are_recognised():
+    for cause in ("CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`", "out of memory"):
+        assert is_out_of_memory(RuntimeError(f"CUDA error: {cause}"))
+    assert not is_out_of_memory(RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED"))

@@ -89,7 +89,7 @@ def test_frozen_blocks_run_once_per_record(tmp_path, monkeypatch, case):
         training = LocalTraining(steps=steps, batch_size=NUM, learning_rate=0.5)
         job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
         task.private_terms(job)  # checks the task once, on synthetic examples
-        task.private_losses.batchable.clear()  # so that the clipping probe adds the same rows to every round
+        task.private_losses.verdicts.clear()  # so that the clipping probe adds the same rows to every round
         rows.clear()
         return task.train_privately(initial, job).model.trainable_D - initial.trainable_D, sum(rows)
 

@@ -1,0 +1,65 @@
+"""The ordinary programs of the benchmarks, for comparing a cluster's DP-SGD with that of one process."""
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+from foedus.client_sdk.cluster.mesh import make_mesh
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.training.dpsgd import RankRunner, build_rank_dp_sgd
+from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.dpsgd.checks.learnability import require_learnable
+from foedus.client_sdk.dpsgd.checks.passes import open_passes, trial_mode
+from foedus.client_sdk.task import DpSgdParameters, TrainingJob
+from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
+from foedus.client_sdk.training.loading import CPU
+from foedus.errors import FoedusError
+from foedus.plan import ExamplePrivacy, LocalTraining
+from torch import nn
+
+with patch.object(sys, "path", [str(Path(__file__).parents[3] / "benchmarks" / "support"), *sys.path]):
+    from programs import HELD_OUT, PROGRAMS
+
+ALL = PROGRAMS | HELD_OUT
+COUNT = 7
+TERMS = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=0.5), COUNT, COUNT, 1, 1.0)
+JOB = TrainingJob(run="r", round=1, site="s", training=LocalTraining(steps=1), privacy=TERMS.privacy, seed=5)
+
+
+def disable_dropout(module):
+    for layer in module.modules():
+        if isinstance(layer, nn.Dropout):
+            layer.p = 0.0
+        elif isinstance(layer, nn.MultiheadAttention):
+            layer.dropout = 0.0
+    return module
+
+
+def compare(name, layout):
+    """Return the relative error of the ranks' clipped sum. The checks run with dropout, and the sums without it."""
+    task = ALL[name].task(ALL[name].draw(COUNT, 0))
+    data = task.training_batches(JOB, CPU, private=True)
+    model = parallelize_model(task, make_mesh(layout, "cpu"), ClusterSettings(), None, CPU, data.batch(range(2)))
+    runner = RankRunner(model)
+    with trial_mode(runner, data):
+        require_learnable(open_passes(runner, task.private_losses, data))
+    disable_dropout(runner.model)
+    found = build_rank_dp_sgd(model, task, data, JOB.seed, TERMS, None).sum_first_step()
+    alone = replace(task, example_losses=None, examples_at_once=1)
+    expected = TaskDpSgd(alone).build(TERMS, JOB, disable_dropout(task.fresh()), data, None).sum_first_step()
+    found, expected = (torch.cat([sums[key].flatten() for key in expected]) for sums in (found, expected))
+    return float((found - expected).norm() / expected.norm())
+
+
+def compare_all(names, layouts):
+    """Return the error or the refusal of each program in each layout."""
+    results = {}
+    for name in names:
+        for label, layout in layouts.items():
+            try:
+                results[name, label] = compare(name, layout)
+            except FoedusError as error:
+                results[name, label] = str(error)
+    return results
