@@ -24,6 +24,7 @@ LOSSES = {
     "cox": lambda model, batch: -model(batch[0])[:, 0].log_softmax(0)[0],
     "pairs": lambda model, batch: (model(batch[0])[0] - model(batch[0])[2]).square().sum(),
     "ignored": lambda model, batch: cross_entropy(model(batch[0]), batch[1], ignore_index=1),
+    "logged": lambda model, batch: cross_entropy(out := model(batch[0]), batch[1]) + 0 * out.sum().item(),
     "mixed": lambda model, batch: cross_entropy(model(batch[0]), batch[1]) + model(batch[0]).mean().square(),
 }
 
@@ -66,6 +67,13 @@ def report(*arguments, **options):
     data = json.loads(result.stdout)["data"]
     assert result.exit_code == int(not data["ok"])
     return data, {check["name"]: check for check in data["checks"] if not check["ok"]}
+
+
+def test_the_cause_of_the_slow_path_is_named(tmp_path):
+    (tmp_path / "logged.py").write_text(TASK.replace('fault=""', 'fault="logged"'))
+    data, failed = report(entry="logged.py:make")
+    assert not failed
+    assert any("one example at a time" in one["detail"] and "item()" in one["detail"] for one in data["checks"])
 
 
 def test_a_sound_task_passes_and_leaves_no_file(tmp_path):
