@@ -8,7 +8,7 @@ from foedus.client_sdk.cluster_settings import ParallelLayout
 pytestmark = [pytest.mark.parity, pytest.mark.slow]
 
 LAYOUTS = {"dp": ParallelLayout(dp=2), "shard": ParallelLayout(dp=2, shard=True), "tp": ParallelLayout(tp=2)}
-WITHOUT_LAYERS_TO_DIVIDE = {"spectral-norm", "monai-unet", "next-event"}
+WITHOUT_LAYERS_TO_DIVIDE = {"monai-unet", "next-event"}
 PER_LAUNCH = 3  # programs, which share the ranks' start-up and one time limit
 
 
