@@ -17,7 +17,7 @@ ENCODING = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?" + f"(?:{_PADDING}){{0
 UNCLEAR = "head=,first="
 DEBIASED = ",debiased"  # the suffix with which the server selects debiased clipping
 SMALL_NETWORK_VALUES = 50_000
-SMALL_NETWORK_OUTPUTS = 2  # a logit, two classes, or a location and a scale
+FEW_OUTPUTS = 2  # a logit, two classes, or a location and a scale
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +47,7 @@ class Structure:
         has_only_adapters: Whether they have observed that all trainable tensors are low-rank adapters.
         is_debiased: Whether the run removes the bias of clipping, which needs a head.
         is_small_network: Whether such a run trains all of a small network that predicts one outcome.
+        num_outputs: The number of the head's outputs in such a run.
     """
 
     head: Layer | None
@@ -57,6 +58,7 @@ class Structure:
     has_only_adapters: bool = False
     is_debiased: bool = False
     is_small_network: bool = False
+    num_outputs: int = 0
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -98,9 +100,9 @@ def find_structure(layout: Layout) -> Structure:
     if match is None or head is None or not layout.structure.endswith(DEBIASED):
         return structure
     num_outputs = next(tensor.size for tensor in layout.tensors if tensor.name == head.bias)
-    is_small = layout.num_trainable <= SMALL_NETWORK_VALUES and num_outputs <= SMALL_NETWORK_OUTPUTS
+    is_small = layout.num_trainable <= SMALL_NETWORK_VALUES and num_outputs <= FEW_OUTPUTS
     is_network = bool(body) and not structure.has_frozen_part
-    return replace(structure, is_debiased=True, is_small_network=is_small and is_network)
+    return replace(structure, is_debiased=True, is_small_network=is_small and is_network, num_outputs=num_outputs)
 
 
 def encode_structure(layout: Layout, head: Layer | None, first: Layer | None, *, is_lora: bool = False) -> str:

@@ -11,10 +11,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from ...models.structure import Structure
+from ...models.structure import FEW_OUTPUTS, Structure
 from .recipe import GroupSettings
 
 STEP_GAIN = 1.5  # makes up for a part of the signal that proportional clipping loses
+MANY_OUTPUTS_ERROR = 0.7  # the error of many outputs varies less between records, and needs less room
 USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
 SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 # A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
@@ -29,7 +30,9 @@ def clips_proportionally(structure: Structure, num_later_measurements: int) -> b
     return num_later_measurements == 0
 
 
-def debias(groups: Mapping[str, GroupSettings], tail: float, *, is_proportional: bool) -> dict[str, GroupSettings]:
+def debias(
+    structure: Structure, groups: Mapping[str, GroupSettings], tail: float, *, is_proportional: bool
+) -> dict[str, GroupSettings]:
     """Return the settings with clip norms that cover skewed errors, and with steps that suit the clipping.
 
     Args:
@@ -39,12 +42,15 @@ def debias(groups: Mapping[str, GroupSettings], tail: float, *, is_proportional:
     if tail > SKEWED_TAIL:
         widening = min(tail, LONGEST_TAIL) / USUAL_TAIL
     main = "body" if "body" in groups else "head"
-    debiased = {}
-    for group, settings in groups.items():
-        step = settings.step
-        if group == main:
-            step *= math.sqrt(widening)
-        if group == main and is_proportional:
-            step *= STEP_GAIN
-        debiased[group] = GroupSettings(widening * settings.clip_norm, step)
-    return debiased
+    clip_factors = dict.fromkeys(groups, widening)
+    step_factors = dict.fromkeys(groups, 1.0)
+    if is_proportional:
+        step_factors[main] = STEP_GAIN
+    if is_proportional and structure.num_outputs > FEW_OUTPUTS:
+        step_factors["head"] = STEP_GAIN
+        clip_factors["bias"] *= MANY_OUTPUTS_ERROR
+    step_factors[main] *= math.sqrt(widening)
+    return {
+        group: GroupSettings(clip_factors[group] * settings.clip_norm, step_factors[group] * settings.step)
+        for group, settings in groups.items()
+    }

@@ -12,8 +12,9 @@ from .statistics import Statistics
 
 CLIP_PER_SKEWNESS, MAX_SKEW_FACTOR = 1.5, 4.0
 NETWORK_CLIP_FACTOR = 1.2  # a network's gradients grow while it trains
-MAX_RISK_NETWORK_RATE = 0.055  # with longer steps, a network fits the noise of a rare outcome
-PRIOR_VARIANCE = 2.5  # of the output, which all coefficients share
+RISK_NETWORK_RATE = 0.055  # with longer steps, a network fits the noise in its labels
+RARE_VARIANCE = 0.055  # of a label; a rarer outcome has smaller gradients, and needs longer steps
+PRIOR_VARIANCE, NETWORK_PRIOR_VARIANCE = 2.5, 5.0  # of the output, which all coefficients share
 MAX_WEIGHT_DECAY = 0.2
 HIDDEN_SCALE = 0.1
 
@@ -24,15 +25,20 @@ def choose_clip_factor(statistics: Statistics, *, is_network: bool) -> float:
     return factor * NETWORK_CLIP_FACTOR if is_network else factor
 
 
-def choose_weight_decay(statistics: Statistics, num_rows: float, noise: float) -> float:
+def choose_max_rate(statistics: Statistics) -> float:
+    """Return the bound on the learning rate of a network with two classes."""
+    return RISK_NETWORK_RATE * math.sqrt(max(1.0, RARE_VARIANCE / _compute_target_variance(statistics)))
+
+
+def choose_weight_decay(statistics: Statistics, num_rows: float, noise: float, *, is_network: bool) -> float:
     """Return the weight decay of a Gaussian prior, without which noise makes the predictions too extreme.
 
     Args:
         noise: The standard deviation in the sum of the rows' gradients, averaged over the run.
     """
-    counts = statistics.class_counts
-    information = num_rows * math.prod(count / sum(counts) for count in counts)  # about one coefficient
-    precision = (statistics.preprocessing.num_inputs + 1) / PRIOR_VARIANCE
+    prior_variance = NETWORK_PRIOR_VARIANCE if is_network else PRIOR_VARIANCE
+    information = num_rows * _compute_target_variance(statistics)  # about one coefficient
+    precision = (statistics.preprocessing.num_inputs + 1) / prior_variance
     return min(precision * (1 + noise**2 / information) / num_rows, MAX_WEIGHT_DECAY)
 
 
@@ -43,3 +49,9 @@ def shrink_random_features(layers: Sequence[Floats]) -> None:
     layers[0][:] *= HIDDEN_SCALE
     width = len(layers[-1]) - 1
     layers[-1][:-1, 0] = np.resize([1.0, -1.0], width) / math.sqrt(width)
+
+
+def _compute_target_variance(statistics: Statistics) -> float:
+    """Return the variance of a label, or 1 for a standardised number."""
+    total = sum(statistics.class_counts)
+    return math.prod(count / total for count in statistics.class_counts)

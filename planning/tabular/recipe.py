@@ -152,13 +152,14 @@ def _choose_settings(
     signal = num_rows / (multiplier * math.sqrt(statistics.num_sites * width))
     rate = min(0.1, max(0.015, 0.0035 * math.sqrt(signal)))
     clip_norm = min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
+    is_network = bool(plan.tabular.widths)
     if is_debiased:
-        clip_norm *= debiasing.choose_clip_factor(statistics, is_network=bool(plan.tabular.widths))
-        if plan.tabular.widths and plan.tabular.labels:
-            rate = min(rate, debiasing.MAX_RISK_NETWORK_RATE)
+        clip_norm *= debiasing.choose_clip_factor(statistics, is_network=is_network)
+        if is_network and plan.tabular.labels:
+            rate = min(rate, debiasing.choose_max_rate(statistics))
     if is_debiased and not plan.privacy.clip_norm:  # the decay would outweigh gradients that are clipped much more
         noise = clip_norm * multiplier * math.sqrt(statistics.num_sites)
-        training["weight_decay"] = debiasing.choose_weight_decay(statistics, num_rows, noise)
+        training["weight_decay"] = debiasing.choose_weight_decay(statistics, num_rows, noise, is_network=is_network)
     rate *= math.sqrt(50 / plan.rounds)
     rate *= 0.3 if plan.tabular.widths else 1
     optimizer = {"name": "fedavg"} if is_encrypted else adam | {"learning_rate": rate}

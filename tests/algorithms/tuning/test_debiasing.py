@@ -105,7 +105,10 @@ def test_proportional_clipping_keeps_the_bound(body_limit, error_limit):
 def test_the_last_rounds_clip_proportionally(outputs, suffix, expected):
     results = serve(*NEW_CLASSIFIER, build=lambda: build_network(outputs), suffix=suffix, last=30)
     assert [tuning.is_proportional for _, tuning in results] == [False] * (30 - expected) + [True] * expected
-    assert results[-1][1].groups["bias"].clip_norm >= 1  # the largest error of a binary log loss
+
+
+def test_no_error_of_a_binary_log_loss_is_clipped():
+    assert 1 <= find_largest_error(*NEW_CLASSIFIER, last=17) < 1.2
 
 
 @pytest.mark.parametrize("unit", [1, 10_000])
