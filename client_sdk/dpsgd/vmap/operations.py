@@ -81,8 +81,8 @@ class MappedOperations(TorchFunctionMode):
         values_B = self._group.unwrap(tensor)
         if name == "__bool__":
             values_B = values_B.bool()
-        if values_B.requires_grad:  # no two examples would agree
-            self._group.refuse(f"the model or the loss reads an output with {name.strip('_')}(), as for logging")
+        if values_B.is_floating_point() and name in ("item", "__float__"):  # no two examples would agree
+            self._group.refuse(f"the model or the loss reads a real number with {name.strip('_')}(), as for logging")
         values_B = values_B.cpu()
         self._group.require_agreement(list(map(repr, values_B.tolist())))
         return values_B[0]

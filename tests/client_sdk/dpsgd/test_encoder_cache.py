@@ -16,6 +16,7 @@ from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_store
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.conversion import module_to_model
@@ -55,7 +56,7 @@ class Encoder(nn.Module):
         self.scale = 1.0
 
     def forward(self, x):
-        COMPUTED[CONTEXT["phase"]] += len(x)
+        COMPUTED[CONTEXT["phase"]] += len(x) * (get_group().size if is_batched(x) else 1)
         return self.finish(self.layers(x) * self.scale, x)
 
     def finish(self, features, _x):
@@ -228,7 +229,7 @@ def test_a_record_never_gets_the_output_of_another_with_the_same_input(route):
     x, y = make_data().tensors
     task = make_task(lambda: Leaking(Conditional), False, lambda: TensorDataset(x[:1].repeat(NUM, 1), y))
     computed = train_both(task)
-    assert computed == CLASSES if route == "global" else computed > CLASSES
+    assert computed == CLASSES if route == "global" else computed >= NUM * STEPS - CLASSES
 
 
 def test_a_hook_inside_an_encoder_sees_every_example():

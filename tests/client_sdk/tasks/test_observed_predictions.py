@@ -77,14 +77,14 @@ def test_other_losses_show_nothing(loss):
     assert find(task, task.fresh()) is None
 
 
-def test_ignored_labels_are_not_counted_and_each_example_runs_once():
+def test_ignored_labels_are_not_counted_and_need_no_further_pass():
     calls = []
     task = make_task(lambda out, x, y: calls.append(1) or F.cross_entropy(out, y, ignore_index=0, reduction="sum"))
     model = task.initial(0)
     table = sum(example.source[0].table for example in task.evaluate_examples(model))
     predicted = task.load_module(model)(INPUTS).argmax(1)
     assert (table == reference.confusion_matrix(LABELS, predicted, labels=range(3), sample_weight=LABELS)).all()
-    assert len(calls) == len(LABELS)
+    assert len(calls) == 2  # one example alone, to measure its memory, and then the others
 
 
 def test_a_lack_of_memory_is_not_taken_for_a_lack_of_predictions():
