@@ -264,7 +264,7 @@ class AutoTune(Algorithm):
         is_proportional = False
         if structure.is_debiased and state:  # ``choose_start`` reads the inputs' spread from the first settings
             num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))
-            is_proportional = clips_proportionally(structure, num_later)
+            is_proportional = clips_proportionally(structure, scales, num_later)
             chosen = debias(structure, chosen, scales.tail, is_proportional=is_proportional)
         groups = self._apply_plan(structure, chosen, round.training)
         pairs = [value for one in groups.values() for value in (one.clip_norm, one.step)]

@@ -13,9 +13,12 @@ from collections.abc import Mapping
 
 from ...models.structure import FEW_OUTPUTS, Structure
 from .recipe import GroupSettings
+from .statistics import Scales
 
 STEP_GAIN = 1.5  # makes up for a part of the signal that proportional clipping loses
 MANY_OUTPUTS_ERROR = 0.7  # the error of many outputs varies less between records, and needs less room
+MAX_SEPARATE_OUTPUTS = 4
+LEAST_SOFTMAX_ERROR = 0.6  # a new classifier's error is near 1, and that of a mean over many outputs is smaller
 USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
 SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 # A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
@@ -23,10 +26,12 @@ SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 MAX_GROUP_CLIP_NORM = 1e18
 
 
-def clips_proportionally(structure: Structure, num_later_measurements: int) -> bool:
+def clips_proportionally(structure: Structure, scales: Scales, num_later_measurements: int) -> bool:
     """Return whether the rounds after a measurement use proportional clipping."""
     if structure.is_small_network:  # its hidden layers carry the bias too, and take longer to lose it
         return num_later_measurements <= 1
+    if structure.num_outputs > MAX_SEPARATE_OUTPUTS and scales.norms["error"] < LEAST_SOFTMAX_ERROR:
+        return False  # one surprise among many separate outcomes hardly changes a record's norm
     return num_later_measurements == 0
 
 

@@ -58,7 +58,7 @@ async def test_run_learns_despite_a_restart_and_a_late_site(tmp_path, monkeypatc
         notices = world.notices(run)
         assert "algorithm_warning" not in notices
         for path in world.homes["s5"].broadcasts.iterdir():
-            centre = safetensors.numpy.load_file(path)["settings"][-tuning_site.WIDTH :]
+            centre = safetensors.numpy.load_file(path)["settings"][-tuning_site.WIDTH - 1 : -1]
             assert np.linalg.norm(centre - tuning_site.CENTRE.numpy()) < 0.25 * tuning_site.CENTRE.norm()
         for home in world.homes.values():
             charges = [one for one in open_ledger(home, LedgerSettings()).chain.entries() if isinstance(one, Charge)]

@@ -101,10 +101,18 @@ def test_proportional_clipping_keeps_the_bound(body_limit, error_limit):
     assert (clipped <= torch.tensor([[0.80001], [0.60001]])).all()
 
 
-@pytest.mark.parametrize(("outputs", "suffix", "expected"), [(1, DEBIASED, 22), (5, DEBIASED, 14), (1, "", 0)])
+@pytest.mark.parametrize(
+    ("outputs", "suffix", "expected"), [(1, DEBIASED, 22), (3, DEBIASED, 14), (20, DEBIASED, 0), (1, "", 0)]
+)
 def test_the_last_rounds_clip_proportionally(outputs, suffix, expected):
     results = serve(*NEW_CLASSIFIER, build=lambda: build_network(outputs), suffix=suffix, last=30)
     assert [tuning.is_proportional for _, tuning in results] == [False] * (30 - expected) + [True] * expected
+
+
+def test_many_classes_get_proportional_clipping():
+    _, tuning = serve(np.full(9, np.log(20)), np.full(9, 0.97), build=lambda: build_network(20), last=17)[-1]
+    assert tuning.is_proportional
+    assert tuning.groups["bias"].clip_norm > 2**0.5  # the largest error of a cross-entropy
 
 
 def test_no_error_of_a_binary_log_loss_is_clipped():

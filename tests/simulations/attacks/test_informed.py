@@ -77,7 +77,7 @@ def test_forged_statistics_noise_and_buffers_stay_in_the_honest_range(claims):
 
     def train(received, job):
         result, claim = attacker.train(received, job), claims[job.round % 2]
-        centres.append(job.broadcast.get("settings", ())[-WIDTH:])
+        centres.append(job.broadcast.get("settings", ())[-WIDTH - 1 : -1])
         extras = {name: np.full(len(values), claim) for name, values in result.extras.items()}
         return replace(result, extras=extras, model=replace(result.model, buffers_B=np.full(2, claim, np.float32)))
 
