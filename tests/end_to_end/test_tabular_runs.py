@@ -218,9 +218,11 @@ async def test_repeated_submission_spends_nothing_twice(tmp_path):
 
 async def test_plan_without_privacy_runs_beside_a_site_without_a_table(tmp_path):
     async with federation(tmp_path, budget="none", bystanders=1) as trial:
-        run = await trial.submit(make_plan(model="mlp", rounds=5))
+        plan = TabularPlan(**make_plan(model="mlp", rounds=5))
+        run = await submit_tabular(trial.local.operator(), plan, review=require_acceptance)
         shown = await trial.local.ended(run.id)
         assert shown.state == "finished", shown.reason
+        assert read_run(await trial.local.show(run.id)).verdict.beats_constant
         fetched = await asyncio.to_thread(foedus.fetch_site_model, trial.homes[0].path, path=tmp_path / "model")
     assert fetched.sha256 == shown.last_sha256
     (test := make_patients(500, seed=1)).to_csv(tmp_path / "test.csv", index=False)
