@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ..core.files import private_folder
+from ..core.metric_direction import POOLED_PREFIX
 from ..errors import ConfigError, RoundFailed
 from ..protos.v1 import operations_pb2
 from ..server.api.credentials import OperatorHome
@@ -129,4 +130,5 @@ def require_writable(*paths: Path | None) -> None:
 
 
 def _format_metrics(metrics: Mapping[str, float]) -> str:
-    return "  ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items()))
+    names = sorted(name for name in metrics if not name.startswith(POOLED_PREFIX))
+    return "  ".join(f"{name} {metrics[name]:.3f}" for name in names)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from ...core.counts.labels import MAX_LISTED
-from .gain import Json
+from .gain import Json, map_evaluators
 
 Finding = Literal["better", "no_better", "unclear", "unknown"]
 
@@ -77,6 +77,11 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
         claims["better"] = "The model ranks better than chance"
     elif has_excess_loss(round):
         claims["better"] = "The model classifies better than chance"
+    if (skill["metric"], finding) == ("clipped_r2", "no_better") and len(map_evaluators(round)) > 1:
+        return "unclear", (
+            f"Within sites, the model explains little or nothing: {figures}. The evaluation cannot tell whether it "
+            "explains the differences between sites. Each site can try 'foedus site adapt'."
+        )
     return finding, f"{claims[finding]}: {figures}."
 
 

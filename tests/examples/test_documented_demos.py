@@ -30,7 +30,7 @@ def check_hospitals(run, options):
     assert max(map(len, lines)) <= 80
     assert last == f"Report: {run.folder.resolve() / 'foedus-demo.html'}"
     report = (run.folder / "foedus-demo.html").read_text()
-    assert "Privacy statement" in report
+    assert report.index("ROC and calibration curves") < report.index("Privacy statement")
     for name, key in [("This federation", "accuracy"), ("Undefended mean", "undefended_accuracy")]:
         assert any(line.startswith(name) and f" {result[key]:.2f} " in line for line in lines)
         assert any(f">{name}<" in line and f">{result[key]:.2f}<" in line for line in report.splitlines())

@@ -37,7 +37,7 @@ class Study:
         verdict = self.history.verdict
         rows = self.held_out.assign(prediction=self.predict(self.history.model, self.held_out))
         exact = compute_metrics(self.kind, rows, rows.prediction)
-        score = exact["within_sites" if self.kind == "regression" else "score"]
+        score = exact["score"]
         holds = {"ranking": None, "calibration": None}
         if verdict.beats_constant is not None:
             holds["ranking"] = score > CONSTANT[self.kind] if verdict.beats_constant else score < USEFUL[self.kind]

@@ -127,7 +127,8 @@ def test_every_regression_is_compared_with_each_sites_mean(keys, slope):
     history = simulate(sites, rounds=1, training={"steps": 1}, **keys)
     skill = history.rounds[-1].pooled["performance"]["skill"]
     assert skill["value"] == pytest.approx(reference.r2_score(SIGNAL + NOISE / 2, slope * SIGNAL), abs=0.08)
-    assert history.verdict.beats_constant is bool(slope)
+    assert history.verdict.beats_constant is (bool(slope) or None)
+    assert history.verdict.result.startswith("Within sites") == (not slope)
 
 
 def test_poor_centres_do_not_let_the_mean_pass_in_a_masked_sum(monkeypatch):
