@@ -27,7 +27,7 @@ from ...privacy.mechanisms.poisson import PoissonSampler as PoissonSampler
 from ..training.batch_types import batch_leaves, batch_structure, map_batch, to_device
 from ..training.examples import read_example
 from ..training.loading import CPU, Load
-from ..training.rng import read_generators, seed_everything
+from ..training.rng import read_python_generators, seed_everything, seed_torch
 from ..training.schedule import Indices
 from ..training.trainer import Batches
 from .stacking import gather_batch, is_stacking, stack_examples
@@ -130,18 +130,21 @@ class _Loader:
             yield self._describe(to_device(join(group), CPU), [indices[place] for place in places], group)
 
     def _call_seeded(self, function: Callable[[int], Any], members: list[int]) -> list[Any]:
-        """Return each example's result or error under its own seed. Seeding is slow, and skipped if nothing draws."""
+        """Return each example's result or error under its own seed. NumPy is seeded only if it draws, for speed."""
         attempt = partial(_attempt, function)
         first, *others = members
         seed_everything(self._derive("data", first, 8), self.device)
         if not others:
             return [attempt(first)]
-        before = read_generators()
+        before = read_python_generators()
         results = [attempt(first)]
-        if read_generators() == before:
-            unseeded = list(map(attempt, others))
-            if read_generators() == before:
-                return results + unseeded
+        if read_python_generators() == before:
+            rest = []
+            for index in others:  # a dataset can use this seed without a trace, as under fork_rng
+                seed_torch(self._derive("data", index, 8), self.device)
+                rest.append(attempt(index))
+            if read_python_generators() == before:
+                return results + rest
         for index in others:
             seed_everything(self._derive("data", index, 8), self.device)
             results.append(attempt(index))

@@ -142,6 +142,8 @@ FAILING = {
     "label out of range": lambda m, x, y: plain(m, x, y - 1),
     "class out of range": lambda m, x, y: (m(x) - F.one_hot(y + 1, 3)).square().sum(),
     "row out of range": lambda m, x, y: plain(m, x + F.embedding(y + 1, 2 * m.head.weight), y),
+    "negative index": lambda m, x, y: plain(m, x.index_fill(1, y - 1, 0.0), y),
+    "index out of range": lambda m, x, y: plain(m, x.index_fill(1, 3 * y, 0.0), y),
     "probability out of range": lambda m, x, y: F.binary_cross_entropy(m(x)[:, 0].sigmoid(), y.float()),
     "raises by chance": raise_by_chance,
     "writes a buffer for one class": remember_rare,
@@ -228,10 +230,15 @@ def test_memory_follows_the_physical_batch_and_not_the_size_of_a_table():
     assert peaks[1] < 1.2 * peaks[0]
 
 
-def test_augmentation_does_not_depend_on_the_group():
+def draw_from_torch_seed():
+    return np.random.default_rng(torch.initial_seed()).random()
+
+
+@pytest.mark.parametrize("draw", [random.random, partial(torch.rand, 2), draw_from_torch_seed])
+def test_augmentation_does_not_depend_on_the_group(draw):
     class Augmented:
         def __getitem__(self, index):
-            return torch.rand(2) + random.random() if index % 2 else torch.zeros(2)
+            return torch.zeros(2) + draw() if index % 2 else torch.zeros(2)
 
     data = Batches(Augmented(), 1, default_collate, CPU)
     with isolated_randomness(0, CPU):
