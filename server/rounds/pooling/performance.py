@@ -22,6 +22,7 @@ Json = Mapping[str, Any]
 
 MAX_SITES = 10  # the largest ones, whose own counts are examined; a site's influence grows with its counts
 MAX_JUDGED_SITES = 50  # among more, some would seem to fail by chance
+_FAILING_GAP = 2.0  # from the pooled figure, in half intervals; among several sites, one 95% interval often misses
 _FAILING_SHARE = 0.2  # of the possible gain over a constant; for an AUC, that is 0.6
 _CONFIRMING_MARGIN = 0.65  # without any one site, a gain must remain significant at a one-sided level of 10%
 _CONTRADICTING_MARGIN = 1.5
@@ -110,7 +111,12 @@ def _find_failing(skill: Skill, sites: Mapping[str, Skill | None]) -> dict[str, 
         return {}
     gain = min(_FAILING_SHARE * (1 - skill.constant), (skill.estimate.value - skill.constant) / 2)
     own = {name: one.estimate for name, one in sites.items() if one and one.metric == skill.metric}
-    return {name: one.to_json() for name, one in own.items() if one.high < skill.constant + gain}
+    failing = {}
+    for name, one in own.items():
+        differs = skill.estimate.value - one.value > _FAILING_GAP * (one.high - one.value)
+        if differs and one.high < skill.constant + gain:
+            failing[name] = one.to_json()
+    return failing
 
 
 def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, Performance]) -> str:
