@@ -138,7 +138,10 @@ class QueryResponder:
     async def _answer(self, question: Question) -> None:
         work = question.work
         try:
-            step = await (mask_metrics(self.secagg, question) if work.pooled_evaluation else self._mask(question))
+            if work.pooled_evaluation:
+                step = await mask_metrics(self.secagg, question, self.accounts.release_evaluation)
+            else:
+                step = await self._mask(question)
             if step.reply is not None and step.words is not None:  # words: the masked vector
                 self.send(SecureMessage(work, step.reply, step.words.tobytes()))
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged

@@ -113,9 +113,20 @@ def knows_members(ledger_folder: Path, dataset: str, charged: Collection[str]) -
     return all("+" in name and name.partition("+")[0] in origins for name in charged)
 
 
-def exclude_datasets(ledger_folder: Path, dataset: str, earlier: Collection[str]) -> None:
+def exclude_datasets(ledger_folder: Path, dataset: str, earlier: Collection[str], *, has_keys: bool) -> None:
     """Record that a dataset must have no member of the ``earlier`` ones."""
     write_private(_open_folder(ledger_folder, dataset) / "excluded", "\n".join(earlier))
+    if earlier and has_keys:
+        write_private(_open_folder(ledger_folder, dataset) / "compared", "")
+
+
+def require_no_comparison(ledger_folder: Path, dataset: str) -> None:
+    """Refuse data without record keys if the dataset's budget was granted after a comparison of keys."""
+    if (_locate_folder(ledger_folder, dataset) / "compared").exists():
+        raise BudgetExhausted(
+            f"the records of dataset {dataset} can no longer be compared with those of earlier budgets: the site must "
+            "make its training and held-out sets readable and disjoint"
+        )
 
 
 def _require_new(ledger_folder: Path, dataset: str, split: SplitDigest) -> None:
@@ -132,7 +143,12 @@ def _require_new(ledger_folder: Path, dataset: str, split: SplitDigest) -> None:
 
 def _open_folder(ledger_folder: Path, dataset: str) -> Path:
     open_record_key(ledger_folder)  # first, because a new key's split mode depends on whether this folder exists
-    return private_folder(private_folder(ledger_folder / "members") / hashlib.sha256(dataset.encode()).hexdigest())
+    private_folder(ledger_folder / "members")
+    return private_folder(_locate_folder(ledger_folder, dataset))
+
+
+def _locate_folder(ledger_folder: Path, dataset: str) -> Path:
+    return ledger_folder / "members" / hashlib.sha256(dataset.encode()).hexdigest()
 
 
 def _read_all(ledger_folder: Path, dataset: str) -> list[Members]:

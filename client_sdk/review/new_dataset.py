@@ -116,7 +116,7 @@ def check_new_dataset(home: SiteHome, ledger: Ledger, task: str, dataset: str) -
 
 def start_dataset(home: SiteHome, ledger: Ledger, checked: NewDataset) -> Policy:
     """Move the task to the new dataset, and return the policy."""
-    exclude_datasets(ledger.chain.path.parent, checked.dataset, checked.excluded)
+    exclude_datasets(ledger.chain.path.parent, checked.dataset, checked.excluded, has_keys=checked.num_compared > 0)
     return move_task(home, checked.task, checked.dataset)
 
 

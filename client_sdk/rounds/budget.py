@@ -40,6 +40,7 @@ from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.forecast import choose_metrics_epsilon
 from ..ledger.ledger import Ledger
 from ..ledger.ledger import open_ledger as open_ledger
+from ..ledger.members import require_no_comparison
 from ..ledger.settings import DatasetSettings
 from ..ledger.split_mode import read_current_key, require_mode
 from ..ledger.units import convert_uses, find_unit
@@ -215,6 +216,8 @@ class PrivacyBudgets:
         if split == NO_RECORDS and use.run in self._list_compared(use, task):
             del self._splits[key]
             raise report_fault(task, "the site's held-out set cannot be read", RESTORE)
+        if split in ("", NO_RECORDS):
+            require_no_comparison(self.ledger.chain.path.parent, use.dataset)
         return replace(use, split=split)
 
     def _list_compared(self, use: Use, task: SiteTask) -> set[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from ....core.counts.layout import Counts
 from ....errors import NotFound, SiteVeto, TaskFailed
@@ -16,8 +17,10 @@ from .client import SecAggClient
 from .steps import Update
 
 
-async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
+async def mask_metrics(secagg: SecAggClient, request: Question, release: Callable[[Work], None]) -> Step:
     """Join the request's session and mask the result, which was checked against the policy and charged before.
+
+    ``release`` closes that charge, which is still open if the site crashed just after it stored the result.
 
     Raises:
         NotFound: this site has no such result.
@@ -57,5 +60,6 @@ async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
         model_digest=expected["model_digest"],
         config_digest=expected["config_digest"],
     )
+    await asyncio.to_thread(release, Work(stored.run, stored.round, Phase.EVALUATE))
     await secagg.expect(request, local, task=stored.task, strict=stored.needs_strict_sum)
     return await secagg.mask(request, read_counters)

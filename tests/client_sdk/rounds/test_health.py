@@ -158,3 +158,14 @@ def test_a_new_dataset_that_cannot_be_checked_needs_a_confirmation(tmp_path):
     assert site.budgets.policy.dataset_of("risk") == "risk"
     assert site.renew("second", "--yes").exit_code == 0
     assert site.budgets.policy.dataset_of("risk") == "second"
+
+
+def test_overlapping_sets_cannot_bring_back_earlier_people(tmp_path):
+    site = Site(tmp_path)
+    site.charge()
+    write_patients(site.home.path, range(150, 300))
+    assert site.renew("second", "--yes").exit_code == 0
+    write_patients(site.home.path, range(300))
+    site.task = InstalledTask(replace(site.task.task, test_data=site.task.task.train_data), CODE)
+    with pytest.raises(BudgetExhausted, match="can no longer be compared"):
+        site.charge(dataset="second", run="r2", purpose="training")
