@@ -35,8 +35,17 @@ def read_costs(root):
 
 def divide(costs):
     """Return the modules of each shard. Neighbours stay together, because they share imports and services."""
+    fewest = math.ceil((sum(costs.values()) + 1) / to_cpu_seconds(SHARD_MINUTES))
+    for count in range(fewest, fewest + 4):  # a long module at a boundary can overfill its shard
+        shards = _divide_into(costs, count)
+        if all(sum(map(costs.get, shard)) < to_cpu_seconds(1.5 * SHARD_MINUTES) for shard in shards):
+            return shards
+    return _divide_into(costs, fewest)
+
+
+def _divide_into(costs, count):
     total = sum(costs.values()) + 1
-    shards = [[] for _ in range(math.ceil(total / to_cpu_seconds(SHARD_MINUTES)))]
+    shards = [[] for _ in range(count)]
     spent = 0
     for module, seconds in costs.items():
         shards[int(len(shards) * (spent + seconds / 2) / total)].append(module)
