@@ -110,8 +110,7 @@ class Assessor:
             save_notes(self.budgets.home, run, notes)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
-            if request.rounds_trained and policy.approve_studies and plan.buffer is None:
-                self._require_data(task, policy, request, control)  # or else missing classes would look like a conflict
+            self._require_data_again(task, policy, request, control)
             task = self._survey_data(task, policy, request, control)
             self.budgets.studies.admit_code(run, task.code_sha256)
             task = replace(task, labels=parse_names(message.labels_json))
@@ -215,6 +214,11 @@ class Assessor:
         control.check()
         ledger.reserve(request.federation, request.run, decide)
         return reviews[0]
+
+    def _require_data_again(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> None:
+        """Check the data of a run that waits for this site. Missing classes would otherwise look like a conflict."""
+        if request.rounds_trained and policy.approve_studies and request.plan.buffer is None:
+            self._require_data(task, policy, request, control)
 
     def _require_data(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> None:
         """Check the sets on which the run would spend a budget."""
