@@ -175,10 +175,12 @@ def _attempt(function: Callable[[Any], Any], argument: Any) -> Any:
 
 def list_loads(indices: Indices, limit: int, secret: bytes, seed: int, **options: bool) -> list[Load[list[MicroBatch]]]:
     """Divide the work of ``micro_batches`` into loads for a ``Prefetcher``, one per physical batch."""
-    return [partial(_load, part, limit, secret, seed, **options) for part in split_batch(indices, limit)]
+    return [partial(_load, part, limit, secret, seed, options) for part in split_batch(indices, limit)]
 
 
-def _load(part: Indices, limit: int, secret: bytes, seed: int, data: Batches, **options: bool) -> list[MicroBatch]:
+def _load(
+    part: Indices, limit: int, secret: bytes, seed: int, options: dict[str, bool], data: Batches
+) -> list[MicroBatch]:
     return list(micro_batches(data, part, limit, secret, seed, **options))
 
 

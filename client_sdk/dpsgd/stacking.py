@@ -113,7 +113,7 @@ def _list_types(example: Any) -> Hashable:
     if type(example) is Tensor:
         return example.dtype
     if type(example) in (int, float):
-        return type(example)
+        return type(example).__name__
     if isinstance(example, (tuple, list)):
         return type(example), *map(_list_types, example)
     if isinstance(example, Mapping):

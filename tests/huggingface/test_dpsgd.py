@@ -120,7 +120,10 @@ def test_other_architectures(other, caplog):
     like, model = OTHERS[other]
     error, path = step_error(replace(private_task(like), model=model), caplog)
     assert error < 2e-5
-    assert (path == "batched") == (other != "mixtral")  # experts receive their tokens in an order that the data decide
+    if other == "dora":  # its computed magnitudes have no rule, so vmap is preferred
+        assert path != "one example at a time"
+    else:
+        assert (path == "batched") == (other != "mixtral")  # the data decide the order of an expert's tokens
 
 
 def with_autocast(task):

@@ -69,7 +69,7 @@ class MappedOperations(TorchFunctionMode):
             return self._encode_one_hot(*args, **kwargs)
         if name == "embedding" and is_batched(args[1]):  # an index out of range would read the next example's table
             return self._run_each(name, func, args, kwargs)
-        if name.partition(".")[0] == "index_fill":  # the index -1 would write to the previous example
+        if name.startswith("index_fill"):  # the index -1 would write to the previous example
             return self._run_each(name, func, args, kwargs)
         if func is scaled_dot_product_attention:
             return self._attend(*args, **kwargs)
