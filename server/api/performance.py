@@ -14,7 +14,7 @@ SELF_REPORTED = "The metrics are self-reported by the sites, and have not been v
 _RISKS = {
     "rate_ratio": ("Predicted over observed rate", "1"),
     "slope": ("Slope", "1"),
-    "excess_loss": ("Log loss minus a constant's", "below 0"),
+    "excess_loss": ("Log loss minus a constant's", "negative"),
 }
 _RATES = {
     "sensitivity": "Sensitivity",

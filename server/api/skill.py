@@ -77,7 +77,7 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
         claims["better"] = "The model ranks better than chance"
     elif has_excess_loss(round):
         claims["better"] = "The model classifies better than chance"
-    if (skill["metric"], finding) == ("clipped_r2", "no_better") and len(map_evaluators(round)) > 1:
+    if (skill["metric"], finding) == ("clipped_r2", "no_better") and len(map_evaluators(round)) != 1:
         return "unclear", (
             f"Within sites, the model explains little or nothing: {figures}. The evaluation cannot tell whether it "
             "explains the differences between sites. Each site can try 'foedus site adapt'."
