@@ -632,7 +632,7 @@ MUTATIONS = {
         "(lambda *_, **__: None)(",
     ),
     "no-survivor-agreement": Mutation(
-        "require_agreement", "test_two_lists_of_survivors_are_acknowledged_by_too_few_each"
+        "consistency.require_agreement", "test_two_lists_of_survivors_are_acknowledged_by_too_few_each"
     ),
     "no-message-signature": Mutation("signing.verify", "test_acks_that_nobody_signed_are_refused"),
     "no-roster-signature": Mutation("Roster.verify", "test_a_roster_with_an_invented_site_is_refused"),
