@@ -306,7 +306,7 @@ def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
 
 def _allows_gain(run: Json, first: Json, last: Json, metric: str) -> bool:
     """Return whether noisy evaluations leave a gain open. An overconfident model can rank well without a lower loss."""
-    if (metric, compare_with_constant(last)[0]) == ("loss", "better"):
+    if metric == "loss" and compare_with_constant(last)[0] in ("better", "unclear"):
         return True
     if metric == "loss" and _is_loss_clipped(first):
         return True

@@ -95,6 +95,13 @@ def test_noise_that_the_plan_adds_is_allowed_for(multiplier, usable):
     assert decide_verdict(make_run([0.7, 0.4], settings)).usable == usable
 
 
+def test_a_model_that_may_rank_well_is_not_rejected_for_its_noisy_loss():
+    run = make_run([0.7, 0.71], error=0.02)
+    skill = {"metric": "auc", "value": 0.8, "low": 0.45, "high": 1.0, "constant": 0.5}
+    run["rounds"][1]["pooled"]["performance"] = {"skill": skill}
+    assert decide_verdict(run).status == "inconclusive"
+
+
 def test_losing_the_hardest_site_is_no_gain():
     run = make_run([0.7, 0.3])
     run["rounds"][0]["participations"][1]["metrics"] = {"loss": 0.3}
