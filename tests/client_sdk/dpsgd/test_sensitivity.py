@@ -353,7 +353,7 @@ def test_weights_with_a_domain_are_probed_as_they_are(logged):
 
     task, records = make_task(scaled, example_losses=PER_EXAMPLE), draw_records()
     assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
-    assert logged()[0]["path"] == "vmap"
+    assert logged()[0]["reason"] == "a layer has no batched rule"
 
 
 def test_private_training_builds_the_model_no_more_often_than_plain_training():
