@@ -22,7 +22,6 @@ Json = Mapping[str, Any]
 
 MAX_SITES = 10  # the largest ones, whose own counts are examined; a site's influence grows with its counts
 MAX_JUDGED_SITES = 50  # each takes a fit of its own curves
-_FAILING_RISK = 0.005  # the probability that chance alone makes any site seem to fail
 _FAILING_GAP = 2.0  # from the pooled figure, in half intervals; among several sites, one 95% interval often misses
 _FAILING_SHARE = 0.2  # of the possible gain over a constant; for an AUC, that is 0.6
 _CONFIRMING_MARGIN = 0.65  # without any one site, a gain must remain significant at a one-sided level of 10%
