@@ -75,9 +75,13 @@ class ModelState:
         for container in filter(None, self._empty):
             container.clear()
         for _, container, saved in self._containers:
-            if (container or saved) and _differs(container, saved):
-                container.clear()
-                (container.update if isinstance(container, (dict, set)) else container.extend)(saved)
+            if not _differs(container, saved):
+                continue
+            container.clear()
+            if isinstance(container, (dict, set)):
+                container.update(saved)
+            else:
+                container.extend(saved)
         for module, key, buffer in self._scripted:
             setattr(module, key, buffer)
         for array, values in self._arrays:

@@ -40,10 +40,10 @@ from .clipping import ClipBound
 from .losses import Losses
 from .model_state import ModelState, local_values
 from .sampling import micro_batches
-from .vmap.clipper import VmapClipper
-from .vmap.forward import forward_apart
 from .vmap.group import open_group
 from .vmap.stacks import stack
+from .vmap_clipper import VmapClipper
+from .vmap_forward import forward_apart
 
 CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 _GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement

@@ -32,9 +32,9 @@ from .rehearsal import try_example
 from .sampling import MicroBatch
 from .tuning.step import RoundTuning
 from .units import UnitClipper
-from .vmap.clipper import VmapClipper
-from .vmap.forward import forward_apart
 from .vmap.group import open_group
+from .vmap_clipper import VmapClipper
+from .vmap_forward import forward_apart
 from .weight_rules import WeightRules
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]

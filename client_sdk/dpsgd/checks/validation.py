@@ -22,7 +22,7 @@ from ..failures import log_locally
 from ..fallback import watch_loops
 from ..losses import Losses
 from ..model_state import has_statistics
-from ..vmap.clipper import VmapClipper
+from ..vmap_clipper import VmapClipper
 from .probe import Probe, Runner, open_probe
 from .vmap_trial import find_vmap_obstacle
 

@@ -18,10 +18,10 @@ from ..clipping import ClipBound, ClippedSums
 from ..failures import release_frames
 from ..losses import Losses
 from ..model_state import ModelState
-from ..vmap.clipper import VmapClipper
-from ..vmap.forward import forward_apart
 from ..vmap.group import UnbatchableError, open_group
 from ..vmap.stacks import stack
+from ..vmap_clipper import VmapClipper
+from ..vmap_forward import forward_apart
 from .index_bounds import check_indices
 from .passes import read_templates
 from .probe import Runner

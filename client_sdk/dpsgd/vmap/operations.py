@@ -132,19 +132,22 @@ class MappedOperations(TorchFunctionMode):
         group = self._group
         if _writes(name, kwargs):
             group.refuse(f"{name} cannot write in place for each example, as when it updates a buffer")
-        has_dropout = name in _RECURRENT and any(isinstance(value, float) and value > 0 for value in args)
-        if has_dropout or kwargs.get("generator") is not None:  # cuDNN has its own generator too
+        if _has_own_generator(name, args, kwargs):
             group.refuse(f"{name} draws random numbers")
         # Some kernels update their arguments, as batch_norm does with its statistics.
-        tensors = list_tensors([*args, *kwargs.values()])
-        shared = [
-            (tensor, tensor.clone()) for tensor in tensors if tensor.layout == torch.strided and not is_batched(tensor)
-        ]
+        tensors = [tensor for tensor in list_tensors([*args, *kwargs.values()]) if tensor.layout == torch.strided]
+        shared = [(tensor, tensor.clone()) for tensor in tensors if not is_batched(tensor)]
         try:
             return group.call_each(name, lambda own, named: func(*own, **named), (args, kwargs))
         finally:
             if not all(torch.equal(tensor, saved) for tensor, saved in shared):
                 group.refuse(f"{name} updates a buffer")
+
+
+def _has_own_generator(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    if name in _RECURRENT:  # cuDNN has one for dropout
+        return any(isinstance(value, float) and value > 0 for value in args)
+    return kwargs.get("generator") is not None
 
 
 def _is_mask(index: Any, tensor: Tensor) -> bool:

@@ -14,8 +14,8 @@ from foedus.client_sdk.dpsgd.losses import Losses
 from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
 from foedus.client_sdk.dpsgd.sampling import micro_batches
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap.clipper import VmapClipper
 from foedus.client_sdk.dpsgd.vmap.randomness import ExampleRandomness
+from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
 from foedus.client_sdk.people.identifiers import group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator, SeparateEvaluation

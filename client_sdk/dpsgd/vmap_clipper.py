@@ -12,18 +12,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...training.batch_types import map_batch
-from ..class_weights import is_weighted_loss
-from ..clipper import SingleExampleClipper
-from ..clipping import ClipBound, ClippedSums
-from ..fallback import is_checkpointed
-from ..frozen_linear import FrozenLinears
-from ..hooks import Capture, LocalView, force_eager
-from ..layer_rules import WeightRule, match_rules
-from ..per_sample_gradients import PerSampleGradient
-from ..provenance import list_inputs
-from .group import ExampleGroup, get_group, is_batched
-from .operations import METADATA, MappedOperations
+from ..training.batch_types import map_batch
+from .class_weights import is_weighted_loss
+from .clipper import SingleExampleClipper
+from .clipping import ClipBound, ClippedSums
+from .fallback import is_checkpointed
+from .frozen_linear import FrozenLinears
+from .hooks import Capture, LocalView, force_eager
+from .layer_rules import WeightRule, match_rules
+from .per_sample_gradients import PerSampleGradient
+from .provenance import list_inputs
+from .vmap.group import ExampleGroup, get_group, is_batched
+from .vmap.operations import METADATA, MappedOperations
 
 _TRANSPOSES = frozenset({"T", "mT", "H", "mH"})
 _RESHAPES = frozenset({"flatten", "reshape", "permute"})

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
-from ...training.batch_types import to_device
-from ..checks.probe import Runner
-from ..losses import Losses
-from .group import get_group
-from .randomness import ExampleRandomness
-from .stacks import stack
+from ..training.batch_types import to_device
+from .losses import Losses
+from .vmap.group import get_group
+from .vmap.randomness import ExampleRandomness
+from .vmap.stacks import stack
 
 
-def forward_apart(runner: Runner, losses: Losses, batch: Any, seeds: Sequence[int], device: torch.device) -> Tensor:
+class _Runner(Protocol):
+    def forward(self, losses: Losses, batch: Any, size: int) -> Tensor: ...
+
+
+def forward_apart(runner: _Runner, losses: Losses, batch: Any, seeds: Sequence[int], device: torch.device) -> Tensor:
     """Return the loss that each example has alone, [B].
 
     ``batch`` is a batch of one, or a stack of several, which needs an open group. Each example has one of ``seeds``.
