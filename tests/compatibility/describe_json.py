@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -89,14 +90,33 @@ def plan_unsplittable_task(federation):
         path.write_text(text)
 
 
+def write_fixed_models():
+    """Write a good and a poor model. Which keys the verdict and the metrics have depends on the scores."""
+    from foedus import simulate
+    from foedus.examples.heart.data import FEATURES
+    from foedus.examples.heart.task import task_for
+    from foedus.models.modelfile import write_model
+
+    task = task_for(hospital="cleveland")
+    model = task.initial(0)
+    weights = model.trainable_D.copy()
+    columns = [FEATURES.index(name) for name in ("st_depression", "exercise_angina", "chest_pain_4")]
+    weights[[*columns, -1]] = 0.5, 1, 1, -2
+    yield write_model(Path("good"), replace(model, trainable_D=weights)).path
+    history = simulate({"site": task}, rounds=1, training={"steps": 1, "batch_size": 1000, "learning_rate": 0.001})
+    yield write_model(Path("poor"), history.model).path
+
+
 def run_torch_commands(federation):
     federation.add_site("site-5", HEART, {"hospital": "cleveland"})
     federation.start(5)
     federation.json("task", "init", HEART, "heart", "--with", "hospital=cleveland")
-    Path("dp.toml").write_text(f'name = "dp"\ntask = "heart"\nrounds = 1\ntraining = {{ steps = 1 }}\n{DP_SGD}')
-    run = federation.json("run", "submit", "dp.toml", "--model", "heart")["id"]
-    federation.finish(run)
-    federation.json("run", "show", run)
+    training = "steps = 1, learning_rate = 0.00001"  # so that the noise changes no prediction
+    Path("dp.toml").write_text(f'name = "dp"\ntask = "heart"\nrounds = 1\ntraining = {{ {training} }}\n{DP_SGD}')
+    for model in write_fixed_models():
+        run = federation.json("run", "submit", "dp.toml", "--model", model)["id"]
+        federation.finish(run)
+        federation.json("run", "show", run)
     federation.json("site", "plan", "heart", "--processes", 2, "--home", "site-5")
     plan_unsplittable_task(federation)
     federation.json("site", "profile", "heart", "--steps", 1, "--home", "site-5")
