@@ -259,7 +259,8 @@ async def test_newer_upload_stream_replaces_the_older(tmp_path):
         queue.put_nowait(header(round))
         assert (await older.read()).resume_offset == 0
         queue.put_nowait(chunk(0, GOOD[:8]))
-        replies = await round.hostile.send([header(round), chunk(await resume_offset(round), GOOD[8:])])
+        offset = await resume_offset(round)  # 0 if this overtakes the older stream's chunk
+        replies = await round.hostile.send([header(round), chunk(offset, GOOD[offset:])])
         assert replies[-1].receipt.accepted
         queue.put_nowait(chunk(8, b"\xff" * 24))
         with pytest.raises(StaleRound, match="replaced by a newer attempt"):

@@ -90,7 +90,8 @@ def test_a_fitted_scale_is_quoted_without_failing_the_check(tmp_path):
     result = run()
     assert result.exit_code == 0
     assert "fits nothing" in result.stdout
-    assert "risk.py, line 20: `x /= x.std(0)`" in result.stdout
+    line = 1 + TASK.partition("    rows = [")[0].count("\n")
+    assert f"risk.py, line {line}: `x /= x.std(0)`" in result.stdout
 
 
 @pytest.mark.parametrize(("multiplier", "warns"), [(1.5, False), (60, True)])
