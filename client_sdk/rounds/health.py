@@ -1,6 +1,6 @@
 """Checks of a site's data, device and disk around a charge. DP-SGD would turn missing data into an update of noise.
 
-The server sees whether a check fails. The data check therefore compares a secret sample with secret thresholds, which
+The server sees whether a check fails. The data check therefore adds noise to the counts of a secret sample. Both
 stay the same however often it is asked. See docs/design/dp-sgd.md.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 import logging
+import random
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,25 +25,33 @@ from ..isolation.failures import redact_error
 from ..isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
 from ..ledger.record_key import derive_secret
 from ..storage.data_samples import DataSample, SampleStore
-from .health_calls import FitsDevice, SampleData
+from .health_calls import SAMPLE_SIZE, FitsDevice, SampleData
 
 log = logging.getLogger(__name__)
 
-MIN_EXAMPLES = 10  # in a smaller set, a single record would decide
+MAX_UNREADABLE = 16  # examples of the sample; the noise alone reaches this at one site in ten million
+MAX_LOST = 10
 SPARE_BYTES = 1 << 20
 RESTORE = "restore the files or the mount; 'foedus site doctor' shows the errors"
 
 
-def is_mostly_unreadable(sample: DataSample, draw: float) -> bool:
-    """Compare with a threshold between 50% and 70%. ``draw`` is the site's secret number between 0 and 1."""
-    return sample.size >= MIN_EXAMPLES and sample.unreadable > 0.5 + 0.2 * draw
+def draw_noise(seed: int) -> float:
+    """Return Laplace noise of scale 1. It is unbounded, so no outcome of a comparison proves a count."""
+    generator = random.Random(seed)
+    return generator.expovariate(1) - generator.expovariate(1)
 
 
-def has_shrunk(sample: DataSample, first: DataSample, draw: float) -> bool:
-    """Return whether a set has lost more than a threshold between 20% and 40% since the ``first`` sample."""
-    if first.size < MIN_EXAMPLES:
+def is_mostly_unreadable(sample: DataSample, noise: float) -> bool:
+    """Return whether more than about half of a full sample cannot be read."""
+    return sample.unreadable * min(sample.size, SAMPLE_SIZE) + noise > MAX_UNREADABLE
+
+
+def has_shrunk(sample: DataSample, first: DataSample, noise: float) -> bool:
+    """Return whether a set has lost more than about 30% since the ``first`` sample."""
+    lost = max(1 - sample.size / first.size, sample.unreadable - first.unreadable)
+    if lost <= 0:  # otherwise an unlucky site could never pass
         return False
-    return max(1 - sample.size / first.size, sample.unreadable - first.unreadable) > 0.2 + 0.2 * draw
+    return lost * min(first.size, SAMPLE_SIZE) + noise > MAX_LOST
 
 
 def report_fault(task: SiteTask, cause: str, hint: str) -> TaskFailed:
@@ -77,19 +86,20 @@ class HealthCheck:
         """Check one of the two sets. A ``ConfigError`` of a set that the run has never read is raised as it is."""
         name = "held-out" if held_out else "training"
         secret = hmac.digest(derive_secret(self.home.key), b"foedus/data-check", "sha256")
-        seed, draw = int.from_bytes(secret[:8]), int.from_bytes(secret[8:16]) / 2**64
+        seed = int.from_bytes(secret[:16])
+        noise = draw_noise(int.from_bytes(secret[16:]))
         store = SampleStore(self.home, self.run)
         first = store.read(name)
         with self.guard(f"the site's {name} set cannot be opened", has_worked=first is not None):
             sample = call_task(self.task, SampleData(self.training, held_out, seed), self.control)
         if sample is None:
             return
-        if is_mostly_unreadable(sample, draw):
+        if is_mostly_unreadable(sample, noise):
             raise report_fault(self.task, f"most of the site's {name} examples cannot be read", RESTORE)
         if first is None:
             if sample.size:
                 store.save(name, sample)
-        elif self.is_approved and has_shrunk(sample, first, draw):
+        elif self.is_approved and has_shrunk(sample, first, noise):
             hint = f"{RESTORE}. To accept the smaller set, run 'foedus site studies approve {self.run}'"
             raise report_fault(self.task, f"much of the site's {name} set has gone since the approval", hint)
 

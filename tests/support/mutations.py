@@ -887,6 +887,15 @@ MUTATIONS = {
     "evaluation-charge-stays-open": Mutation(
         "PrivacyBudgets.release_evaluation", "test_a_charge_pays_for_one_stored_evaluation"
     ),
+    "masked-sum-leaves-charge-open": Mutation(
+        "QueryResponder._answer",
+        "test_a_masked_sum_closes_the_charge_that_a_crash_left_open",
+        "self.accounts.release_evaluation",
+        "bool",
+    ),
+    "exact-data-check": Mutation(
+        "health.is_mostly_unreadable", "test_no_outcome_proves_that_one_record_is_unreadable", " + noise", ""
+    ),
     "missing-data-is-charged": Mutation("HealthCheck.require_data", "test_a_set_that_is_mostly_unreadable_fails"),
     "new-budget-for-earlier-patients": Mutation("members._require_new", "test_only_new_people_get_a_new_budget"),
     "unlimited-repeats": Mutation(

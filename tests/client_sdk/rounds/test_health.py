@@ -1,29 +1,31 @@
 """The checks before a charge, the charges of repeated evaluations, and new datasets, with a real task and ledger."""
 
 import json
-import random
 import shutil
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import faulty_study_task
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from faulty_study_task import write_patients
 from foedus.cli import root
+from foedus.client_sdk.analytics.responder import QueryResponder
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
-from foedus.client_sdk.rounds.health import is_fault, is_mostly_unreadable
+from foedus.client_sdk.rounds.health import draw_noise, has_shrunk, is_fault, is_mostly_unreadable
 from foedus.client_sdk.rounds.health_calls import read_sample
-from foedus.client_sdk.storage.data_samples import SampleStore
+from foedus.client_sdk.storage.data_samples import DataSample, SampleStore
 from foedus.client_sdk.storage.evaluations import EvaluationStore, StoredEvaluation
 from foedus.errors import BudgetExhausted, TaskFailed
 from foedus.plan import LocalTraining
 from foedus.privacy.events import Gaussian
-from foedus.protos.messages import Phase, Work
+from foedus.protos.messages import Phase, Question, Work
 from reviewed_sites import list_charges
 
 CODE, TRAINING, WORK = "ab" * 32, LocalTraining(steps=1), Work("r1", 1, Phase.EVALUATE)
@@ -83,14 +85,23 @@ def test_a_set_may_shrink_by_half_only_with_a_new_approval(tmp_path):
     site.health.require_data(held_out=False)
 
 
-def test_one_record_rarely_decides_even_at_the_threshold():
-    size, trials, changed = 200, 1500, 0
-    examples = [None if index % 5 < 3 else index for index in range(size)]
-    for seed in range(trials):
-        draw = random.Random(-seed - trials).random()
-        samples = [read_sample(one, seed, bool) for one in (examples, [0, *examples[1:]])]
-        changed += len({is_mostly_unreadable(sample, draw) for sample in samples}) - 1
-    assert 0 < changed / trials < 5 / size
+def test_no_outcome_proves_that_one_record_is_unreadable():
+    """The record completes the unreadable half of a set that is sampled whole, which is the worst case."""
+    noise = [draw_noise(seed) for seed in range(20000)]
+    for num_unreadable in range(13, 19):
+        rates = []
+        for count in (num_unreadable, num_unreadable + 1):
+            sample = read_sample([None] * count + [0] * (32 - count), 0, bool)
+            rates.append(np.mean([is_mostly_unreadable(sample, one) for one in noise]))
+        assert 1 < rates[1] / rates[0] < 1.15 * np.e
+        assert 1 < (1 - rates[0]) / (1 - rates[1]) < 1.15 * np.e
+
+
+@pytest.mark.parametrize("size", [5, 32, 1000])
+def test_intact_data_passes_at_every_site(size):
+    intact = DataSample(size, 0.0)
+    assert not any(is_mostly_unreadable(intact, draw_noise(seed)) for seed in range(5000))
+    assert not has_shrunk(intact, intact, 100.0)
 
 
 @pytest.mark.parametrize("lost", ["files", "list"])
@@ -129,6 +140,22 @@ def test_a_charge_pays_for_one_stored_evaluation(tmp_path, is_released):
     assert not site.budgets.can_repeat_evaluation(WORK)
     site.budgets.charge(USE, repeatable=True)
     assert len(list_charges(site.home)) == 2
+
+
+async def test_a_masked_sum_closes_the_charge_that_a_crash_left_open(tmp_path):
+    site, open_charges = Site(tmp_path), []
+    site.budgets.charge(USE, repeatable=True)
+    EvaluationStore(site.home).put("0" * 64, StoredEvaluation("r1", 1, 50, {"loss": 0.5}, ["loss"]))
+
+    async def mask(*_):
+        open_charges.append(site.budgets.ledger.is_open(USE))
+        return Mock(reply=None)
+
+    secagg = Mock(home=site.home, expect=AsyncMock(), mask=mask)
+    responder = QueryResponder(site.home, None, secagg, site.budgets, Mock())
+    assert site.budgets.ledger.is_open(USE)
+    await responder._answer(Question(WORK.pooling, "0" * 64, 4))
+    assert open_charges == [False]
 
 
 def test_only_new_people_get_a_new_budget(tmp_path):
