@@ -7,6 +7,7 @@ from ..models.layout import Layout, Role, TensorSpec
 from ..plan import AlgorithmPlan
 from .interface import Algorithm
 from .registry import BUILT_IN
+from .tuning.run_structure import set_structure
 
 _ANY_LAYOUT = Layout((TensorSpec("values", (1,), "float32", Role.TRAINABLE),))  # only sizes depend on the model
 
@@ -24,8 +25,9 @@ def has_only_noised_uploads(algorithm: Algorithm) -> bool:
 
 
 def describe_algorithm(plan: AlgorithmPlan) -> str:
-    """Return the name and the options, such as "fedprox (mu = 0.01)"."""
-    options = ", ".join(f"{key} = {to_json(value)}" for key, value in plan.options.items())
+    """Return the name and the options, such as "fedprox (mu = 0.01)". The encoded structure is internal."""
+    shown = set_structure(plan, "") or plan
+    options = ", ".join(f"{key} = {to_json(value)}" for key, value in shown.options.items())
     return f"{plan.name} ({options})" if options else plan.name
 
 
