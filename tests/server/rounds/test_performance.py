@@ -1,19 +1,21 @@
 """The intervals of an evaluation, and the verdict that follows from them."""
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from foedus import PooledMetrics
-from foedus.core.counts.intervals import estimate_mean, estimate_rate
+from foedus.core.counts.intervals import Interval, estimate_mean, estimate_rate
 from foedus.core.counts.layout import MAX_COUNT, NOISY_STEPS, Counts
 from foedus.core.counts.performance import Performance
-from foedus.core.counts.skill import assess_skill
+from foedus.core.counts.skill import Skill, assess_skill
 from foedus.core.counts.summary import summarise
 from foedus.plan import Plan
 from foedus.privacy.evaluation import compute_count_noise
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.pooling.outcome import combine_reports
+from foedus.server.rounds.pooling.performance import _find_failing
 from scipy.special import expit
 from scipy.stats import binomtest, norm
 from sklearn.linear_model import LogisticRegression
@@ -149,6 +151,13 @@ def test_a_site_at_which_the_model_fails_comes_first():
     verdict = judge(EXACT, evaluate(EXACT, [draw(rng, 4000), draw(rng, 1500, 0), draw(rng, 30)]))
     assert (verdict.failing_sites, verdict.tone) == (("site1",), "warn")
     assert verdict.result.startswith("The model fails at site1: auc")
+
+
+@pytest.mark.parametrize(("own", "fails"), [((0.5, 0.42, 0.58), True), ((0.4, 0.22, 0.58), False)])
+def test_a_site_with_a_wide_interval_needs_a_wide_gap_to_fail(own, fails):
+    """Both intervals end below 0.6. Among several noisy sites, one such as the second occurs by chance."""
+    pooled = Skill("auc", Interval(0.72, 0.66, 0.78), 0.5, 0.5)
+    assert ("north" in _find_failing(pooled, {"north": replace(pooled, estimate=Interval(*own))})) == fails
 
 
 def test_a_class_without_examples_stays_out_of_the_private_auc():
