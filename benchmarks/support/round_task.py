@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import foedus
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import TensorDataset
 
 
@@ -20,15 +18,10 @@ def load_data(size: int) -> TensorDataset:
     return TensorDataset(inputs, (inputs[:, 0, 0] > 0).long())
 
 
-def compute_losses(model: nn.Module, batch: Any) -> Tensor:
-    return nn.functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
-
-
 def make_task(size: int) -> foedus.TorchTask:
     return foedus.TorchTask(
         name="rounds",
         model=build_model,
-        loss=lambda model, batch: compute_losses(model, batch).mean(),
-        example_losses=compute_losses,
+        loss=lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1]),
         train_data=lambda: load_data(size),
     )

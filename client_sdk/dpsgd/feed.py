@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -15,7 +15,7 @@ from .failures import FailureLog
 from .ranks import Ranks
 from .sampling import MicroBatch, PoissonSampler, list_loads
 from .units import EMPTY_GROUP, UnitClipper
-from .vmap.group import divide_group
+from .vmap.group import DivergenceError, divide_group
 
 CHECK_SECONDS = 5.0
 
@@ -72,7 +72,8 @@ class Feed:
     def __init__(self, data: Batches, share: Share) -> None:
         self._data, self._share, self._ranks, self.units = data, share, share.ranks, share.units
         self._prefetcher = Prefetcher(data, share.list_own_loads)
-        self._failures, self._is_retrying = FailureLog(), False
+        self._failures = FailureLog()
+        self._shared_errors: list[Exception] | None = None  # of the pass that all replicas run on one example
         self.data_seconds = 0.0
 
     def draw_samples(self, num_units: int, rate: float, steps: range) -> Iterator[tuple[int, Indices]]:
@@ -86,7 +87,8 @@ class Feed:
         groups = self.units.list_groups(self._share.select(sample))
         groups += [EMPTY_GROUP] * (self._ranks.max_in_lockstep(len(groups)) - len(groups))
         loaded = self._failures.drop_unloaded(self._prefetcher.take(step, sample))
-        for part in self.units.feed(groups, loaded, partial(self._pad, step, sample)):
+        pad = partial(self._pad, load_padding=partial(self._load_padding, step, sample))
+        for part in self.units.feed(groups, loaded, pad):
             if time.monotonic() - checked >= CHECK_SECONDS:
                 self._data.check()
                 checked = time.monotonic()
@@ -108,36 +110,57 @@ class Feed:
             else:
                 self._failures.add(part, error)
             return
-        for chunk in map(np.array, divide_group(part.members, error)):
+        yield from self._load_groups(step, divide_group(part.members, error))
+
+    def _load_groups(self, step: int, groups: Iterable[Sequence[int]]) -> Iterator[MicroBatch]:
+        for chunk in map(np.array, groups):
             for parts in self._failures.drop_unloaded(load(self._data) for load in self._share.list_loads(step, chunk)):
                 yield from parts
 
     def _retry_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
-        """Repeat a pass that the replicas abandoned, with each of its examples alone on all replicas.
+        """Repeat a pass that the replicas have abandoned."""
+        if self._shared_errors is not None:
+            self._shared_errors.append(error)
+        elif self._ranks.max_in_lockstep(int(isinstance(error, DivergenceError))):
+            yield from self._divide_together(step, part, error)
+        else:
+            for replica, members in enumerate(self._ranks.gather_indices(part.members[: part.size])):
+                for index in members:
+                    yield from self._share_example(step, index, is_own=replica == self._ranks.replica)
 
-        Only an example's own replica counts it. An error in such a pass can have no other cause than that example.
-        """
-        if self._is_retrying:
-            if part.size or part.error:
-                self._failures.add(part, error)
-            return
-        self._is_retrying = True
-        for replica, members in enumerate(self._ranks.gather_indices(part.members[: part.size])):
-            for index in members:
-                single = self._load_single(step, index)
-                if replica != self._ranks.replica:
-                    single = replace(single, size=0)
-                yield single
-        self._is_retrying = False
+    def _divide_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
+        """Divide the groups whose examples take different courses. The other replicas repeat theirs."""
+        groups = [part.members[: part.size]]
+        if isinstance(error, DivergenceError):
+            groups = divide_group(part.members, error)
+        parts = self._load_groups(step, groups)
+        return self._pad(parts, lambda: replace(self._load_single(step, part.members[0]), size=0))
 
-    def _pad(self, step: int, sample: Indices, parts: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
+    def _share_example(self, step: int, index: int, *, is_own: bool) -> Iterator[MicroBatch]:
+        """Run one example on all replicas, so that an error can have no other cause. Only its own replica counts it."""
+        single = self._load_single(step, index)
+        if not is_own:
+            single = replace(single, size=0)
+        attempts = [single]
+        if self._share.vmap:
+            attempts.append(replace(single, seeds=()))
+        for attempt in attempts:
+            errors = self._shared_errors = []
+            yield attempt
+            self._shared_errors = None
+            if not errors:
+                return
+        if is_own:
+            self._failures.add(single, errors[0])
+
+    def _pad(self, parts: Iterator[MicroBatch], load_padding: Callable[[], MicroBatch]) -> Iterator[MicroBatch]:
         while True:
             began = time.perf_counter()
             part = next(parts, None)
             self.data_seconds += time.perf_counter() - began
             if not self._ranks.max_in_lockstep(int(part is not None)):
                 return
-            yield part or self._load_padding(step, sample)
+            yield part or load_padding()
 
     def _load_padding(self, step: int, sample: Indices) -> MicroBatch:
         examples = np.concatenate([group.examples for group in self.units.list_groups(sample[:1])])

@@ -99,14 +99,7 @@ def capture_gradients(
             validate_norm_layers(model)
         except ConfigError as error:
             raise UnbatchableError(str(error)) from error
-    capture = Capture(model, size, view, frozen_linears or FrozenLinears())
-    with ExitStack() as stack:
-        stack.enter_context(force_eager())
-        for module in filter(view.swaps_parameters, model.modules()):
-            stack.enter_context(module.register_forward_pre_hook(lambda *_: capture.name_parameters()))
-        with capture:
-            loss = losses()
-        return capture.differentiate(loss.sum()) if loss.requires_grad else {}
+    return Capture(model, size, view, frozen_linears or FrozenLinears()).collect(losses)
 
 
 @contextmanager
@@ -152,7 +145,10 @@ class Capture(TorchFunctionMode):
         self._names: dict[int, str] = {}
         constants: list[Tensor] = []
         self._slots: list[tuple[Mapping[str, Any], str, str]] = []
+        self._swapping: list[nn.Module] = []
         for path, module in model.named_modules():
+            if view.swaps_parameters(module):
+                self._swapping.append(module)
             constants += [v for v in (*module._buffers.values(), *vars(module).values()) if isinstance(v, Tensor)]
             for key, parameter in module._parameters.items():
                 if parameter is not None and parameter.requires_grad:
@@ -165,9 +161,24 @@ class Capture(TorchFunctionMode):
         self._anchor = torch.zeros((), requires_grad=True)
         self._gradients: dict[str, list[PerSampleGradient]] = {}
 
-    def name_parameters(self) -> None:
+    def collect(self, losses: Callable[[], Tensor]) -> dict[str, PerSampleGradient]:
+        """Run the forward and the backward pass, and return the per-sample gradients."""
+        with ExitStack() as stack:
+            stack.enter_context(force_eager())
+            for module in self._swapping:
+                stack.enter_context(module.register_forward_pre_hook(lambda *_: self._name_parameters()))
+            with self:
+                loss = losses()
+            return self._differentiate(loss.sum()) if loss.requires_grad else {}
+
+    def _name_parameters(self) -> None:
         """Learn the names of the parameters that FSDP2 has swapped in."""
         self._names.update((id(parameters[key]), name) for parameters, key, name in self._slots)
+
+    def _name_inputs(self, inputs: Sequence[Tensor]) -> None:
+        """Name the root's weights, which FSDP2 gathers without its hooks if the loss calls a method."""
+        if self._swapping and any(map(self._is_unnamed, inputs)):
+            self._name_parameters()
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name, provenance = kwargs or {}, getattr(func, "__name__", ""), self._provenance
@@ -177,8 +188,7 @@ class Capture(TorchFunctionMode):
                 provenance.record(name, args, kwargs, args[:1], [provenance.origin(args[0])], result)
             return result
         inputs, result = list_inputs(name, args, kwargs), None
-        if any(t.requires_grad and type(t) is not Tensor and self._is_unnamed(t) for t in inputs):
-            self.name_parameters()  # FSDP2 gathers the root's weights without its hooks if the loss calls a method
+        self._name_inputs(inputs)
         if is_weighted_loss(func, kwargs):
             return self._run_weighted_loss(func, args, kwargs, inputs)
         if provenance is None:
@@ -197,8 +207,7 @@ class Capture(TorchFunctionMode):
         provenance.record(name, args, kwargs, inputs, origins, args[0] if name == "__setitem__" else result)
         return result
 
-    def differentiate(self, loss: Tensor) -> dict[str, PerSampleGradient]:
-        """Run the backward pass and return the per-sample gradients."""
+    def _differentiate(self, loss: Tensor) -> dict[str, PerSampleGradient]:
         self.is_collecting = self._frozen_linears.may_skip = True
         untapped, _ = self._search([loss.grad_fn])
         names = [self._names[id(parameter)] for parameter in untapped]
@@ -247,6 +256,8 @@ class Capture(TorchFunctionMode):
         return rules if usable else None
 
     def _is_unnamed(self, tensor: Tensor) -> bool:
+        if type(tensor) is Tensor or not tensor.requires_grad:
+            return False
         return id(tensor) not in self._names and isinstance(tensor, nn.Parameter) and torch.is_grad_enabled()
 
     def _is_parameter(self, weight: Any) -> bool:

@@ -90,24 +90,22 @@ class BatchSearch:
         """Set ``size``, given a synthetic batch of one. Raise CannotLearn if one example does not fit."""
         single = self._imitate_largest(single)
         limit = choose_limit(self.at_once, self.data.device)
-        if self.runner.is_sharded and self.losses.example_losses is None:
-            limit = 1
-        for clipper in self._list_clippers(limit):
+        for clipper, largest in self._list_clippers(limit):
             self._clipper = clipper
-            if type(clipper) is SingleExampleClipper:
-                limit = 1
-            if self._search(single, limit):
+            if self._search(single, largest):
                 return
 
-    def _list_clippers(self, limit: int) -> Iterator[Clipper]:
-        """Yield the clippers in the order in which training prefers them."""
-        model = self.runner.model
-        if self.losses.example_losses is not None or self.runner.is_sharded:
-            yield self.runner.build_clipper(model)
-        if not self.runner.is_sharded:
-            if limit > 1:
-                yield VmapClipper(model)
-            yield SingleExampleClipper(model)
+    def _list_clippers(self, limit: int) -> Iterator[tuple[Clipper, int]]:
+        """Yield the clippers with their largest sizes, in the order in which training prefers them."""
+        runner, model = self.runner, self.runner.model
+        if self.losses.example_losses is not None:
+            yield runner.build_clipper(model), limit
+        if limit > 1:
+            yield runner.build_vmap_clipper(model), limit
+        if runner.is_sharded:
+            yield runner.build_clipper(model), 1
+        else:
+            yield SingleExampleClipper(model), 1
 
     def _search(self, single: Any, limit: int) -> bool:
         """Set ``size`` for the current clipper, and return whether that clipper supports the task."""

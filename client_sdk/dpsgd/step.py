@@ -201,7 +201,8 @@ class DpSgd:
     def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
         if not part.members:
             return units.close(bound)
-        with self._runner.context(part.seed, self.data.device), open_group(part.size) if part.seeds else nullcontext():
+        group = open_group(len(part.seeds)) if part.seeds else nullcontext()
+        with self._runner.context(part.seed, self.data.device), group:
             return units.add(part, partial(self._compute_losses, part), bound)
 
     def _compute_losses(self, part: MicroBatch) -> Tensor:
@@ -209,8 +210,9 @@ class DpSgd:
             raise ValueError(part.error)
         runner = self.cache or self._runner
         if isinstance(self.clipper, SingleExampleClipper):
-            return forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
-        losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
+            losses = forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
+        else:
+            losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
         if not part.size:
             return losses * 0
         return losses

@@ -18,7 +18,7 @@ from .clipper import SingleExampleClipper
 from .clipping import ClipBound, ClippedSums
 from .fallback import is_checkpointed
 from .frozen_linear import FrozenLinears
-from .hooks import Capture, LocalView, force_eager
+from .hooks import Capture, LayerView, LocalView
 from .layer_rules import WeightRule, match_rules
 from .per_sample_gradients import PerSampleGradient
 from .provenance import list_inputs
@@ -32,9 +32,10 @@ _RESHAPES = frozenset({"flatten", "reshape", "permute"})
 class VmapClipper(SingleExampleClipper):
     """Clips the examples of the open group. Without a group, it clips one example with plain autograd."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, view: LayerView | None = None) -> None:
         super().__init__(model)
         self._model = model
+        self._view = view or StackedView()
         self._frozen_linears = FrozenLinears()
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
@@ -46,14 +47,10 @@ class VmapClipper(SingleExampleClipper):
         group = get_group()
         if group is None:
             return super().capture(losses, size)
-        capture = _MappedCapture(self._model, group, self._frozen_linears)
-        with force_eager():
-            with capture:
-                losses_B = losses()
-            return capture.differentiate(losses_B.sum()) if losses_B.requires_grad else {}
+        return _MappedCapture(self._model, group, self._view, self._frozen_linears).collect(losses)
 
 
-class _StackedView(LocalView):
+class StackedView(LocalView):
     """Applies a rule to stacked batches of one."""
 
     def gradient(self, rule: WeightRule, input_B: Tensor, grad_B: Tensor, size: int) -> PerSampleGradient:
@@ -65,8 +62,8 @@ class _StackedView(LocalView):
 class _MappedCapture(Capture):
     """Taps every use of a trainable parameter, so that only batched tensors carry a gradient."""
 
-    def __init__(self, model: nn.Module, group: ExampleGroup, frozen_linears: FrozenLinears) -> None:
-        super().__init__(model, group.size, _StackedView(), frozen_linears)
+    def __init__(self, model: nn.Module, group: ExampleGroup, view: LayerView, frozen_linears: FrozenLinears) -> None:
+        super().__init__(model, group.size, view, frozen_linears)
         self._group = group
         self._operations = MappedOperations(group)
         self._provenance = None
@@ -80,6 +77,7 @@ class _MappedCapture(Capture):
         if name == "__get__" and getattr(func.__self__, "__name__", "") not in _TRANSPOSES:
             return self._operations.call(func, args, kwargs)
         inputs = list_inputs(name, args, kwargs)
+        self._name_inputs(inputs)
         if any(map(self._is_weight, inputs)) and torch.is_grad_enabled() and name != "detach":
             if is_checkpointed():
                 self._group.refuse("the model uses activation checkpointing")

@@ -10,7 +10,7 @@ from torch.utils.data import default_collate
 
 WIDTH, NUM_SOUND = 8, 12
 FAULTS = ("read", "collate", "dtype", "forward", "label", "backward")
-_MARKS = {"forward": 77.0, "backward": 88.0}
+_MARKS = {"forward": 77.0, "backward": 88.0, "hook": 66.0}  # "hook" works, but not under vmap
 
 
 class Records:
@@ -62,6 +62,8 @@ class Network(nn.Module):
             raise ValueError("implausible value")
         if marks["backward"] and hidden.requires_grad:
             hidden.register_hook(_refuse_gradient)
+        if marks["hook"] and hidden.requires_grad:
+            hidden.register_hook(lambda grad: grad)
         return self.head(self.blocks[1](hidden)[:, -1])
 
 
@@ -92,7 +94,7 @@ def sum_by_hand(work, clip_norm, people=None):
     people = list(people or range(len(records)))
     means = dict.fromkeys(people, 0)
     for index, (_, _, fault) in enumerate(records.rows):
-        if not fault:
+        if fault in ("", "hook"):
             grads = torch.autograd.grad(work.loss(model, work.collate([records[index]])), list(model.parameters()))
             flat = torch.cat([grad.flatten() for grad in grads]).double()
             means[people[index]] += flat / people.count(people[index])

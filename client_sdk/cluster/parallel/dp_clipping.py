@@ -10,7 +10,7 @@ Name suffixes give tensor shapes: B is the number of examples (``size``).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 
 import torch
@@ -26,9 +26,12 @@ from ...dpsgd.clipping import ClipBound, ClippedSums, clip_and_sum
 from ...dpsgd.hooks import LocalView, capture_gradients, upcast_half
 from ...dpsgd.layer_rules import WeightRule
 from ...dpsgd.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient
+from ...dpsgd.vmap.group import get_group
+from ...dpsgd.vmap_clipper import StackedView, VmapClipper
 from ..mesh import Mesh
 from .gradient_norm import to_local
 from .lockstep import Lockstep
+from .single_stage import SingleStageEngine
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +58,8 @@ class ShardedClipper:
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> dict[str, PerSampleGradient]:
         """Capture the gradients. Under FSDP, an error on one replica raises on all of them."""
-        with Lockstep(self.model, self.mesh.dp_group).together() if self.mesh.layout.shard else nullcontext():
-            return capture_gradients(self.model, losses, size, TensorParallelView(self.mesh))
+        with _keep_in_step(self.model, self.mesh):
+            return capture_gradients(self.model, losses, size, TensorParallelView(self.mesh, LocalView()))
 
     def _part(self, parameter: nn.Parameter, local: PerSampleGradient | None, size: int) -> _GradientShard:
         dim, shape = tp_shard_dim(parameter), list(parameter.shape)
@@ -74,11 +77,39 @@ class ShardedClipper:
         return squared
 
 
+class ShardedVmapClipper(VmapClipper):
+    """A ``ShardedClipper`` for passes under ``vmap``."""
+
+    def __init__(self, model: nn.Module, engine: SingleStageEngine) -> None:
+        super().__init__(model, TensorParallelView(engine.mesh, StackedView()))
+        self._engine = engine
+        self._sharded = ShardedClipper(model, engine.mesh)
+
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
+        return self.clip(self.capture(losses, size), size, bound)
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        self._engine.randomness.begin(None)  # each example draws from its own seed, whatever the layout
+        if get_group() is None:
+            return self._sharded.capture(losses, size)
+        with _keep_in_step(self._model, self._engine.mesh):
+            # FSDP gathers the root's weights in this call, which therefore encloses vmap. It warns about views.
+            return super().capture(lambda: self._engine.call(lambda _model: losses().clone()), size)
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        return self._sharded.clip(gradients, size, bound)
+
+
+def _keep_in_step(model: nn.Module, mesh: Mesh) -> AbstractContextManager[None]:
+    return Lockstep(model, mesh.dp_group).together() if mesh.layout.shard else nullcontext()
+
+
 @dataclass(frozen=True, slots=True)
 class TensorParallelView:
-    """A ``LayerView`` that applies the layer rules to the local shards of tensor-parallel layers."""
+    """A ``LayerView`` that applies the layer rules of ``local`` to the shards of tensor-parallel layers."""
 
     mesh: Mesh
+    local: LocalView
 
     def is_local(self, tensor: Tensor) -> bool:
         return not isinstance(tensor, DTensor)
@@ -97,7 +128,7 @@ class TensorParallelView:
         dim = tp_shard_dim(rule.weight)
         input_dim, grad_dim = (None, None) if dim is None else rule.splits[dim]
         input_B = _local_part(input_B, input_dim) if rule.needs_input else input_B
-        per_sample = LocalView().gradient(rule, input_B, _local_part(grad_B, grad_dim), size)
+        per_sample = self.local.gradient(rule, input_B, _local_part(grad_B, grad_dim), size)
         if dim == 0 and isinstance(per_sample, EmbeddingGradient):
             return per_sample.slice_rows(tp_indices(per_sample.num_rows, self.mesh))
         return per_sample

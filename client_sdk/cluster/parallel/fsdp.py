@@ -16,6 +16,7 @@ from ....errors import ConfigError
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
 from .compression import CastingReduceScatter
+from .vmap_hooks import hooks_outside_vmap
 
 
 def apply_fsdp(
@@ -45,8 +46,9 @@ def apply_fsdp(
     def shard(unit: nn.Module) -> None:
         for part in _find_other_dtypes(unit, users):
             shard(part)
-        unit.register_forward_hook(_clone_views)
-        fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
+        with hooks_outside_vmap(unit):
+            unit.register_forward_hook(_clone_views)
+            fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
 
     for unit in units:
         parameters = list(unit.parameters())
@@ -56,7 +58,8 @@ def apply_fsdp(
         shard(part)
     # Return float32 to the loss or the next stage, to match training with autocast alone.
     policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32)
-    fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
+    with hooks_outside_vmap(module):
+        fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
     materialize(module, torch.device(mesh.devices.device_type), frozen)
 
 

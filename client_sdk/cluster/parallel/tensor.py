@@ -16,8 +16,10 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
 from torch.distributed.tensor.parallel import PrepareModuleOutput, SequenceParallel, parallelize_module
 
 from ....errors import ConfigError
+from ...dpsgd.vmap.group import get_mapping_group
 from ..model.meta_init import is_placeholder
 from .tensor_plan import COLWISE, HEAD_COUNTS, Style, TensorPlan, output_dim, unwrap_adapter
+from .vmap_hooks import call_outside_vmap
 
 SEQUENCE_DIM = 1
 
@@ -41,14 +43,24 @@ class _LayerSharding:
     spread: bool = False
 
     def prepare_input(self, _layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        x = args[0]
-        if not isinstance(x, DTensor):
-            x = DTensor.from_local(x, self.mesh, [self.given], run_check=False)
-        return (x if self.given == self.needed else x.redistribute(placements=[self.needed]), *args[1:])
+        group = get_mapping_group()
+        if group is not None and Shard(SEQUENCE_DIM) in (self.given, self.output):
+            group.refuse("tensor_parallel divides the sequence among the ranks")
+        return (call_outside_vmap(self._distribute_input, args[0]), *args[1:])
 
     def prepare_output(self, layer: nn.Module, _args: Any, output: DTensor) -> Tensor:
-        if self.spread and layer.training:
+        # loss_parallel does not know the operations to which vmap reduces the cross-entropy.
+        if self.spread and layer.training and get_mapping_group() is None:
             return output.redistribute(placements=[Shard(-1)])
+        local: Tensor = call_outside_vmap(self._localise_output, output)
+        return local
+
+    def _distribute_input(self, x: Tensor) -> Tensor:
+        if not isinstance(x, DTensor):
+            x = DTensor.from_local(x, self.mesh, [self.given], run_check=False)
+        return x if self.given == self.needed else x.redistribute(placements=[self.needed])
+
+    def _localise_output(self, output: DTensor) -> Tensor:
         local = output.redistribute(placements=[self.output]).to_local().contiguous()
         # Autograd forbids in-place changes to this view, and FSDP2 cannot hook it.
         return local.clone() if local._is_view() else local

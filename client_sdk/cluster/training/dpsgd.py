@@ -24,6 +24,7 @@ from ...dpsgd.losses import Losses
 from ...dpsgd.ranks import Ranks
 from ...dpsgd.step import DpSgd
 from ...dpsgd.tuning.step import RoundTuning
+from ...dpsgd.vmap.group import get_mapping_group
 from ...people.identifiers import People
 from ...task import DpSgdParameters
 from ...tasks.huggingface.independence import clamps_in_float16
@@ -32,7 +33,7 @@ from ...training.loading import CPU, Batches
 from ..collective_errors import run_on_rank_0
 from ..model.meta_init import build_on_meta
 from ..model.randomness import seed_process
-from ..parallel.dp_clipping import ShardedClipper
+from ..parallel.dp_clipping import ShardedClipper, ShardedVmapClipper
 from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
@@ -148,6 +149,9 @@ class RankRunner(Runner):
     def build_clipper(self, model: nn.Module) -> Clipper:
         return ShardedClipper(model, self._mesh) if self.is_sharded else super().build_clipper(model)
 
+    def build_vmap_clipper(self, model: nn.Module) -> Clipper:
+        return ShardedVmapClipper(model, self._engine) if self.is_sharded else super().build_vmap_clipper(model)
+
     @contextmanager
     def context(self, seed: int, device: torch.device) -> Iterator[None]:
         seed_process(seed, device)
@@ -171,6 +175,8 @@ class RankRunner(Runner):
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
         with self._engine.forward_context():
+            if get_mapping_group() is not None:  # the clipper has called the engine
+                return losses(self.model, batch, size)
             values = self._engine.call(lambda model: losses(model, batch, size))
         return values.full_tensor() if isinstance(values, DTensor) else values
 

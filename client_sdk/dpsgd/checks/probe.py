@@ -35,6 +35,7 @@ from ..hooks import UnbatchableError, force_eager
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics, local_values
 from ..sampling import concatenate, group_by_shape
+from ..vmap_clipper import VmapClipper
 from .digests import hash_module, hash_rows, hash_shards
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
@@ -56,6 +57,10 @@ class Runner:
     def build_clipper(self, model: nn.Module) -> Clipper:
         """Return the batched clipper."""
         return GhostClipper(model)
+
+    def build_vmap_clipper(self, model: nn.Module) -> Clipper:
+        """Return the clipper for passes under ``vmap``."""
+        return VmapClipper(model)
 
     @contextmanager
     def context(self, seed: int, device: torch.device) -> Iterator[None]:

@@ -22,7 +22,6 @@ from ..failures import log_locally
 from ..fallback import watch_loops
 from ..losses import Losses
 from ..model_state import has_statistics
-from ..vmap_clipper import VmapClipper
 from .probe import Probe, Runner, open_probe
 from .vmap_trial import find_vmap_obstacle
 
@@ -109,7 +108,8 @@ def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losse
     digest = probe.hash_inputs()
     if not runner.any(digest not in losses.verdicts):
         writes_frozen, name, reason = losses.verdicts[digest]
-        return ClippingPath(VmapClipper if name == VMAP else runner.build_clipper, at_once, writes_frozen, name, reason)
+        build = runner.build_vmap_clipper if name == VMAP else runner.build_clipper
+        return ClippingPath(build, at_once, writes_frozen, name, reason)
     losses.verdicts.clear()
     if probe.is_usable:
         _warn_of_changes(runner.model, probe, losses)
@@ -126,11 +126,12 @@ def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses,
     if at_once == 1:
         build = SingleExampleClipper if reason and not runner.is_sharded else runner.build_clipper
         return ClippingPath(build, 1, writes_frozen, LOOP, "examples_at_once or the free memory allows no more")
-    obstacle: str | None = f"the model is sharded, and {reason}"
-    if not runner.is_sharded and runner.any(bool(reason or looped)):
+    obstacle = None
+    if runner.any(bool(reason or looped)):
         obstacle = find_vmap_obstacle(runner, losses, data, probe.state)
         if not runner.any(obstacle is not None):
-            return ClippingPath(VmapClipper, at_once, writes_frozen, VMAP, reason or "a layer has no batched rule")
+            reason = reason or "a layer has no batched rule"
+            return ClippingPath(runner.build_vmap_clipper, at_once, writes_frozen, VMAP, reason)
     if reason is None:
         return ClippingPath(runner.build_clipper, at_once, writes_frozen, BATCHED, "independence is known or declared")
     build = runner.build_clipper if runner.is_sharded else SingleExampleClipper

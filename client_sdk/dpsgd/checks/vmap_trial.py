@@ -20,7 +20,6 @@ from ..losses import Losses
 from ..model_state import ModelState
 from ..vmap.group import UnbatchableError, open_group
 from ..vmap.stacks import stack
-from ..vmap_clipper import VmapClipper
 from ..vmap_forward import forward_apart
 from .index_bounds import check_indices
 from .passes import read_templates
@@ -37,7 +36,7 @@ def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: Mod
         try:
             with runner.context(0, data.device), torch.enable_grad(), warnings.catch_warnings(action="ignore"):
                 forward = partial(forward_apart, runner, losses, batch, [0] * size, data.device)
-                return VmapClipper(runner.model)(forward, size, _BOUND)
+                return runner.build_vmap_clipper(runner.model)(forward, size, _BOUND)
         finally:
             state.restore()
 
@@ -56,14 +55,15 @@ def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: Mod
         return None
 
     with suppress(CannotLearn):
-        for load in (load for template in read_templates(data) for load in template.list_singles()):
+        for load in (load for template in read_templates(data, runner.any) for load in template.list_singles()):
+            is_finite = False
             try:
                 single = load()
                 with check_indices(data.device):
                     alone = clip(map_batch(copy.deepcopy, single), 1)
+                is_finite = bool(alone.norms_B.isfinite().all())
             except Exception as error:  # noqa: BLE001  (the task may reject these values)
                 release_frames(error)
-                continue
-            if alone.norms_B.isfinite().all():
+            if not runner.any(not is_finite):
                 return compare(single, alone)
     return "no synthetic example suits the task, so the memory of a group is unknown"

@@ -59,6 +59,14 @@ def get_group() -> ExampleGroup | None:
     return _current.get()
 
 
+def get_mapping_group() -> ExampleGroup | None:
+    """Return the group under whose ``vmap`` the caller runs, if any."""
+    group = _current.get()
+    if group is None or not group.is_mapping:
+        return None
+    return group
+
+
 def is_batched(value: Any) -> bool:
     """Return whether a value is a tensor that ``vmap`` holds separately for each example."""
     return isinstance(value, Tensor) and _functorch.is_batchedtensor(value)

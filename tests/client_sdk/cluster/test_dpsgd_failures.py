@@ -30,7 +30,9 @@ def on_cluster(home, layout, **parameters):
     [
         ("dp", True, FAULTS),
         ("shard", True, FAULTS[:-1]),  # an odd number of examples leaves one replica idle, with the first as filler
-        ("shard", False, FAULTS[::-1][:-1]),
+        ("shard", False, (*FAULTS[::-1][:-1], "hook", "hook")),
+        ("tp", False, ("hook", *FAULTS)),
+        ("shard-tp", False, ("forward", "hook", "read", "backward")),
         ("tp", True, ("forward", "read", "dtype", "backward")),  # a sharded cross-entropy accepts any label
         ("shard-tp", True, ("read", "collate", "forward", "backward")),
     ],

@@ -12,6 +12,8 @@ from foedus.client_sdk.cluster.training.dpsgd import RankRunner, build_rank_dp_s
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.learnability import require_learnable
 from foedus.client_sdk.dpsgd.checks.passes import open_passes, trial_mode
+from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU
@@ -38,17 +40,32 @@ def disable_dropout(module):
 
 
 def compare(name, layout):
-    """Return the relative error of the ranks' clipped sum. The checks run with dropout, and the sums without it."""
+    """Return the larger relative error of the ranks' clipped sums, with only a loss and with ``example_losses``.
+
+    Under ``vmap``, an example has the dropout masks of one process. The batched path draws others.
+    """
     task = ALL[name].task(ALL[name].draw(COUNT, 0))
     data = task.training_batches(JOB, CPU, private=True)
     model = parallelize_model(task, make_mesh(layout, "cpu"), ClusterSettings(), None, CPU, data.batch(range(2)))
     runner = RankRunner(model)
     with trial_mode(runner, data):
         require_learnable(open_passes(runner, task.private_losses, data))
+    plain = replace(task, example_losses=None)
+    default = build_rank_dp_sgd(model, plain, data, JOB.seed, TERMS, None)
+    if not isinstance(default.clipper, VmapClipper):
+        return choose_path(runner.model, data, plain.private_losses, None, runner).reason
+    error = find_error(default, plain, task.fresh(), data)
+    if task.example_losses is None:
+        return error
     disable_dropout(runner.model)
-    found = build_rank_dp_sgd(model, task, data, JOB.seed, TERMS, None).sum_first_step()
-    alone = replace(task, example_losses=None, examples_at_once=1)
-    expected = TaskDpSgd(alone).build(TERMS, JOB, disable_dropout(task.fresh()), data, None).sum_first_step()
+    declared = build_rank_dp_sgd(model, task, data, JOB.seed, TERMS, None)
+    return max(error, find_error(declared, plain, disable_dropout(task.fresh()), data))
+
+
+def find_error(method, task, module, data):
+    """Compare with plain autograd on one example at a time, in one process."""
+    found = method.sum_first_step()
+    expected = TaskDpSgd(replace(task, examples_at_once=1)).build(TERMS, JOB, module, data, None).sum_first_step()
     found, expected = (torch.cat([sums[key].flatten() for key in expected]) for sums in (found, expected))
     return float((found - expected).norm() / expected.norm())
 
