@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...dpsgd.encoder_cache.store import OutputStore
 from ..mesh import Mesh
@@ -13,6 +13,9 @@ from .heartbeat import RankHeartbeat
 from .job_folder import JobFolder, LocalJob
 from .membership import Generation
 from .processes import RankEnv
+
+if TYPE_CHECKING:  # a rank joins its group before it imports the code for training
+    from ..state.resident_model import ResidentModel
 
 
 class RestartNeeded(Exception):
@@ -28,6 +31,8 @@ class ResidentState:
         num_global_hooks: Number of global module and optimizer hooks after the first job had loaded its task.
         mesh: The mesh, whose process groups are costly to create.
         base: The frozen tensors.
+        model: The task and the model of the previous job, if the current one has the same ``round_key``.
+        round_key: All that a private round's task and model depend on, or None in other jobs.
         encoder_outputs: The outputs of frozen encoders that DP-SGD has cached.
         verdicts: The results of DP-SGD's probe and of its trial of class weights, for the latest run.
         history: The training monitor's state.
@@ -38,6 +43,8 @@ class ResidentState:
     num_global_hooks: int = 0
     mesh: Mesh | None = None
     base: ResidentBase = field(default_factory=ResidentBase)
+    model: ResidentModel | None = None
+    round_key: object = None
     encoder_outputs: OutputStore | None = None
     verdicts: dict[str, tuple[Any, Any]] = field(default_factory=dict)
     history: MonitorHistory = field(default_factory=MonitorHistory)

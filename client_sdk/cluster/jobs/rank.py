@@ -25,7 +25,6 @@ import torch.distributed as dist
 
 from ....core import logs
 from ....core.class_names import use_labels
-from ....core.memory import trim_heap
 from ....core.parameters import use_parameters
 from ...data_rules import use_data_rules
 from ...source.importer import unload_tasks
@@ -37,7 +36,7 @@ from ..elastic.processes import RankEnv
 from ..elastic.rank import RankContext, ResidentState
 from ..elastic.restarts import classify_failure
 from ..elastic.store import STORE_LOST, join_store
-from .isolation import forget_job
+from .isolation import begin_job, end_job
 
 log = logging.getLogger("foedus.client_sdk.cluster.jobs.rank")  # this module runs as __main__
 
@@ -70,7 +69,7 @@ def run_rank(path: Path, perform: Callable[[RankContext], None]) -> NoReturn:
         while True:
             heartbeat.begin_job(local.job.number)
             perform(RankContext(env, generation, local, JobFolder(local.files or path), heartbeat, resident))
-            _release_job()
+            end_job(resident)
             dist.barrier()
             resident.num_jobs += 1
             control.mark_done(env.generation, local.job.number)
@@ -92,16 +91,6 @@ def _init_process_group(control: ControlStore, env: RankEnv, timeout_seconds: fl
         world_size=env.world_size,
         timeout=timedelta(seconds=timeout_seconds),
     )
-
-
-def _release_job() -> None:
-    """Return the memory of the job's model, optimizer, activations and data, and flush the task's output."""
-    forget_job()
-    gc.collect()  # hooks and optimizers keep a model alive in reference cycles
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.empty_cache()
-    trim_heap()
-    sys.stdout.flush()
 
 
 def _wait_for_job(folder: JobFolder, previous: int, heartbeat: RankHeartbeat) -> LocalJob:
@@ -153,6 +142,7 @@ def dispatch_job(rank: RankContext) -> None:
     from ...tasks.torch_classes import use_declared_names
     from ..model.meta_init import MetaTensorsKept
 
+    begin_job(rank)
     match rank.local.job.kind:
         case "probe":
             from .probe import run_probe_job as work
@@ -182,6 +172,7 @@ def dispatch_job(rank: RankContext) -> None:
     ):
         with suppress(MetaTensorsKept):
             return work(rank)
+        rank.resident.model = None
         unload_tasks()
         return work(rank)
 

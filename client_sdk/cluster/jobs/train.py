@@ -39,6 +39,7 @@ from ..parallel.sharded import ShardedModel
 from ..parallel.tensor_check import TensorParallelConfig, find_tp_config
 from ..state.model_io import write_trained
 from ..state.resident_base import identify_base
+from ..state.resident_model import ResidentModel
 from ..state.shard_map import ShardMap
 from ..training.dpsgd import build_rank_dp_sgd
 from ..training.evaluation import evaluate
@@ -141,8 +142,6 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         parameters, tuning = read_privacy(rank, training_job, plan.num_examples)
     if tuning is not None:
         training_job, plan = tuning.job, replace(plan, num_steps=parameters.steps if parameters.trains else 0)
-        if select_private_training(parameters.privacy).replaces_optimizer:
-            task = replace(task, optimizer=None)
     training_job = apply_schedule(task.recipe, training_job, plan.num_steps, plan.num_examples)
     size = micro_batch_size(settings, job.layout, training_job.training.batch_size)
     sample = load_sample_batch(task, data, size)
@@ -231,15 +230,30 @@ def load_model(
     received: ModelFile | None,
 ) -> tuple[ShardedModel, ShardMap]:
     """Parallelise the task's model and load the received weights, apart from the frozen ones that the ranks hold."""
-    base = rank.resident.base
-    base.select(run_on_rank_0(lambda: identify_base(received) if received else "", "reading the received model"))
+    resident = rank.resident
+    if resident.model is not None:
+        model, layout = resident.model.model, resident.model.layout
+    else:
+        model, layout = _build_model(rank, task, device, examples, received)
+        if resident.round_key is not None:
+            resident.model = ResidentModel(task, model, layout)
+    if training is not UNTRAINED:
+        job = rank.local.job
+        if job.tuning is not None and select_private_training(job.tuning.terms.privacy).replaces_optimizer:
+            task = replace(task, optimizer=None)
+        model = add_optimizers(model, task, training, private=job.privacy is not None)
+    return model, load_weights(model, layout, received, resident.base)
+
+
+def _build_model(
+    rank: RankContext, task: TorchTask, device: torch.device, examples: Data, received: ModelFile | None
+) -> tuple[ShardedModel, Layout]:
+    identity = run_on_rank_0(lambda: identify_base(received) if received else "", "reading the received model")
+    rank.resident.base.select(identity)
     expected = run_on_rank_0(lambda: received.layout if received else None, "reading the received model")
     module = build_module(rank, task, expected)
     layout = module_to_layout(module)
-    model = parallelize(rank, task, device, module, examples)
-    if training is not UNTRAINED:
-        model = add_optimizers(model, task, training, private=rank.local.job.privacy is not None)
-    return model, load_weights(model, layout, received, base)
+    return parallelize(rank, task, device, module, examples), layout
 
 
 def build_module(rank: RankContext, task: TorchTask, expected: Layout | None) -> nn.Module:

@@ -79,6 +79,27 @@ def test_tuned_sums_for_shared_noise_are_those_of_one_process(on_cluster, layout
         np.testing.assert_allclose(found.statistics.sum_D, expected.statistics.sum_D, atol=1e-4)
 
 
+@pytest.mark.parametrize("layout", ["dp", "shard", "tp"])
+def test_private_rounds_reuse_the_task_and_the_model_and_match_one_process(on_cluster, tmp_path, layout):
+    task = on_cluster(cluster_tuning_cases.make_counted_task, layout, folder=str(tmp_path))
+    model = task.initial(1)
+
+    def train(round, run="r"):
+        job = replace(make_job(task, round), run=run)
+        job = replace(job, broadcast={name: values / round for name, values in job.broadcast.items()})
+        found, expected = (one.train_privately(model, job).model for one in (task, task.task))
+        np.testing.assert_allclose(found.trainable_D, expected.trainable_D, atol=1e-5)
+        return found, set(take_notes(tmp_path, "built")) - {"worker"}
+
+    assert train(1)[1] == {"0", "1"}
+    for round in (2, 3, 4):
+        before = model
+        model, builders = train(round)
+        assert not builders
+        assert np.abs(model.trainable_D - before.trainable_D).max() > 1e-3
+    assert train(2, run="other")[1] == {"0", "1"}
+
+
 @pytest.mark.sample
 def test_shared_noise_refuses_the_own_optimizer_of_a_cluster_task(on_cluster):
     with pytest.raises(ConfigError, match="its own optimizer"):

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from cluster_cases import BY_SEQUENCE, CPU, whole_state
 from cluster_linear_cases import STACKS, stack
+from cluster_private_task import note
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
@@ -56,6 +57,13 @@ def make_task(model="deep", per_person=False):
         task = replace(cluster_models.task(model, NUM), tensor_parallel=BY_SEQUENCE)
     task = Noiseless(**{field.name: getattr(task, field.name) for field in fields(task) if field.init})
     return replace(task, person=lambda example: int(example[0][0] * 4)) if per_person else task
+
+
+def make_counted_task(folder):
+    """The task notes each of its loads and each build of its model."""
+    note(folder, "built", 0)
+    task = make_task()
+    return replace(task, model=lambda: note(folder, "built", 1) or task.model())
 
 
 def make_job(task, round):
