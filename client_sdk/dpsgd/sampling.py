@@ -30,7 +30,7 @@ from ..training.loading import CPU, Load
 from ..training.rng import read_python_generators, seed_everything, seed_torch
 from ..training.schedule import Indices
 from ..training.trainer import Batches
-from .stacking import gather_batch, is_stacking, stack_examples
+from .stacking import gather_batch, gather_examples, is_stacking, stack_examples
 from .vmap.group import is_dense
 from .vmap.stacks import list_stackable, stack
 
@@ -107,7 +107,9 @@ class _Loader:
             return self._group(members, self._call_seeded(lambda index: host.load([index]), members))
         batch = gather_batch(host, part)
         if batch is None:
-            examples = self._call_seeded(partial(read_example, host.examples), members)
+            examples = gather_examples(host.examples, part)
+            if examples is None:
+                examples = self._call_seeded(partial(read_example, host.examples), members)
             batch = stack_examples(host, examples)
             if batch is None or (self.vmap and not all(map(is_dense, batch_leaves(batch)))):
                 singles = [one if isinstance(one, Exception) else _attempt(host.collate, [one]) for one in examples]

@@ -46,6 +46,21 @@ def gather_batch(data: Batches, indices: Indices) -> Any:
         return None
 
 
+def gather_examples(dataset: Any, indices: Indices) -> list[Any] | None:
+    """Return the examples of a list or tuple, also through ``Subset``, or None for other data and for a bad index.
+
+    Reading them runs none of the task's code, so they need no random seeds.
+    """
+    try:
+        while _reads_like(dataset, Subset):
+            dataset, indices = dataset.dataset, _look_up(dataset.indices, indices)
+        if type(dataset) not in (list, tuple):
+            return None
+        return [dataset[index] for index in indices.tolist()]
+    except (TypeError, IndexError):
+        return None
+
+
 def _gather_collated(dataset: Any, collate: Collate, indices: Indices) -> Any:
     if collate is default_collate:
         return _gather_columns(dataset, indices)

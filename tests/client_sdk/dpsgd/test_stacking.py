@@ -5,7 +5,7 @@ import pytest
 import torch
 from foedus import split_records
 from foedus.client_sdk.dpsgd.sampling import micro_batches
-from foedus.client_sdk.dpsgd.stacking import gather_batch
+from foedus.client_sdk.dpsgd.stacking import gather_batch, gather_examples
 from foedus.client_sdk.people.columns import CollateWithoutPerson
 from foedus.client_sdk.training.class_numbers import RenumberingCollate
 from foedus.client_sdk.training.loading import CPU, Batches
@@ -57,6 +57,20 @@ def load_and_compare(dataset, collate=default_collate):
 def test_tensors_are_gathered_through_wrappers(dataset, collate):
     assert gather_batch(Batches(dataset, 4, collate, CPU), SAMPLE) is not None
     assert load_and_compare(dataset, collate) == []
+
+
+def test_only_plain_lists_are_read_without_seeds():
+    class Augmented(list):
+        def __getitem__(self, index):
+            return torch.rand(2, 3), 0
+
+    rows = list(zip(X, Y, strict=True))
+    for dataset in (rows, Subset(Subset(tuple(rows), range(99, 0, -2)), np.arange(40)[::-1])):
+        assert gather_examples(dataset, SAMPLE) is not None
+        assert load_and_compare(dataset) == []
+    assert gather_examples(Augmented(rows), SAMPLE) is None
+    assert gather_examples(Shifted(rows, range(50)), SAMPLE) is None
+    assert load_and_compare(Subset(rows, [0, 1, 2, 100, 4, 5, 6, 7])) == [3]
 
 
 def test_a_batch_of_split_records_is_gathered_as_a_copy():
