@@ -24,13 +24,12 @@ CASES = [
     ("t5", FSDP, False),
     ("stepper", FSDP, True),
     ("gpt2", TP, False),
+    ("llama", TP, False),
     ("qwen3", TP, True),
     ("opt+lora", TP, True),
     ("llama-tied", BOTH, True),
 ]
 CASES_PER_LAUNCH = 4  # they share the ranks' start-up, and also one time limit
-# FSDP2's and DTensor's own autograd functions hide that T5's position bias is shared, and that OPT flattens its tokens.
-ONE_AT_A_TIME = {"t5", "opt+lora"}
 
 
 def tolerance(name):
@@ -159,7 +158,7 @@ def check_ranks(name, layout, declared=True):
     results = launched(layout, tuple(alike[start : start + CASES_PER_LAUNCH]))
     for error, at_once in results[name, layout, declared]:
         assert error < tolerance(name)
-        assert at_once == (AT_ONCE if declared and name not in ONE_AT_A_TIME else 1)
+        assert at_once == AT_ONCE
 
 
 @pytest.mark.parametrize("name", hf.NAMES)
