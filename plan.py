@@ -625,6 +625,22 @@ _TrainingKey = Literal["steps", "batch_size", "learning_rate", "clip_norm"]
 TunedKey = Literal[_TrainingKey, "rounds", "evaluation", "distance", "proximal_scale"]
 
 
+class HeadSchedule(Settings):
+    """The values that replace the plan's if the run trains only the model's head. Submission fills them in.
+
+    Attributes:
+        rounds: Replaces ``rounds``.
+        steps: Replaces ``training.steps``.
+        evaluate_every: Replaces ``evaluation.every``.
+        rule_parameters: Replaces ``aggregator.parameters``.
+    """
+
+    rounds: PositiveInt
+    steps: PositiveInt | None
+    evaluate_every: Annotated[int, Field(ge=0)]
+    rule_parameters: dict[str, bool | int | float | str]
+
+
 class ExamplePrivacy(Settings):
     """Record-level differential privacy by DP-SGD at each site (Abadi et al. 2016, algorithm 1).
 
@@ -650,6 +666,9 @@ class ExamplePrivacy(Settings):
         tuned: For "auto": the keys that are still to be chosen. Defaults to those that the plan does not set.
             Submission adds "distance" if the server is to choose how far all sites move in a round, and
             "proximal_scale" if FedProx's μ is relative to the automatic learning rates.
+        layers: For "auto": what trains in a model that freezes nothing. "auto" trains only the head of a large and
+            deep network if the noise would drown the other layers. "all" and "head" make the choice themselves.
+        head_schedule: Submission adds it if the run may train only the head.
     """
 
     unit: Literal["example"] = "example"
@@ -664,12 +683,14 @@ class ExamplePrivacy(Settings):
     noise: Literal["local", "shared"] = "local"
     tune: Literal["none", "auto"] = "none"
     tuned: tuple[TunedKey, ...] | None = None
+    layers: Literal["auto", "all", "head"] = "auto"
+    head_schedule: HeadSchedule | None = None
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Keep the digests of plans that use no newer key equal to those of releases 0.1.0 and 0.2.0."""
-        defaults: tuple[tuple[str, object], ...] = (("noise", "local"), ("tune", "none"), ("tuned", None))
-        return {key: value for key, value in handler(self).items() if (key, value) not in defaults}
+        defaults = {"noise": "local", "tune": "none", "tuned": None, "layers": "auto", "head_schedule": None}
+        return {key: value for key, value in handler(self).items() if (key, value) not in defaults.items()}
 
     @model_validator(mode="after")
     def _validate_noise_level(self) -> ExamplePrivacy:
@@ -679,6 +700,8 @@ class ExamplePrivacy(Settings):
             raise ValueError('tune = "auto" chooses the noise too: give target_epsilon instead of noise_multiplier')
         if self.tune == "none" and self.tuned is not None:
             raise ValueError('tuned requires tune = "auto"')
+        if self.tune == "none" and (self.layers == "head" or self.head_schedule is not None):
+            raise ValueError('training only the head requires tune = "auto"; otherwise freeze the layers in the task')
         return self
 
     def tunes(self, key: TunedKey) -> bool:
@@ -1392,6 +1415,28 @@ class Plan(_AdaptiveSettings):
     def is_tuned(self) -> bool:
         """True if the settings of DP-SGD are chosen automatically."""
         return isinstance(self.privacy, ExamplePrivacy) and self.privacy.tune == "auto"
+
+    @property
+    def trains_only_head(self) -> bool:
+        """True if the run has settled on the model's head, as in the result of ``with_only_head``."""
+        privacy = self.example_privacy
+        return privacy is not None and privacy.layers == "head" and privacy.head_schedule is None
+
+    def with_only_head(self) -> Plan:
+        """Return the plan with its ``privacy.head_schedule`` applied, or as it is if it has none."""
+        privacy = self.example_privacy
+        if privacy is None or privacy.head_schedule is None or self.algorithm is None:
+            return self
+        schedule = privacy.head_schedule
+        changes = {
+            "rounds": schedule.rounds,
+            "privacy": privacy.model_copy(update={"layers": "head", "head_schedule": None}),
+            "training": self.training.model_copy(update={"steps": schedule.steps}),
+            "evaluation": self.evaluation.model_copy(update={"every": schedule.evaluate_every}),
+            "aggregator": self.aggregator.model_copy(update={"parameters": schedule.rule_parameters}),
+            "algorithm": AlgorithmPlan.model_validate(self.algorithm.model_dump() | {"rounds": schedule.rounds}),
+        }
+        return self.model_copy(update=changes)
 
     @property
     def shares_noise(self) -> bool:

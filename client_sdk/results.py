@@ -21,6 +21,7 @@ from ..core.lookup import resolve_name
 from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, FoedusError, NotFound, RunStateError
 from ..models.card import ModelCard, Table, format_digest, tabulate_classes, write_card
 from ..models.frozen_base import FrozenBase, hash_tensor
+from ..models.head_only import is_head_only_form
 from ..models.modelfile import Model, ModelFile, read_base_name, write_model
 from ..plan import Plan
 from ..planning.epsilon_meaning import explain_for_card
@@ -206,7 +207,7 @@ def export_site_model(
     for name, entry in load(SiteConfig, site.config).tasks.items():
         if record is None or record.task == name:
             task = load_task(entry.entry, entry.parameters, site.path)
-            if task.layout().digest == layout.digest:
+            if task.layout().digest == layout.digest or is_head_only_form(layout, task.layout()):
                 return export(fetched.path, folder, task)
     if any(tensor.name == PREPROCESSING for tensor in layout.tensors):
         return export(fetched.path, folder)

@@ -73,6 +73,15 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: C
     )
 
 
+def format_bytes(num_bytes: float) -> str:
+    """Format a size in decimal units."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if num_bytes < 999.5:
+            return f"{num_bytes:.3g} {unit}"
+        num_bytes /= 1000
+    return f"{num_bytes:,.1f} TB"
+
+
 def format_share(count: int, total: int) -> str:
     """Format a share as a whole percentage, which is 0% or 100% only if it is exact. Without a total, return "-"."""
     if not total:

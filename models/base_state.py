@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from ..errors import BaseUnavailable, ConfigError
 
@@ -27,16 +28,21 @@ class BaseState:
     Attributes:
         sha256: The digest of its extra ``state_dict`` entries and of the insides of its tensor subclasses, or "".
         buffers: The norm and a few projections of each non-persistent buffer of the base, by name.
+        head: If a run has frozen the base of a task that freezes nothing, the path of the layer that still trains.
     """
 
     sha256: str = ""
     buffers: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    head: str = ""
 
     def to_json(self) -> str:
         """Return the fingerprints as JSON, or "" if there are none."""
-        if not self.sha256 and not self.buffers:
+        if not self.sha256 and not self.buffers and not self.head:
             return ""
-        return json.dumps({"sha256": self.sha256, "buffers": self.buffers}, separators=(",", ":"))
+        fields = {"sha256": self.sha256, "buffers": self.buffers}
+        if self.head:
+            fields["head"] = self.head
+        return json.dumps(fields, separators=(",", ":"))
 
     @staticmethod
     def from_json(text: str) -> BaseState:
@@ -50,7 +56,7 @@ class BaseState:
             buffers = {str(name): tuple(map(float, values)) for name, values in fields["buffers"].items()}
             if any(len(values) != 1 + NUM_PROJECTIONS or not math.isfinite(sum(values)) for values in buffers.values()):
                 raise ValueError
-            return BaseState(str(fields["sha256"]), buffers)
+            return BaseState(str(fields["sha256"]), buffers, str(fields.get("head", "")))
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             hint = "write the initial model again with 'foedus task init TASK FILE'"
             raise ConfigError("the model's fingerprints of its frozen base are malformed", hint=hint) from None
@@ -61,7 +67,7 @@ class BaseState:
         A buffer that only one has is not compared, because libraries rename them.
         """
         differs = "the task's frozen base differs from the model's in"
-        if self.sha256 != own.sha256:
+        if self.sha256 != own.sha256 and not self.head:  # that digest is of the model before it was frozen
             return f"{differs} the state beside its tensors, such as quantisation scales"
         for name in sorted(self.buffers.keys() & own.buffers.keys()):
             ours, theirs = self.buffers[name], own.buffers[name]
@@ -83,6 +89,16 @@ def use_base_state(text: str) -> Iterator[None]:
 def get_run_base_state() -> str:
     """Return the argument of ``use_base_state``, or ""."""
     return _run_state.get()
+
+
+def get_run_head() -> str:
+    """Return the path of the only layer that trains, if the run has frozen the others, or else ""."""
+    return _read_head(_run_state.get())
+
+
+@lru_cache(maxsize=8)
+def _read_head(text: str) -> str:
+    return BaseState.from_json(text).head
 
 
 def raise_difference(difference: str) -> None:

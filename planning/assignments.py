@@ -13,6 +13,9 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
     staleness: tuple[int, ...] = ()
     if plan.buffer is not None and plan.mode.hides_updates and work.phase is Phase.TRAIN:
         staleness = tabulate_staleness_weights(plan.buffer)
+    privacy = plan.example_privacy
+    if privacy is not None:  # the model shows what trains
+        privacy = privacy.model_copy(update={"layers": "auto", "head_schedule": None})
     return Assignment(
         work=work,
         run_name=plan.name,
@@ -28,7 +31,7 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
         local_buffers=plan.aggregator.buffers == "local",
         protection=plan.protection,
         examples_per_weight=count_examples_per_weight(plan),
-        privacy=plan.example_privacy,
+        privacy=privacy,
         staleness=staleness,
         evaluation=plan.evaluation if plan.evaluation.protected else None,
         metric=plan.evaluation.metric,

@@ -71,7 +71,7 @@ UNCONDITIONAL = {
     "aggregator": "name f m iterations clip selections coordinates parameters weighting clip_norm reject_norm pre "
     "reference buffers",
     "privacy": "unit clip_norm noise_multiplier target_epsilon delta clipping population mechanism separation noise "
-    "tune tuned",
+    "tune tuned layers head_schedule",
     "server_optimizer": "name learning_rate momentum beta1 beta2 tau",
     "evaluation": "every target",
 }

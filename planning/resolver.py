@@ -17,6 +17,7 @@ from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
 from ..protos.levels import CURRENT, Level, Parties
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
+from .layers import add_head_schedule, plan_head_schedule
 from .notices.committee import check_exposure
 from .notices.compression import check_savings
 from .notices.robustness import check_discarded_updates
@@ -137,8 +138,12 @@ def resolve(
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)
+        head_schedule = None
+        if not running and not size_only:
+            head_schedule = plan_head_schedule(fitted, layout, parties)
         fitted = fit_schedule_to_model(fitted, layout, parties.choices)
         fitted = fitted if size_only else choose_steps(fitted, layout, parties.choices)
+        fitted = add_head_schedule(fitted, head_schedule)
     if calibrate:
         fitted = calibrate_plan(fitted)
     notices = (

@@ -48,11 +48,23 @@ def _describe_training(plan: Mapping[str, Any]) -> str:
         text += f" with {plan['algorithm']['name']}"
     gossip, aggregator = plan["gossip"], plan["aggregator"]
     if gossip and gossip["topology"] != "leader":
-        return f"{text}, combined by gossip ({gossip['topology']})."
+        return f"{text}, combined by gossip ({gossip['topology']}).{_describe_layers(plan)}"
     text += f', combined by the rule "{aggregator["name"]}"'
     if aggregator["f"]:
         text += f", which allows for {aggregator['f']} Byzantine site{'s' * (aggregator['f'] != 1)}"
-    return f"{text}."
+    return f"{text}.{_describe_layers(plan)}"
+
+
+def _describe_layers(plan: Mapping[str, Any]) -> str:
+    privacy = plan["privacy"] or {}
+    if privacy.get("layers") == "head" and "head_schedule" in privacy:
+        return f" Only the model's head trains, which changes the rounds to {privacy['head_schedule']['rounds']}."
+    if privacy.get("layers") == "head":
+        return " Only the model's head trains."
+    if "head_schedule" in privacy:
+        rounds = privacy["head_schedule"]["rounds"]
+        return f" If the noise would drown the other layers, only the head trains, in {rounds} rounds at the same ε."
+    return ""
 
 
 def _get_protection(plan: Mapping[str, Any]) -> str:

@@ -48,6 +48,8 @@ def list_required_levels(settings: Plan | Assignment) -> dict[str, Level]:
         required["support for the schedule of this run"] = max(Level.V0_5, find_rule_level(settings.aggregator))
     if _is_debiased(settings):
         required["support for the clipping of this run"] = Level.V0_6
+    if isinstance(settings, Plan) and _chooses_layers(settings):
+        required["support for the choice of the layers that train"] = Level.V0_6
     return required
 
 
@@ -70,6 +72,11 @@ def has_noise_units(settings: Plan | Assignment) -> bool:
     """Return whether the sites upload their updates in units of their noise."""
     algorithm = settings.algorithm
     return algorithm is not None and algorithm.name == "auto-tune" and "units" in algorithm.options
+
+
+def _chooses_layers(plan: Plan) -> bool:
+    privacy = plan.example_privacy
+    return privacy is not None and (privacy.layers != "auto" or privacy.head_schedule is not None)
 
 
 def _is_debiased(settings: Plan | Assignment) -> bool:

@@ -34,7 +34,7 @@ class Choices:
     Attributes:
         recipe: Version of the automatic DP-SGD settings. Version 2 adds unequal steps and updates in units of the
             noise. Version 3 adds the observed model structure and a scaled proximal term. Version 4 removes the bias
-            of clipping.
+            of clipping, and may train only the head.
         short_rounds: Whether the automatic schedule has many short rounds instead of six long ones.
         rule_version: Version of the rule "agreement", or 0 without that rule.
         favours_last: Whether the last evaluation gets the largest share of the metrics' privacy budget.
@@ -65,6 +65,10 @@ class Choices:
 
     @property
     def is_debiased(self) -> bool:
+        return self.recipe >= 4
+
+    @property
+    def chooses_layers(self) -> bool:
         return self.recipe >= 4
 
 

@@ -656,6 +656,19 @@ class ReviewRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class LayerReport:
+    """A site's part in the choice of what a run trains; see ``planning.layers``.
+
+    Attributes:
+        head: The path of a linear layer that the site can train alone, or "".
+        is_drowned: Whether the noise would drown the gradients of the other layers, if all sites had this one's size.
+    """
+
+    head: str = ""
+    is_drowned: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class StudyReview:
     """A site's review of a whole run.
 
@@ -669,6 +682,8 @@ class StudyReview:
         numbering: How the site's class numbers relate to the run's; see ``client_sdk.class_numbering``.
         code: The code that was reviewed.
         structure: The encoded model structure that the rehearsal has observed; see ``models.structure``.
+        layers: The site's part in the choice of what trains.
+        training_seconds: The site's computing time for the run's training, as a power of two, or 0 if unknown.
     """
 
     run: str
@@ -682,6 +697,8 @@ class StudyReview:
     numbering: str = ""
     code: TaskCode | None = None
     structure: str = ""
+    layers: LayerReport = LayerReport()
+    training_seconds: int = 0
 
     @property
     def accepts(self) -> bool:

@@ -67,6 +67,7 @@ from .messages import (
     InlineReceipt,
     InlineUpdate,
     KeysInUse,
+    LayerReport,
     LedgerReceipt,
     LedgerState,
     Outcome,
@@ -573,6 +574,8 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
         notes=tuple(map(printable, message.notes[:MAX_OBJECTIONS])),
         numbering=message.numbering,
         structure=message.structure if re.fullmatch(ENCODING, message.structure) else "",
+        layers=LayerReport(printable(message.layers.head), message.layers.is_drowned),
+        training_seconds=message.training_seconds,
         code=code_from_pb(message.code) if message.HasField("code") else None,
     )
 

@@ -20,6 +20,7 @@ from ..core.class_names import use_labels
 from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..errors import ConfigError
+from ..models.head_only import use_form
 from ..models.modelfile import Model
 from ..plan import Evaluation, Plan
 from ..planning.notices.evaluation import EXACT_METRICS
@@ -48,7 +49,11 @@ class Reporter:
         if not self._plan.leaves_metric_noise_open:
             return history
         if self._reported is None:
-            with use_labels(history.model.layout.labels), use_parameters(self._plan.training.parameters):
+            with (
+                use_labels(history.model.layout.labels),
+                use_parameters(self._plan.training.parameters),
+                use_form(history.model.layout),
+            ):
                 self._reported = add_labels(self._evaluate(history), history.model.layout.labels)
             self._ledgers = {}
         return self._reported

@@ -23,6 +23,7 @@ from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..errors import RoundFailed
 from ..models.base_state import raise_difference
+from ..models.head_only import thaw_body, use_form
 from ..models.modelfile import Model
 from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning, selects_tuning
 from ..planning.check.traffic import estimate_round_traffic
@@ -46,6 +47,7 @@ from .history import History, Round
 from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
 from .inprocess.loop import run_rounds
+from .layers import settle_layers
 from .ledger import describe_spent_privacy
 from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
@@ -166,7 +168,8 @@ def run(
     admitted = select_sites(plan, tasks)
     initial = _prepare_initial(plan, next(iter(admitted.values())), initial)
     spec = resolve_for_tasks(plan, tasks, initial)
-    plan, outline = spec.plan, spec.require_round()
+    spec.require_round()
+    plan = spec.plan
     runtime = choose_runtime(plan, fleet)
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
@@ -175,13 +178,17 @@ def run(
         log_warnings(row_notices)
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
-    with use_labels(labels):
+    if runtime is not Runtime.LOCAL_FEDERATION:  # whose server makes the choice
+        with use_labels(labels):
+            spec, initial = settle_layers(spec, admitted, initial)
+        plan = spec.plan
+    with use_labels(labels), use_form(initial.layout):
         spec = report_doubts(spec, admitted)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:
         plain = initial.with_labels(()).with_base_state("")  # as a server stores it
-        with use_labels(labels):
+        with use_labels(labels), use_form(initial.layout):
             history = _run_in_process(plan, admitted, plain, runtime, fleet, vectorised)
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
@@ -191,7 +198,7 @@ def run(
         notices += label_notices
         notices += describe_emulation(plan)
         if plan.mode.hides_updates and fleet is None:  # a fleet's links have carried the plain updates
-            history = _count_secure_uploads(history, outline)
+            history = _count_secure_uploads(history, spec.require_round())
     if fleet is None:
         notices += describe_idle_keys(plan, runtime)
     if history.personal_models and any(getattr(task, "shares_test_set", False) for task in admitted.values()):
@@ -216,6 +223,7 @@ def _run_in_process(
 def _prepare_initial(plan: Plan, task: Task, initial: Model | None) -> Model:
     if initial is None:
         return task.initial(plan.seed)
+    initial = thaw_body(initial, task.layout())  # each run makes its own choice
     initial.layout.require(task.layout(), f"task {task.name!r}")
     if initial.base is None:
         return initial

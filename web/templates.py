@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from ..core.extras import explain_imports
-from ..core.output import escape, format_share, format_time
+from ..core.output import escape, format_bytes, format_share, format_time
 
 with explain_imports():
     import jinja2
@@ -35,15 +35,6 @@ def make_environment(package: str, folder: str = ".", *, also: str = "") -> jinj
 def format_number(value: float) -> str:
     """Format a count in full, and any other number with four significant digits."""
     return f"{value:,}" if isinstance(value, int) else f"{value:.4g}"
-
-
-def format_bytes(num_bytes: float) -> str:
-    """Format a size in decimal units."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if num_bytes < 999.5:
-            return f"{num_bytes:.3g} {unit}"
-        num_bytes /= 1000
-    return f"{num_bytes:,.1f} TB"
 
 
 def format_duration(seconds: float) -> str:

@@ -138,6 +138,13 @@ class PrivateTraining:
         """Return the number of trainable values whose noise can keep the model from learning."""
         return layout.num_trainable
 
+    def compare_noise(self, terms: DpSgdParameters, num_values: int, num_sites: int) -> float:
+        """Return the norm of the noise in the run's mean gradient, in clip norms, if all sites have these terms."""
+        averaged = terms.steps * self.num_training_rounds * num_sites
+        if self.privacy is not None and self.privacy.noise == "shared":
+            averaged *= num_sites
+        return terms.noise_multiplier / terms.batch_size * math.sqrt(num_values / averaged)
+
     def calibrate(self, num_units: int, round: int) -> DpSgdParameters:
         """Return a round's parameters for a dataset size. Their ``events`` are the round's privacy cost.
 

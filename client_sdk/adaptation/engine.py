@@ -13,6 +13,8 @@ import numpy as np
 
 from ...core.class_names import use_labels
 from ...errors import ConfigError
+from ...models.base_state import BaseState
+from ...models.head_only import match_form, use_form
 from ...models.modelfile import Model
 from ...planning.tabular.model import read_class_names
 from ..tabular.task import TabularTask
@@ -60,7 +62,7 @@ def open_learner(task: Task, model: Model) -> Learner:
 
 def evaluate(task: Task, model: Model) -> SiteEvaluation:
     """Score a model on the held-out set; raise ConfigError if there is none."""
-    with use_labels(model.layout.labels):
+    with use_labels(model.layout.labels), use_form(model.layout):
         scores = _score_held_out(open_learner(task, model), {FEDERATED: model})
         if not scores:
             raise ConfigError(f"task {task.name!r} has no held-out records", hint="give the task a test_data")
@@ -99,9 +101,10 @@ def adapt(
     max_trainings: int | None = None,
 ) -> Adaptation:
     """Adapt a model; see ``adapt_site_model``. Training alone starts from ``initial``, by default the task's own."""
-    with use_labels(federated.layout.labels):
+    with use_labels(federated.layout.labels), use_form(federated.layout):
         learner = open_learner(task, federated)
         if initial is not None:
+            initial = match_form(initial, federated)
             federated.layout.require(initial.layout, "the initial model")
         initial = replace(initial or learner.build_initial(seed), layout=federated.layout, frozen=federated.frozen)
         initial = _add_own_scale(task, initial)
@@ -118,6 +121,8 @@ def adapt(
         else:  # a threshold holds only for a model that has not been trained on the records that set it
             thresholds = {name: _find_threshold(fit, sensitivity, positive) for name, fit in fits.items()}
         comparison = _compare(task, learner, models, chosen, thresholds)
+    if BaseState.from_json(federated.layout.base_state).head:
+        comparison.notes.append("The run trained only the head, and so do the models here, also the one trained alone.")
     if ALONE not in models:
         comparison.notes.append(
             f"No model was trained, because that takes at least {candidates.min_trainings} trainings here."

@@ -14,6 +14,7 @@ from ...core.lookup import resolve_name
 from ...core.parameters import DICTIONARY, use_parameters
 from ...errors import BaseUnavailable, ConfigError, NotFound
 from ...models.card import ModelCard, tabulate_classes, write_card
+from ...models.head_only import use_form
 from ...models.interchange.checkpoint import is_foedus_model
 from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
 from ...planning.tabular import TASK_NAME
@@ -198,6 +199,7 @@ def _open_subject(
         if run and not (file and model.layout.labels):
             model = _add_labels(home, run, model)
         stack.enter_context(use_parameters({key: value for key, value in parameters.items() if value is not None}))
+        stack.enter_context(use_form(model.layout))
         try:
             yield _Subject(task, with_own_base(model, task), run, notes)
         except BaseUnavailable as error:

@@ -19,15 +19,22 @@ from ...algorithms.tuning.run_structure import with_structure
 from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
 from ...errors import ConfigError, FoedusError
+from ...models.head_only import freeze_body, use_form
 from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import DEFAULT_MIN_SITES, Plan
+from ...planning.check.duration import describe_run_cost
+from ...planning.layers import choose_layers, describe_head_only
+from ...planning.outline import count_sites_needed, outline_round
+from ...protos.messages import LayerReport
 from ..algorithm.runner import dp_sgd_parameters, train_model
 from ..algorithm.shared_noise import compute_clipped_sum
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
+from ..tasks.duration import estimate_seconds
+from ..tasks.layer_report import report_layers
 from ..tasks.placement import find_torch_task
 from ..tasks.survey import survey_task
 from .findings import Finding, fail_check
@@ -127,6 +134,42 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
         seed=job_seed(0, 1, "check"),
         algorithm=plan.algorithm,
     )
+    num_sites = num_sites or plan.cohort.count or 0
+    if head := _choose_head(task, plan, job, num_sites):
+        report.add("layers", f"among sites of this size: {describe_head_only(plan, initial.layout, head).text}")
+        plan = plan.with_only_head()
+        initial = freeze_body(initial, head)
+        job = replace(job, training=plan.training, privacy=plan.example_privacy, rounds=plan.rounds)
+        job = replace(job, algorithm=plan.algorithm)
+    with use_form(initial.layout):
+        _check_run(report, task, plan, initial, job, num_sites, seconds)
+        if report.ok and plan.trains:
+            _estimate_cost(report, task, plan, initial.layout, job, num_sites)
+    return report
+
+
+def _choose_head(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> str:
+    """Return the only layer that would train, or "". Raise ConfigError if the plan asks for a head in vain."""
+    layers = LayerReport()
+    with suppress(Exception):  # the check of DP-SGD reports the error
+        layers = report_layers(task, plan, job, num_sites or DEFAULT_MIN_SITES)
+    if plan.example_privacy is None or plan.example_privacy.head_schedule is None:
+        return ""
+    return choose_layers(plan, {"this site": layers}).head
+
+
+def _estimate_cost(report: TaskReport, task: Task, plan: Plan, layout: Layout, job: TrainingJob, sites: int) -> None:
+    try:
+        outline = outline_round(plan, sites or max(DEFAULT_MIN_SITES, count_sites_needed(plan)), layout)
+    except ConfigError:  # it needs the number of sites
+        return
+    with report.attempt("cost"):
+        report.add("cost", describe_run_cost(outline, estimate_seconds(task, job)))
+
+
+def _check_run(
+    report: TaskReport, task: Task, plan: Plan, initial: Model, job: TrainingJob, num_sites: int, seconds: float
+) -> None:
     if job.privacy is not None:
         with report.attempt("DP-SGD"):
             report.dp_sgd = dp_sgd_parameters(task, job)
@@ -139,7 +182,7 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             steps = f"{terms.steps} step{'s' * (terms.steps != 1)}"
             detail = f"{steps} per round with {units}, noise multiplier {terms.noise_multiplier:.3g}"
             report.add("DP-SGD", f"{detail}. {select_private_training(plan).describe()}")
-            report.findings.append(_check_noise(plan, terms, initial.layout, num_sites or plan.cohort.count or 0))
+            report.findings.append(_check_noise(plan, terms, initial.layout, num_sites))
             if getattr(terms, "histograms", None):
                 report.findings.append(_check_columns(terms, initial.layout.num_columns))
     with report.attempt("records"), use_parameters(plan.training.parameters), use_labels(initial.layout.labels):
@@ -167,7 +210,6 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             )
             metrics = ", ".join(f"{name} {value:.4g}" for name, value in measured.metrics.items())
             report.add("evaluation", f"of the initial model: {metrics}" if metrics else "warning: no held-out examples")
-    return report
 
 
 def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
@@ -234,8 +276,7 @@ def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: 
     """Compare the noise in the run's mean gradient with the clip norm, supposing that all sites are like this one."""
     method = select_private_training(plan, plan.rounds)
     sites = num_sites or DEFAULT_MIN_SITES
-    averaged = terms.steps * method.num_training_rounds * sites ** (2 if plan.shares_noise else 1)
-    relative = terms.noise_multiplier / terms.batch_size * math.sqrt(method.count_learning_values(layout) / averaged)
+    relative = method.compare_noise(terms, method.count_learning_values(layout), sites)
     detail = f"{relative:.2g} times as long as a clipped gradient, averaged over the run and {sites} such sites"
     if relative <= DROWNED:
         return Finding("noise", True, detail)

@@ -18,6 +18,7 @@ from ...algorithms.private_training.selection import select_private_training
 from ...core.logs import log_event
 from ...core.memory import trim_heap
 from ...errors import CannotLearn, ConfigError, TaskFailed
+from ...models.base_state import get_run_head
 from ...privacy.events import PoissonSampledGaussian
 from ...privacy.guarantee import Unit
 from ..people.identifiers import People, group_by_person
@@ -197,7 +198,7 @@ class Rehearsals:
 
 
 def _identify(job: TrainingJob) -> tuple[str, str]:
-    return job.run, repr(job.training.parameters)
+    return job.run, repr(job.training.parameters) + get_run_head()
 
 
 def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], Any] | None:

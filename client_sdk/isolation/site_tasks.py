@@ -301,8 +301,9 @@ def call_task(task: SiteTask, call: Call[R], control: Control) -> R:
 def read_layout(task: SiteTask, control: Control, training: LocalTraining | None = None) -> Layout:
     """Return the layout of a task's model. A worker is asked again only if the code or the parameters change."""
     if not isinstance(task, IsolatedTask):
-        return get_layout(task.task, training)
-    key = task.code_sha256 + to_json(training.parameters if training else {})
+        with use_base_state(task.base_state):
+            return get_layout(task.task, training)
+    key = task.code_sha256 + task.base_state + to_json(training.parameters if training else {})
     if (layout := task.layouts.get(key)) is None:
         layout = Layout.from_json(call_task(task, ReadLayout(training), control))
         if len(task.layouts) >= MAX_CACHED_LAYOUTS:

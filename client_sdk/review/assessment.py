@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
+from typing import TypeVar
 
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.logs import log_event
 from ...core.review_rules import TASK_CRASHED
 from ...errors import BudgetExhausted, ConfigError, NotFound, Objection, TaskFailed
+from ...models.base_state import BaseState
 from ...plan import Plan
 from ...planning.outline import count_sites_needed
 from ...planning.ported_training import TrainingChanges, list_changes
 from ...privacy.accounting.accountant import epsilon
-from ...protos.messages import ReviewRequest, StudyProposal, StudyReview
+from ...protos.messages import LayerReport, ReviewRequest, StudyProposal, StudyReview
 from ...protos.objections import AWAITS_APPROVAL, hash_review
 from ..approval import load_policy
 from ..isolation.call import Control, Interrupted
@@ -47,9 +49,19 @@ from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
 from .statistics import review_statistics
-from .task_facts import observe_model, plan_noised_sums, plan_training, read_doubts, read_traits
+from .task_facts import (
+    observe_model,
+    plan_noised_sums,
+    plan_training,
+    read_doubts,
+    read_layers,
+    read_traits,
+    time_training,
+)
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _APPROVAL = Objection(
     AWAITS_APPROVAL,
@@ -114,6 +126,8 @@ class Assessor:
             task = self._survey_data(task, policy, request, control)
             self.budgets.studies.admit_code(run, task.code_sha256)
             task = replace(task, labels=parse_names(message.labels_json))
+            if BaseState.from_json(message.base_state).head:
+                task = replace(task, base_state=message.base_state)
             numbering, conflicts = review_classes(self.budgets.home, task, request, message.best_numbering, control)
             objections += conflicts + review_base(task, plan, message.base_state, control)
             LabelStore(self.budgets.home).save_base_state(run, message.base_state)
@@ -127,7 +141,9 @@ class Assessor:
         answer = replace(answer, code=describe_code(task.code_sha256))
         if review.accepts:
             changes = replace(changes, warnings=read_doubts(task, request, self.site, control) + changes.warnings)
-            answer = replace(answer, structure=self._observe_model(task, request, control))
+            answer = replace(answer, structure=self._describe(observe_model, task, request, control) or "")
+            answer = replace(answer, layers=self._report_layers(task, policy, request, control))
+            answer = replace(answer, training_seconds=self._describe(time_training, task, request, control) or 0)
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:
@@ -266,14 +282,29 @@ class Assessor:
             return TaskTraits()
         return traits if affects_review else TaskTraits(unit=traits.unit)
 
-    def _observe_model(self, task: SiteTask, request: RunRequest, control: Control) -> str:
+    def _report_layers(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> LayerReport:
+        report = self._describe(read_layers, task, request, control) or LayerReport()
+        if not report.head:
+            return report
+        objections = check_policy(policy, replace(request, plan=request.plan.with_only_head()))
+        if any(one.scope == "study" for one in objections):  # as to its number of rounds
+            return replace(report, head="")
+        return report
+
+    def _describe(
+        self,
+        read: Callable[[SiteTask, RunRequest, str, Control], T],
+        task: SiteTask,
+        request: RunRequest,
+        control: Control,
+    ) -> T | None:
         try:
-            return observe_model(task, request, self.site, control)
+            return read(task, request, self.site, control)
         except Interrupted:
             raise
         except Exception as error:  # noqa: BLE001  (the first job reports it before any charge)
             log_event(log, "task_not_described", logging.WARNING, error, task=request.plan.task)
-            return ""
+            return None
 
     def _probe_metrics(self, task: SiteTask, plan: Plan, traits: TaskTraits, control: Control) -> TaskTraits:
         try:

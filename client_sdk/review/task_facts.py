@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from ...algorithms.personalised import find_personal
@@ -12,6 +13,7 @@ from ...planning.outline import outline_round
 from ...privacy.events import Event, event_from_json
 from ...privacy.guarantee import Coverage
 from ...privacy.secagg.client.dp_events import make_example_event
+from ...protos.messages import LayerReport
 from ..algorithm.structure import read_structure
 from ..isolation.call import Call, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, read_layout
@@ -22,6 +24,10 @@ from ..rounds.task_calls import DescribeEvaluation, JobSettings, ListDoubts, Pla
 from ..studies.cost import RunWork, plan_rounds
 from ..studies.review import RunRequest, TaskTraits
 from ..task import Task, job_seed
+from ..tasks.duration import estimate_seconds
+from ..tasks.layer_report import report_layers
+
+_FEWEST_DOUBLINGS, _MOST_DOUBLINGS = 4, 31  # of the seconds that a review states
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +46,48 @@ class ReadStructure(Call[str]):
 
     def perform(self, task: Task, control: Control) -> str:
         return read_structure(task, self.job.to_job(control))
+
+
+@dataclass(frozen=True, slots=True)
+class ReportLayers(Call[LayerReport]):
+    """Return the result of ``report_layers``."""
+
+    plan_json: str
+    job: JobSettings
+    num_sites: int
+
+    def perform(self, task: Task, control: Control) -> LayerReport:
+        return report_layers(task, Plan.model_validate_json(self.plan_json), self.job.to_job(control), self.num_sites)
+
+
+def read_layers(task: SiteTask, request: RunRequest, site: str, control: Control) -> LayerReport:
+    """Return the site's part in the choice of what trains, if the run has yet to make it."""
+    plan = request.plan
+    if not plan.is_tuned or request.rounds_done or request.rounds_trained:
+        return LayerReport()
+    job = _describe_job(plan, request.run, plan.rounds, site, 1)
+    return call_task(task, ReportLayers(plan.model_dump_json(), job, request.num_sites), control)
+
+
+@dataclass(frozen=True, slots=True)
+class EstimateSeconds(Call[float]):
+    """Return the result of ``estimate_seconds``."""
+
+    job: JobSettings
+
+    def perform(self, task: Task, control: Control) -> float:
+        return estimate_seconds(task, self.job.to_job(control))
+
+
+def time_training(task: SiteTask, request: RunRequest, site: str, control: Control) -> int:
+    """Return the seconds for the training of a new run, as a power of two because they grow with the site's size."""
+    plan = request.plan
+    if plan.example_privacy is None or not plan.trains or request.rounds_done or request.rounds_trained:
+        return 0
+    seconds = call_task(task, EstimateSeconds(_describe_job(plan, request.run, plan.rounds, site, 1)), control)
+    if not seconds:
+        return 0
+    return 1 << min(max(round(math.log2(seconds)), _FEWEST_DOUBLINGS), _MOST_DOUBLINGS)
 
 
 def observe_model(task: SiteTask, request: RunRequest, site: str, control: Control) -> str:

@@ -96,9 +96,15 @@ def list_details(terms: Terms, delta: float) -> dict[str, list[str]]:
         return details
     algorithm = f", by {plan.algorithm.name}" if plan.algorithm else ""
     rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"
+    times = "once" if plan.num_evaluations == 1 else f"{plan.num_evaluations} times"
+    head_only = plan.with_only_head()
+    if head_only != plan:
+        rounds += f", or of {head_only.rounds} at the same ε if only the model's head trains"
+    if head_only.num_evaluations != plan.num_evaluations:
+        times += f", or {head_only.num_evaluations} times if only the head trains"
     details["training"] = [f"{algorithm}, in {rounds}"]
     masked = ", masked" if plan.evaluation.is_pooled else ""
-    details["evaluation"] = [masked + (", once" if plan.num_evaluations == 1 else f", {plan.num_evaluations} times")]
+    details["evaluation"] = [f"{masked}, {times}"]
     if plan.split is not None:
         details["split"] = [f": {plan.split.describe_disclosure()}"]
     return details

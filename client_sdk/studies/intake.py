@@ -20,7 +20,7 @@ from .cohorts import announce_cohort
 from .entries import Proposal
 from .history import Histories, History
 from .releases import allow_repeats, describe_repeats
-from .terms import find_increase, is_part_of, read_terms
+from .terms import find_increase, is_part_of, read_terms, trains_only_head
 
 FindCode = Callable[[str], str]  # returns the digest of an installed task's code
 SIGNATURE_DAYS = 30  # for which a statement can start a study at a site
@@ -154,6 +154,9 @@ def _require_visible(history: History, proposal: Proposal) -> None:
     if last.kind != proposal.kind:
         now = "a query" if proposal.kind == "query" else "a run"
         raise ConfigError(f"the server now describes {proposal.run} as {now}")
+    # Each choice may spend the whole ε.
+    if history.disclosures and last.request_json and trains_only_head(last) != trains_only_head(proposal):
+        raise ConfigError(f"the server has changed what study {history.id} trains, after its first result")
     before, after = read_terms(last).query, read_terms(proposal).query
     has_changed_analyses = before and after and (before.analyses or after.analyses) and before.digest != after.digest
     if has_changed_analyses or (len(history.outcomes) > 1 and before != after):
@@ -217,7 +220,7 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
         revised = replace(revised, tabular_json="")
     added = _count_rounds(revised) - _count_rounds(last)
     is_extension = revised.signed_at > last.signed_at or (not revised.signed_at and history.has_ended(last.run))
-    if added > 0 and not is_extension:
+    if added > 0 and asks_for_more and not is_extension:
         reason = f"the server has added {added} rounds that nobody has signed, as it does after a restore"
         revised = replace(revised, reason=reason)
     return replace(

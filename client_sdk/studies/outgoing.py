@@ -140,6 +140,7 @@ DISJOINTNESS = _exact("whether any record is both trained on and held out", When
 TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
 DOUBTS = _exact("findings of a trial on synthetic values that have the shapes of a few records", When.DP_SGD)
+DROWNING = _exact("whether the site has too few records to train all of a large network", When.TUNED)
 NUMBERING = _exact("whether the site's class names match the run's, or are as many as the model's outputs")
 
 # Things that do not, given what the server has sent.
@@ -172,6 +173,9 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "numbering", NUMBERING),
     ("StudyReview", "notes", SETUP),
     ("StudyReview", "warnings structure", (*SETUP, *DOUBTS)),
+    ("StudyReview", "training_seconds", TIMING),
+    ("LayerReport", "head", (*SETUP, *DOUBTS)),
+    ("LayerReport", "is_drowned", DROWNING),
     ("StudyDecision", "run sha256", CONTROL),
     ("StudyDecision", "state reason", POLICY),
     ("Evaluation", "model_sha256", (*CONTROL, *MODEL)),

@@ -65,9 +65,17 @@ def _parse_terms(study: str, kind: str, text: str, tabular_json: str) -> Terms:
     return Terms(plan=validate_json(Plan, text, what), tabular=tabular)
 
 
+def trains_only_head(proposal: Proposal) -> bool:
+    """Return whether a proposal is for a run that has settled on its model's head."""
+    plan = read_terms(proposal).plan
+    return plan is not None and plan.trains_only_head
+
+
 def find_first_rounds(history: History, run: str) -> int:
     """Return the rounds that a run had before any extension, over which the site spreads a target ε; 0 if unknown."""
     proposals = [one for one in history.proposals if one.run == run and one.request_json]
+    # The run starts anew with the choice of the head, which no result precedes.
+    proposals = [one for one in proposals if trains_only_head(one) == trains_only_head(proposals[-1])]
     if signed := max((one.signed_rounds for one in proposals), default=0):
         return signed
     if not proposals or (plan := read_terms(proposals[0]).plan) is None:
@@ -112,6 +120,8 @@ def _sketch(plan: Plan) -> tuple[object, ...]:
 
 def find_increase(before: Plan, after: Plan) -> str:
     """Check an amended or extended plan against the earlier one."""
+    if after.trains_only_head:
+        before = before.with_only_head()
     was, now = before.cohort, after.cohort
     added = {*now.sites} - {*was.sites} if was.sites else {site for site in was.exclude if now.admits(site)}
     if added or (was.sites and not now.sites):

@@ -18,8 +18,9 @@ with explain_imports():
 
 from ...core.counts.layout import CountLayout
 from ...errors import ConfigError
-from ...models.base_state import BaseState
+from ...models.base_state import BaseState, get_run_head
 from ...models.frozen_base import view_base
+from ...models.head_only import thaw_body
 from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...privacy.guarantee import Unit
@@ -46,6 +47,7 @@ from ..training.conversion import load_model, module_to_layout, view_frozen, vie
 from ..training.datasets import (
     Data,
 )
+from ..training.head_only import train_only
 from ..training.optimizer import OptimizerFactory
 from ..training.quantisation import disable_repacking
 from ..training.rng import isolated_randomness
@@ -443,8 +445,16 @@ class TorchTask:
         return TaskData(self).test_batches(data, device)
 
     @cached_property
+    def _caches(self) -> dict[str, TaskCache]:
+        return {}
+
+    @property
     def _cached(self) -> TaskCache:
-        return TaskCache(OutputStore(self.encoder_cache_bytes))
+        """The cache of the model as it is now built. A run that trains only the head has another layout."""
+        head = get_run_head()
+        if head not in self._caches:
+            self._caches[head] = TaskCache(OutputStore(self.encoder_cache_bytes))
+        return self._caches[head]
 
     @property
     def _structure(self) -> ModuleSummary:
@@ -473,9 +483,11 @@ class TorchTask:
         with isolated_randomness(seed, torch.device("cpu")), site_splits():
             module = self.model()
         disable_repacking(module)
+        train_only(module, get_run_head())
         return module
 
     def load_module(self, model: Model) -> nn.Module:
+        model = thaw_body(model, self.layout())
         model.layout.require(self.layout(), f"task {self.name!r}")
         module = self.fresh()
         require_base_state(module, model.layout)

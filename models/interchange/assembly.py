@@ -58,7 +58,7 @@ def assemble_model(schema: ModelSchema, match: Match, *, seed: int, initial: Mod
     def read_frozen(name: str) -> bytes:
         if initial and name not in match.sources:
             return initial.frozen[name]
-        return _encode(specs[name], read(name))
+        return encode_tensor(specs[name], read(name))
 
     held = dict.fromkeys(spec.name for spec in layout.of(Role.FROZEN) if spec.name not in named)
     frozen: Mapping[str, bytes] = _LazyMapping(held, read_frozen)
@@ -120,7 +120,8 @@ def _read_source(spec: TensorSpec, sources: Sequence[StoredTensor]) -> npt.NDArr
     return values
 
 
-def _encode(spec: TensorSpec, values: npt.NDArray[Any]) -> bytes:
+def encode_tensor(spec: TensorSpec, values: npt.NDArray[Any]) -> bytes:
+    """Return the bytes of a frozen tensor with these values."""
     if spec.dtype != "bfloat16":
         return values.astype(spec.dtype, copy=False).tobytes()
     bits = np.ascontiguousarray(values, np.float32).reshape(-1).view(np.uint32)

@@ -1,10 +1,11 @@
-"""An estimate of a round's time on given links, without training, evaluation or retries."""
+"""Estimates of the time of a round and of a run on given links, without evaluation or retries."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from ...privacy.committee.network import SiteLink
+from ...core.output import format_bytes
+from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ..outline import RoundOutline
 from .traffic import estimate_committee_traffic, estimate_round_traffic
 
@@ -16,7 +17,10 @@ _VALUE_SECONDS: Final = {"none": 2e-7, "masks": 5e-7, "committee": 5e-7}  # for 
 
 
 def estimate_round_seconds(outline: RoundOutline, link: SiteLink) -> float | None:
-    """Return the time if every site has this link and the server's is no bottleneck, or None if it is not modelled."""
+    """Return the time apart from training if every site has this link, or None if it is not modelled.
+
+    The server's own link is taken to be no bottleneck.
+    """
     plan = outline.plan
     if not plan.trains or plan.protection not in _ROUND_TRIPS:
         return None
@@ -31,3 +35,29 @@ def estimate_round_seconds(outline: RoundOutline, link: SiteLink) -> float | Non
         num_trips += committee.num_stages * _STAGE_ROUND_TRIPS
         seconds += committee.exchange_seconds
     return seconds + num_bytes / link.bytes_per_second + num_trips * (link.round_trip_seconds + _REQUEST_SECONDS)
+
+
+def describe_run_cost(outline: RoundOutline, training_seconds: float) -> str:
+    """State a run's traffic, and its duration if the computing time of its slowest site is known."""
+    rounds = outline.plan.rounds
+    traffic = estimate_round_traffic(outline)
+    text = (
+        f"Each site sends about {format_bytes(rounds * traffic.site_sends)} and receives "
+        f"{format_bytes(rounds * traffic.site_receives)}."
+    )
+    if traffic.member_sends:
+        text += f" A committee member sends up to {format_bytes(rounds * traffic.member_sends)} more."
+    if not training_seconds:
+        return text
+    seconds = training_seconds + rounds * (estimate_round_seconds(outline, TYPICAL_LINK) or 0.0)
+    return (
+        f"The run takes roughly {_format_roughly(seconds)} on links of {TYPICAL_LINK.bytes_per_second * 8e-6:.0f} "
+        f"Mbit/s, plus the time to load the data and to evaluate. {text}"
+    )
+
+
+def _format_roughly(seconds: float) -> str:
+    for unit, length in (("days", 86400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 1.5 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return "a minute"

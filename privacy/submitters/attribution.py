@@ -80,7 +80,7 @@ def attribute(study: Study, statements: Sequence[bytes], submitters: SubmitterRo
     first_rounds = 0
     if isinstance(first.request, RunRequest):
         with suppress(ConfigError):
-            first_rounds = _read_plan(first.request).rounds
+            first_rounds = _read_plan(first.request, study).rounds
     return Attribution(
         submitter=first.submitter,
         verified=not reason,
@@ -110,15 +110,19 @@ def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
     if not isinstance(first.request, RunRequest) or len(changes) < len(later) or not is_linked:
         return "the signatures are incomplete or out of order"
     try:
-        signed_plan = _read_plan(first.request)
+        signed_plan = _read_plan(first.request, study)
     except ConfigError:
         return "the signed plan cannot be read"
     keys = list_unsigned_keys(signed_plan, changes, study.settings)
     return f"{_DIFFERS} {', '.join(keys[:_MAX_LISTED_KEYS])}" if keys else ""
 
 
-def _read_plan(request: RunRequest) -> Plan:
-    return validate_json(Plan, request.plan_json, "the signed plan")
+def _read_plan(request: RunRequest, study: Study) -> Plan:
+    """Return the signed plan, with its schedule for the head if the study has settled on that."""
+    plan = validate_json(Plan, request.plan_json, "the signed plan")
+    if isinstance(study.settings, Plan) and study.settings.trains_only_head:
+        return plan.with_only_head()
+    return plan
 
 
 def _check_signers(chain: Sequence[SignedStatement], submitters: SubmitterRoster | None) -> str:

@@ -391,7 +391,7 @@ class ReviewRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ..., queries_json: _Optional[_Iterable[str]] = ..., small_sums: bool = ...) -> None: ...
 
 class StudyReview(_message.Message):
-    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure")
+    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure", "layers", "training_seconds")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -403,6 +403,8 @@ class StudyReview(_message.Message):
     NUMBERING_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     STRUCTURE_FIELD_NUMBER: _ClassVar[int]
+    LAYERS_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_SECONDS_FIELD_NUMBER: _ClassVar[int]
     run: str
     sha256: str
     objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
@@ -414,7 +416,17 @@ class StudyReview(_message.Message):
     numbering: str
     code: TaskCode
     structure: str
-    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ..., structure: _Optional[str] = ...) -> None: ...
+    layers: LayerReport
+    training_seconds: int
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ..., structure: _Optional[str] = ..., layers: _Optional[_Union[LayerReport, _Mapping]] = ..., training_seconds: _Optional[int] = ...) -> None: ...
+
+class LayerReport(_message.Message):
+    __slots__ = ("head", "is_drowned")
+    HEAD_FIELD_NUMBER: _ClassVar[int]
+    IS_DROWNED_FIELD_NUMBER: _ClassVar[int]
+    head: str
+    is_drowned: bool
+    def __init__(self, head: _Optional[str] = ..., is_drowned: bool = ...) -> None: ...
 
 class StudyDecision(_message.Message):
     __slots__ = ("run", "sha256", "state", "reason")

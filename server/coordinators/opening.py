@@ -17,6 +17,8 @@ from ..protection.interface import Attempt
 from ..rounds.approvals import describe_awaited_approvals
 from ..rounds.attendance import choose_reconnect_seconds
 from ..rounds.compression.choices import adapt_uploads
+from ..rounds.estimate import announce_estimate
+from ..rounds.layers import awaits_choice, settle_layers
 from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.retries import announce_wait
 from ..rounds.reviews import ReviewWait, confirm_start
@@ -52,6 +54,10 @@ async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round
         TooFewSites: Too few sites connected within ``cohort.patience_seconds``.
         SecureSumFailed: The previous round was aborted after unmasking, and its model cannot safely be reused.
     """
+    if previous is None and awaits_choice(fed, run):
+        pool, _ = await _wait_for_cohort(fed, run.id, Attempt(1, run.initial_sha256), run.plan.protection)
+        await settle_layers(fed, fed.runs.find(run.id), pool.eligible)
+        run = fed.runs.find(run.id)
     number = previous.number + 1 if previous else 1
     protection = (
         fed.protection(previous.protection).choose_next_mode(run, previous) if previous else run.plan.protection
@@ -79,6 +85,8 @@ async def _open_attempt(
     pool, selection = await _wait_for_cohort(fed, run.id, attempt, protection)
     settle_structure(fed, fed.runs.find(run.id), pool.eligible)
     run = fed.runs.find(run.id)
+    if is_starting(fed, run):
+        announce_estimate(fed, run, pool.eligible)
     ineligible = explain_ineligible(fed, with_protection(run, protection), attempt, pool)
     record_opening_code(fed, run, attempt.number, pool.eligible)
     record_opening(fed, run, attempt.number, pool.eligible, ineligible)

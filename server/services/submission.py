@@ -22,6 +22,7 @@ from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
 from ...planning.check.verdict import resolve_or_suggest
+from ...planning.layers import check_frozen_start
 from ...planning.notices.algorithm import check_site_features
 from ...planning.resolver import RunSpec, resolve
 from ...planning.validation import validate_initial_model
@@ -99,6 +100,7 @@ async def receive_submission(
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
         spec = await fit_to_model(fed, submission, layout, signed, header.level)
         plan = spec.plan
+        frozen = list(check_frozen_start(plan, base_state or layout.base_state))
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         require_no_model_as_tensor(fed.runs.store, split)
         lineage = trace_lineage(fed, split.model.sha256)
@@ -120,7 +122,7 @@ async def receive_submission(
             fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file
             fed.studies.save_base_state(run.id, base_state or layout.base_state)
             record_signature(fed, run, signed)
-    for notice in list_submission_notices(fed, spec, lineage):
+    for notice in (*list_submission_notices(fed, spec, lineage), *frozen):
         record_notice(fed, run.id, notice)
     warn_of_repeated_start(fed, run)
     return run

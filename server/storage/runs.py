@@ -139,6 +139,21 @@ class RunRecords:
             db.execute("UPDATE runs SET structure = ? WHERE id = ? AND structure = ''", (structure, id))
         return self.find(id)
 
+    def replace_start(
+        self, id: str, plan: Plan, initial_sha256: str, base_blobs: Iterable[str], base_state: str, notice: Notice
+    ) -> None:
+        """Give a run that has no round yet a plan and an initial model with a frozen base, and record why."""
+        with self.store.transaction(f"freezing the base of run {id}") as db:
+            db.execute(
+                "UPDATE runs SET plan_json = ?, initial_sha256 = ?, structure = '' WHERE id = ?",
+                (plan.model_dump_json(), initial_sha256, id),
+            )
+            db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
+            db.execute("DELETE FROM base_states WHERE run = ?", (id,))
+            db.execute("INSERT INTO base_states VALUES (?, ?)", (id, base_state))
+            insert_notice(db, id, notice)
+            append_event(db, self.clock.now(), "run_base_frozen", {"run": id, "model": initial_sha256})
+
     def add_notice(self, id: str, notice: Notice, round: int) -> bool:
         """Record that a notice occurred in a round, and return whether its code is new to the run."""
         with self.store.transaction(f"recording a notice of run {id}") as db:

@@ -197,6 +197,8 @@ ELSEWHERE = {
     "privacy.tune": "client_sdk/dpsgd/tuning/test_tuned_training.py",
     "training.stated_defaults": "client_sdk/adapters/test_recipe.py",
     "evaluation.favour_last": "client_sdk/rounds/test_final_evaluation.py",
+    "privacy.layers": "algorithms/tuning/test_layer_choice.py",
+    "privacy.head_schedule": "algorithms/tuning/test_layer_choice.py",
     "privacy.tuned": "planning/test_tuned_plans.py",
     "evaluation.protection": "end_to_end/secagg/test_protected_evaluation.py",
     "evaluation.metrics": "end_to_end/secagg/test_protected_evaluation.py",

@@ -326,6 +326,9 @@ MUTATIONS = {
     "cache-stores-impure-calls": Mutation(
         "_Encoder.call", "test_a_call_with_side_effects_is_not_cached", "not is_pure", "False"
     ),
+    "study-switches-to-the-head-late": Mutation(
+        "_require_visible", "test_a_study_cannot_change_what_it_trains_after_a_result", "history.disclosures", "False"
+    ),
     "cache-returns-its-own-tensor": Mutation(
         "_Encoder.call", "test_editing_an_output_in_place_leaves_the_cache_intact", "_copy(rows[0])", "rows[0]"
     ),

@@ -81,6 +81,21 @@ def observe_structure(
     return structure + encode_padding_rows(layout, rows)
 
 
+def find_only_output(
+    runner: Runner, losses: Losses, data: Batches, layout: Layout, declared_head: str | None
+) -> Layer | None:
+    """Return the model's head if no other layer leads to the loss. Raises like ``observe_structure``."""
+    last: set[nn.Module | None] = set()
+    for trace, reached in _trace_examples(runner, losses, data, layout):
+        last |= trace.find_last(reached)
+    linears = _find_linears(runner.model, layout)
+    if len(last) > 1:
+        return None
+    if declared_head is not None:
+        return _find_declared(declared_head, linears.values())
+    return next((layer for module, layer in linears.items() if module in last), None)
+
+
 @dataclass(frozen=True, slots=True)
 class _Call:
     """A forward pass of a layer, with the graph nodes of its outputs. Centring needs a positional input."""

@@ -17,6 +17,7 @@ from safetensors import SafetensorError
 
 from ....core.files import storage_errors
 from ....errors import ConfigError, StoreError
+from ....models.head_only import thaw_body
 from ....models.interchange.adapted import mark_folder
 from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
@@ -85,6 +86,7 @@ def export_model(
     elif categories:
         raise ConfigError("categories apply only to a tabular model", hint="omit them, or the task")
     else:
+        trained = thaw_body(trained, task.layout())
         trained.layout.require(task.layout(), f"task {task.name!r}")
     scratch = target.with_name(f".{target.name}-{secrets.token_hex(4)}")
     try:

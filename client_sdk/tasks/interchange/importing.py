@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ....models.frozen_base import Manifest, TensorViews, hash_tensor
+from ....models.head_only import is_head_only_form, thaw_body
 from ....models.interchange.adapted import is_adapted
 from ....models.interchange.assembly import assemble_model
 from ....models.interchange.checkpoint import Checkpoint, is_foedus_model, open_checkpoint
@@ -50,6 +51,8 @@ def import_model(
     path, patterns = Path(source), [skip] if isinstance(skip, str) else skip
     if is_foedus_model(path):
         file = ModelFile.open(path)
+        if is_head_only_form(file.layout, task.layout()) and not patterns:
+            return thaw_body(file.view(), task.layout())
         if file.base is not None or (file.layout.digest == task.layout().digest and not patterns):
             file.layout.require(task.layout(), f"task {task.name!r}")
             return file.view()

@@ -117,6 +117,30 @@ def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
     site.gate.admit(assign(plan))
 
 
+def make_plan_with_two_schedules():
+    schedule = {"rounds": 31, "steps": 2, "evaluate_every": 0, "rule_parameters": {}}
+    return make_plan(privacy={"target_epsilon": 2.0, "tune": "auto", "head_schedule": schedule})
+
+
+def test_approval_covers_the_schedule_of_the_head_and_no_other(tmp_path):
+    site, whole = make_site(tmp_path), make_plan_with_two_schedules()
+    head_only = whole.with_only_head()
+    site.approve(whole)
+    assert site.propose(head_only).state != "waiting"
+    site.gate.admit(assign(head_only, work=Work("r1", 31, Phase.TRAIN)))
+    with pytest.raises(SiteVeto):
+        site.gate.admit(assign(head_only, rounds=whole.rounds))
+    assert site.propose(head_only.model_copy(update={"rounds": 32})).state == "waiting"
+
+
+def test_a_study_cannot_change_what_it_trains_after_a_result(tmp_path):
+    site, whole = make_site(tmp_path), make_plan_with_two_schedules()
+    site.approve(whole)
+    site.gate.disclose("r1", 1, "update", 4, MODEL)
+    with pytest.raises(ConfigError, match="changed what study r1 trains"):
+        site.propose(whole.with_only_head())
+
+
 @pytest.mark.parametrize(
     "settings",
     [{"privacy": {"target_epsilon": 2.0, "tune": "auto"}}, {"privacy": None, "algorithm": {"name": "scaffold"}}],

@@ -1,0 +1,18 @@
+"""Ask a task how long a run's training will take."""
+
+from __future__ import annotations
+
+from ...core.parameters import use_parameters
+from ..task import Task, TrainingJob
+from .placement import find_torch_task
+
+
+def estimate_seconds(task: Task, job: TrainingJob) -> float:
+    """Return a site's computing time for all rounds of a job's run, or 0 unless one process trains it with DP-SGD."""
+    torch_task = find_torch_task(task)
+    if torch_task is None or hasattr(task, "ranks") or job.privacy is None:
+        return 0.0
+    from .torch_timing import estimate_training_seconds  # needs PyTorch
+
+    with use_parameters(job.training.parameters):
+        return estimate_training_seconds(torch_task, job)

@@ -1,0 +1,44 @@
+"""Ask a task whether a run should train its whole network or only its head."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from ...core.logs import log_event
+from ...core.parameters import use_parameters
+from ...errors import FoedusError
+from ...models.base_state import BaseState, use_base_state
+from ...models.head_only import freeze_layout
+from ...plan import Plan
+from ...planning.layers import watches_noise
+from ...protos.messages import LayerReport
+from ..algorithm.runner import dp_sgd_parameters
+from ..task import Task, TrainingJob
+from .placement import find_torch_task
+
+log = logging.getLogger(__name__)
+
+
+def report_layers(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> LayerReport:
+    """Return a site's part in the choice. It names the head only after a rehearsal with the other layers frozen."""
+    torch_task = find_torch_task(task)
+    if torch_task is None or hasattr(task, "ranks"):  # a cluster's model may not fit in this process
+        return LayerReport()
+    whole = task.layout()
+    if not watches_noise(plan, whole):
+        return LayerReport()
+    from .torch_layers import inspect_layers  # needs PyTorch
+
+    with use_parameters(job.training.parameters):
+        report = inspect_layers(torch_task, job, num_sites)
+    if not report.head:
+        return report
+    try:
+        with use_base_state(BaseState(head=report.head).to_json()):
+            freeze_layout(whole, report.head).require(task.layout(), f"task {task.name!r}")
+            dp_sgd_parameters(task, job)
+    except FoedusError as error:
+        log_event(log, "head_not_trainable", logging.WARNING, error, task=task.name)
+        return replace(report, head="")
+    return report

@@ -1,0 +1,56 @@
+"""What a site finds out about a ``TorchTask`` for the choice between its whole network and its head."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch import nn
+
+from ...algorithms.private_training.selection import select_private_training
+from ...algorithms.tuning.algorithm import DROWNED
+from ...models.head_only import LEAST_BODY_VALUES
+from ...protos.messages import LayerReport
+from ..dpsgd.model_state import ModelState
+from ..dpsgd.precision import AutocastRunner
+from ..dpsgd.tuning.observation import find_only_output
+from ..task import TrainingJob
+from .recipe import apply_settings
+from .torch_interface import TaskInterface
+
+# A shallow network still learns under noise, as a linear model does. A narrow head has too few random features.
+LEAST_DEPTH = 10
+LEAST_HEAD_INPUTS = 128
+
+
+def inspect_layers(task: TaskInterface, job: TrainingJob, num_sites: int) -> LayerReport:
+    """Compare a run's noise with the model's size. Only the number and the shapes of the records are used."""
+    data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
+    people = task.find_units(data.examples, data.check)
+    method = select_private_training(job)
+    terms = method.calibrate(len(data.examples if people is None else people), job.round)
+    module = task.fresh().to(task.checked_device)
+    state = ModelState(module, parameters=False)  # the model function may return the same module every time
+    try:
+        runner = AutocastRunner(module, task.precision, data.device)
+        head = find_only_output(runner, task.private_losses, data, task.layout(), task.head)
+    finally:
+        state.restore()
+    linear = None if head is None else module.get_submodule(head.path)
+    body = _list_dense_parameters(module, linear)
+    size = sum(parameter.numel() for parameter in body)
+    is_deep = size >= LEAST_BODY_VALUES and sum(parameter.ndim > 1 for parameter in body) >= LEAST_DEPTH
+    report = LayerReport(is_drowned=is_deep and method.compare_noise(terms, size, num_sites) > DROWNED)
+    if head is None or linear is None:
+        return report
+    head_size = sum(parameter.numel() for parameter in linear.parameters())
+    can_learn = head.width >= LEAST_HEAD_INPUTS and method.compare_noise(terms, head_size, num_sites) <= DROWNED
+    if can_learn or terms.privacy.layers == "head":
+        return replace(report, head=head.path)
+    return report
+
+
+def _list_dense_parameters(module: nn.Module, head: nn.Module | None) -> list[nn.Parameter]:
+    """Leave out the head and the embedding tables. A record reads few rows of a table, and so meets little noise."""
+    tables = [one for one in module.modules() if isinstance(one, nn.Embedding | nn.EmbeddingBag) or one is head]
+    left_out = {parameter for table in tables for parameter in table.parameters()}
+    return [parameter for parameter in module.parameters() if parameter not in left_out]

@@ -1,0 +1,102 @@
+"""A rough estimate of a site's computing time for a run with DP-SGD, from steps on copies of a synthetic example."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from ...algorithms.private_training.selection import select_private_training
+from ...models.layout import Role
+from ..dpsgd.checks.faults import find_working_example
+from ..dpsgd.checks.passes import open_passes, trial_mode
+from ..dpsgd.encoder_cache.store import OutputStore
+from ..dpsgd.model_state import ModelState
+from ..dpsgd.physical_batch import stack_copies
+from ..dpsgd.precision import AutocastRunner
+from ..task import DpSgdParameters, TrainingJob
+from ..training.loading import Batches
+from ..training.rng import isolated_randomness
+from ..training.trainer import module_mode
+from .recipe import apply_settings
+from .torch_dp_sgd import TaskDpSgd
+from .torch_interface import TaskInterface
+
+_FEWEST_COPIES, _MOST_COPIES = 4, 256
+_TIMED_SECONDS = 1.0  # the aim for the step with the most copies
+
+
+@dataclass(frozen=True, slots=True)
+class _Speed:
+    """The seconds to set up DP-SGD, for an example in a step, and for an example's forward pass through all layers."""
+
+    setup: float
+    example: float
+    forward: float
+
+
+def estimate_training_seconds(task: TaskInterface, job: TrainingJob) -> float:
+    """Return the time for all rounds of a job's run without loading data, or 0 if no synthetic values suit the task."""
+    data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
+    speed = _measure_speed(task, job, data)
+    if speed is None:
+        return 0.0
+    people = task.find_units(data.examples, data.check)
+    num_units = len(data.examples if people is None else people)
+    method = select_private_training(job)
+    num_epochs = 0.0
+    for rounds in method.group_rounds(1, job.rounds):
+        events = method.calibrate(num_units, rounds[0]).events
+        num_epochs += len(rounds) * sum(event.sampling_probability * event.steps for event in events)
+    seconds = num_epochs * len(data.examples) * speed.example
+    if task.layout().of(Role.FROZEN):  # the model stays loaded, and its frozen layers run once for each record
+        return seconds + speed.setup + len(data.examples) * speed.forward
+    return seconds + job.rounds * speed.setup
+
+
+def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches) -> _Speed | None:
+    module = task.fresh().to(data.device)
+    state = ModelState(module, parameters=False)  # the model function may return the same module every time
+    runner = AutocastRunner(module, task.precision, data.device)
+    try:
+        with trial_mode(runner, data):
+            load = find_working_example(open_passes(runner, task.private_losses, data))
+            if load is None:
+                return None
+            single = load()
+        copies = Batches([single] * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
+        with isolated_randomness(0, data.device), module_mode(module, training=True):
+            return _time_steps(task, job, runner, copies)
+    finally:
+        module.zero_grad()
+        state.restore()
+
+
+def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> _Speed:
+    assert job.privacy is not None  # noqa: S101  (the caller has calibrated it)
+    terms = DpSgdParameters(job.privacy, _MOST_COPIES, _MOST_COPIES, steps=1, noise_multiplier=1.0)
+    store = OutputStore(task.encoder_cache_bytes)
+    start = time.perf_counter()
+    method = TaskDpSgd(task).build(terms, replace(job, charged_rate=None), runner.model, copies, None, store=store)
+    method.differentiate(0, np.arange(_FEWEST_COPIES))
+    setup = time.perf_counter() - start
+    few = _time(partial(method.differentiate, 1, np.arange(_FEWEST_COPIES)), copies.device)
+    count = int(np.clip(_FEWEST_COPIES * _TIMED_SECONDS / few, 2 * _FEWEST_COPIES, _MOST_COPIES))
+    many = _time(partial(method.differentiate, 2, np.arange(count)), copies.device)
+    with torch.no_grad(), trial_mode(runner, copies):
+        batch = copies.batch(range(_FEWEST_COPIES))
+        forward = _time(partial(task.loss, runner.model, batch), copies.device)
+    return _Speed(setup, many / count, forward / _FEWEST_COPIES)
+
+
+def _time(function: Callable[[], Any], device: torch.device) -> float:
+    start = time.perf_counter()
+    function()
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)
+    return time.perf_counter() - start

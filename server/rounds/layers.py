@@ -1,0 +1,76 @@
+"""Settle what a run trains from the sites' reviews, before its first round."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from pathlib import Path
+
+from ...errors import RunStateError
+from ...models.head_only import freeze_body
+from ...models.modelfile import Model, ModelFile, write_model
+from ...planning.layers import choose_layers, describe_drowning, describe_head_only, watches_noise
+from ...protos.levels import LEVELS
+from ...protos.messages import LayerReport
+from ..federation import Federation
+from ..notices import record_notice
+from ..storage.bases import SplitModel, scratch_files, split_model
+from ..storage.blobs import WrittenFile
+from ..storage.records import Run
+from ..studies.proposals import propose_run
+from ..studies.review import list_reviews
+
+
+def awaits_choice(fed: Federation, run: Run) -> bool:
+    """Return whether ``settle_layers`` applies to a run without a round."""
+    if run.level is None or not LEVELS[run.level].chooses_layers:
+        return False
+    return watches_noise(run.plan, fed.layout(run.initial_sha256))
+
+
+async def settle_layers(fed: Federation, run: Run, sites: Collection[str]) -> None:
+    """Freeze the model's body if ``sites`` ask for that, and have the run reviewed again.
+
+    Raises:
+        ConfigError: The plan asks for the head, and the sites have found none.
+        RunStateError: The run was paused, because it would spend budgets and is unlikely to learn.
+    """
+    reviews = list_reviews(fed, run.id)
+    reports = {site: reviews[site].layers if site in reviews else LayerReport() for site in sites}
+    choice = choose_layers(run.plan, reports)
+    if choice.head:
+        await _train_only_head(fed, run, choice.head)
+        return
+    warning = describe_drowning(fed.layout(run.initial_sha256))
+    if not choice.is_drowned or fed.runs.has_notice(run.id, warning.code):
+        return
+    pauses = any(review.has_budget for review in reviews.values() if review.accepts)
+    if pauses:
+        reason = f"{warning.text} The run is paused and has spent nothing. Use 'foedus run resume {run.id}' to go on"
+        fed.hold(run.id, reason)
+    record_notice(fed, run.id, warning)  # second, so that a crash cannot skip the pause
+    if pauses:
+        raise RunStateError(f"run {run.id} is paused")
+
+
+async def _train_only_head(fed: Federation, run: Run, head: str) -> None:
+    file = fed.model_file(run.initial_sha256)
+    base_state = fed.studies.find_base_state(run.id)
+    model = await asyncio.to_thread(_freeze, file, base_state, head)
+    with scratch_files(fed.blobs, f"{run.id}-head") as path, fed.blobs.pin() as pins:
+        split = await asyncio.to_thread(_split, model, path)
+        base = await split.add(pins)
+        plan = fed.runs.find(run.id).stated_plan  # it may have been amended meanwhile
+        notice = describe_head_only(plan, file.layout, head)
+        fed.runs.replace_start(run.id, plan.with_only_head(), split.model.sha256, base, model.layout.base_state, notice)
+    fed.feed.publish("notice_recorded", run=run.id, detail=notice.text)
+    propose_run(fed, run.id)
+
+
+def _freeze(file: ModelFile, base_state: str, head: str) -> Model:
+    return freeze_body(file.read().with_base_state(base_state), head)
+
+
+def _split(model: Model, path: Path) -> SplitModel:
+    written = write_model(path, model.with_base_state(""))  # stored files have none
+    return split_model(WrittenFile(path, written.digest()))

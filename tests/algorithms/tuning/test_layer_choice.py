@@ -1,0 +1,170 @@
+"""Automatic settings train only the head of a deep network that the noise would drown, and leave other models alone."""
+
+from dataclasses import replace
+from functools import partial
+
+import deep_site
+import foedus
+import numpy as np
+import pytest
+import torch
+from deep_site import Headless, Network
+from foedus.client_sdk.diagnostics.task_check import check_task
+from foedus.client_sdk.tasks.layer_report import report_layers
+from foedus.errors import ConfigError
+from foedus.models.head_only import freeze_body, freeze_layout, thaw_body
+from foedus.models.layout import Layout, Role, TensorSpec
+from foedus.models.modelfile import write_model
+from foedus.plan import Plan
+from foedus.planning.layers import LayerChoice, choose_layers
+from foedus.planning.resolver import resolve
+from foedus.protos.levels import Level
+from foedus.protos.messages import LayerReport
+from foedus.simulations.inprocess.cohort import make_job
+from torch import nn
+
+PLAN = {"name": "toy", "task": "toy", "privacy": {"target_epsilon": 8.0}}
+ROBUST = {"protection": "auto", "aggregator": {"name": "robust"}}
+SHAPES = {"body": (11_000_000,), "fc.weight": (10, 512), "fc.bias": (10,)}
+RESNET = Layout(tuple(TensorSpec(name, shape, "float32", Role.TRAINABLE) for name, shape in SHAPES.items()))
+
+
+class Table(Network):
+    def __init__(self):
+        super().__init__(width=128, head_inputs=128)
+        self.table = nn.EmbeddingBag(20_000, 128)
+
+    def embed(self, x):
+        return super().embed(x) + self.table((x.abs() * 100).long().clamp(max=19_999))
+
+
+class TwoHeads(Network):
+    def __init__(self):
+        super().__init__()
+        self.other = nn.Linear(deep_site.WIDTH, 10)
+
+    def forward(self, x):
+        features = self.embed(x)
+        return self.head(features) + self.other(features)
+
+
+def make_task(model=Network, size=100, seed=0):
+    data = torch.utils.data.TensorDataset(*map(torch.tensor, deep_site.draw(size, seed)))
+    return replace(deep_site.make(), model=model, train_data=lambda: data, test_data=lambda: None)
+
+
+def make_plan(privacy=(), **keys):
+    return Plan.model_validate(PLAN | keys | {"privacy": PLAN["privacy"] | dict(privacy)})
+
+
+def ask(task):
+    plan = resolve(make_plan(), 4, task.layout()).plan
+    return report_layers(task, plan, make_job(plan, 1, "north"), 4)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        ROBUST,
+        {"rounds": 12},
+        {"coordinator": "asynchronous", "buffer": {"size": 3}},
+        {"coordinator": "gossip", "gossip": {"topology": "full"}},
+        {"protection": "masks", "privacy": {"noise": "shared"}},
+    ],
+)
+def test_the_head_gets_the_plan_of_a_model_that_was_frozen_by_hand(keys):
+    whole = resolve(make_plan(**keys), 5, RESNET).plan
+    by_hand = resolve(make_plan(**keys), 5, freeze_layout(RESNET, "fc")).plan
+    chosen = Plan.model_validate_json(whole.with_only_head().model_dump_json())
+    assert chosen.trains_only_head
+    assert chosen.model_dump(exclude={"privacy": {"layers"}}) == by_hand.model_dump()
+    assert resolve(whole, 5, RESNET).plan == whole
+
+
+@pytest.mark.parametrize(
+    ("privacy", "levels"), [({"layers": "all"}, {}), ({"clip_norm": 2.0}, {}), ({}, {"north": Level.V0_5})]
+)
+def test_the_key_a_stated_value_or_an_older_site_leaves_no_choice(privacy, levels):
+    plan = resolve(make_plan(privacy), 4, RESNET, levels=levels).plan
+    assert "head_schedule" not in plan.model_dump_json()
+
+
+def test_a_plan_that_asks_for_the_head_in_vain_is_refused():
+    with pytest.raises(ConfigError, match="requires_grad_"):
+        resolve(make_plan({"layers": "head"}), 4, RESNET, levels={"north": Level.V0_5})
+    plan = resolve(make_plan({"layers": "head"}), 4, RESNET).plan
+    with pytest.raises(ConfigError, match="north cannot train only a head"):
+        choose_layers(plan, {"north": LayerReport()})
+
+
+@pytest.mark.parametrize(
+    ("keys", "last", "expected"),
+    [
+        (ROBUST, LayerReport("fc"), LayerChoice("fc")),
+        ({}, LayerReport("fc"), LayerChoice()),  # a large site dominates the mean
+        (ROBUST, LayerReport(), LayerChoice(is_drowned=True)),  # that site could not take part
+    ],
+)
+def test_the_sites_that_count_in_the_rule_decide(keys, last, expected):
+    reports = dict.fromkeys("abc", LayerReport("fc", is_drowned=True)) | {"d": last}
+    assert choose_layers(resolve(make_plan(**keys), 4, RESNET).plan, reports) == expected
+
+
+@pytest.mark.parametrize(
+    ("model", "size", "expected"),
+    [
+        (Network, 100, LayerReport("head", is_drowned=True)),
+        (Network, 500, LayerReport("head")),
+        (partial(Network, depth=2, width=1024), 100, LayerReport("head")),
+        (Table, 100, LayerReport("head")),
+        (partial(Network, head_inputs=32), 100, LayerReport(is_drowned=True)),
+        (Headless, 100, LayerReport(is_drowned=True)),
+        (TwoHeads, 100, LayerReport(is_drowned=True)),
+    ],
+    ids=["deep", "many records", "shallow", "embedding table", "narrow head", "no head", "two heads"],
+)
+def test_a_site_reports_from_sizes_alone(model, size, expected):
+    assert ask(make_task(model, size)) == expected
+
+
+def test_a_model_function_that_returns_one_module_keeps_it_trainable():
+    module = Network()
+    task = make_task(lambda: module)
+    assert ask(task).head
+    assert all(parameter.requires_grad for parameter in task.fresh().parameters())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_task_imports_the_model_whole(tmp_path, dtype):
+    task = make_task(lambda: Network(depth=2).to(dtype))
+    whole = task.initial(0)
+    path = write_model(tmp_path / "model", freeze_body(whole, "head")).path
+    imported = foedus.import_model(path, task)
+    assert (imported.layout, imported.layout.base_state) == (whole.layout, "")
+    assert np.array_equal(imported.trainable_D, whole.trainable_D)
+    assert (foedus.export_model(path, tmp_path / "exported", task) / "model.safetensors").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys", [{}, {"coordinator": "asynchronous", "buffer": {"size": 2}}, {"coordinator": "gossip", "gossip": {}}]
+)
+def test_a_simulation_trains_the_head_and_returns_the_whole_model(keys):
+    tasks = {f"s{seed}": make_task(size=size, seed=seed) for seed, size in enumerate((160, 120, 80))}
+    history = foedus.simulate(tasks, PLAN | keys | {"rounds": 4, "evaluation": {"every": 0}})
+    assert [notice.level for notice in history.notices if notice.code == "only_head"] == ["info"]
+    assert history.rounds[-1].upload_bytes < 1_000_000
+    before, after = tasks["s0"].initial(0).arrays(), thaw_body(history.model, tasks["s0"].layout()).arrays()
+    assert [name for name in before if not np.array_equal(before[name], after[name])] == ["head.weight", "head.bias"]
+    assert deep_site.score(history.model) > 0.75
+
+
+def test_task_check_states_the_choice_and_its_cost():
+    task = make_task()
+    report = check_task(task, make_plan(**ROBUST), task.initial(0), num_sites=4, seconds=0.1)
+    details = {finding.name: finding.detail for finding in report.findings}
+    assert report.ok, report.findings
+    assert "Only the head 'head' trains, in 31 rounds" in details["layers"]
+    assert "warning" not in details["noise"]
+    assert "The run takes roughly" in details["cost"]
+    assert " kB." in details["cost"]
