@@ -21,12 +21,14 @@ TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 # The tests that depend most on the versions of libraries, and whole federations for the server's dependencies.
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
+# The tests that need torchvision or timm, and those of DP-SGD that depend most on PyTorch's internals.
+NEWEST_TESTS := tests/newest tests/client_sdk/dpsgd
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 NEED_DATA := joining modes private_language_model private_large_data private_robust private_tuning real_tables robust_accuracy robust_few_sites
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
-.PHONY: help demo test test-middle test-changed test-slow test-costs test-mutations test-gpu test-deploy test-floors test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel wheels clean
+.PHONY: help demo test test-middle test-changed test-slow test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel wheels clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -51,6 +53,7 @@ help:
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
 	@echo '             test-deploy: follow the deployment guides in Debian; needs root, and installs tools with apt-get'
 	@echo '             test-floors: with the oldest supported libraries'
+	@echo '             test-newest: with the newest tested PyTorch, torchvision and timm; installs about 6 GB'
 	@echo '             test-py314: on Python 3.14; smoke-py314: only a few federations, without PyTorch'
 	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests, partly with apt-get'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
@@ -97,6 +100,9 @@ test-deploy: $(VENV)/.installed-dev
 
 test-floors: .venv-floors/.installed
 	$(TEST_ENV) .venv-floors/bin/pytest -p old_versions -n logical --maxprocesses 4 --dist loadfile --tier=quick --tier=middle $(FLOOR_TESTS) $(ARGS)
+
+test-newest: .venv-newest/.installed
+	$(TEST_ENV) .venv-newest/bin/pytest $(or $(ARGS),-n logical --maxprocesses 4 --dist loadfile $(NEWEST_TESTS))
 
 test-py314: | $(PY314)
 	$(MAKE) test test-middle VENV=.venv-py314 PYTHON=$(PY314)
@@ -161,7 +167,7 @@ wheels:
 	$(PYTHON) deploy/build_wheels.py '$(EXTRAS)' $(REQUIREMENTS)
 
 clean:
-	rm -rf .venv .venv-bench .venv-floors .venv-flower .venv-protos .venv-py314 .venv-smoke build dist *.egg-info \
+	rm -rf .venv .venv-bench .venv-floors .venv-flower .venv-newest .venv-protos .venv-py314 .venv-smoke build dist *.egg-info \
 	    .hypothesis .pytest_cache .mypy_cache .ruff_cache .import_linter_cache
 	rm -f aggregators/compute/_kernels*.so privacy/committee/mpc/_gates*.so
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
@@ -205,6 +211,13 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(PYTHON) -m venv .venv-floors
 	.venv-floors/bin/pip install --quiet --disable-pip-version-check -c tests/floors.txt $(TEST_TOOLS) lightning pillow trl \
 	    -e '.[server,cluster,huggingface,sklearn,tables,dashboard,metrics]'
+	@touch $@
+
+.venv-newest/.installed: $(BUILT_FROM) constraints.txt tests/newest.txt
+	$(PYTHON) -m venv .venv-newest
+	grep -v '^torch==' constraints.txt > .venv-newest/constraints.txt
+	.venv-newest/bin/pip install --quiet --disable-pip-version-check --no-compile -c .venv-newest/constraints.txt \
+	    -r tests/newest.txt $(TEST_TOOLS) -e '.[server,torch,cluster]'
 	@touch $@
 
 $(PY314):

@@ -16,6 +16,7 @@ import peft
 import torch
 import transformers
 from foedus import TorchTask, huggingface_task, simulate
+from foedus.client_sdk.dpsgd.encoder_cache.resident import MODULE_KEY
 from foedus.client_sdk.dpsgd.encoder_cache.store import count_stored_bytes
 from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
@@ -66,7 +67,9 @@ def measure(task: TorchTask, rounds: int) -> tuple[float, float, int]:
         return time.process_time() - start
 
     # The cached run comes first, so it pays for the noise calibration that both use.
-    return run(cached), run(uncached), count_stored_bytes() - before
+    seconds = run(cached), run(uncached)
+    cached._cached.encoder_outputs.pop(MODULE_KEY)  # the model itself is no part of the size per example
+    return *seconds, count_stored_bytes() - before
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, cast
@@ -19,12 +20,11 @@ from ...core.memory import is_out_of_memory
 from ...models.modelfile import Model
 from ..cluster.task import ClusterTask
 from ..devices.memory import free_bytes
-from ..dpsgd.checks.probe import Runner
-from ..dpsgd.checks.validation import ClippingPath
 from ..dpsgd.empty_means import skip_empty_means
-from ..dpsgd.encoder_cache.runner import cache_encoders
+from ..dpsgd.encoder_cache.augmentation import is_augmented
+from ..dpsgd.encoder_cache.encoders import hash_base
+from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
 from ..dpsgd.encoder_cache.store import OutputStore
-from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import frozen_statistics
 from ..dpsgd.physical_batch import MemoryMeter
 from ..losses import predict
@@ -36,7 +36,6 @@ from ..tasks.pooled_metrics import PooledMetrics
 from ..tasks.torch_evaluation import Evaluator
 from ..tasks.torch_pass import copy_batch
 from ..tasks.torch_task import TorchTask, derive_task
-from ..training.batch_types import batch_leaves
 from ..training.datasets import distinct_examples, list_draws
 from ..training.precision import autocast
 from ..training.rng import isolated_randomness
@@ -63,7 +62,7 @@ class TorchLearner:
         self._is_mean: dict[bool, bool] = {}
         self._physical_batch = 0
         self._outputs = OutputStore(task.encoder_cache_bytes)
-        self._runners: dict[nn.Module, Runner | None] = {}
+        self._caches: dict[nn.Module, EncoderCache | None] = {}
 
     @cached_property
     def _data(self) -> Any:
@@ -90,14 +89,14 @@ class TorchLearner:
         return self._task.initial(seed)
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
-        self._runners.clear()
+        self._caches.clear()
         if self._cluster is not None:
             return replace(self._cluster, subset=tuple(examples.tolist())).train(start, job).model
         batches = self._training
         data = _select(batches.examples, examples)
         changes: dict[str, Any] = {"train_data": lambda: data, "person": None, "labels": (), "collate": batches.collate}
         if self._task.train_function is None:
-            changes["loss"] = partial(self._call_cached, self._task.loss)
+            changes["loss"] = partial(self._call_cached, self._task.loss, hash_base(start))
             size = job.training.batch_size
             self._physical_batch = self._physical_batch or self._find_physical_batch(start)
             if self._physical_batch < size:
@@ -115,7 +114,7 @@ class TorchLearner:
         return replace(task.train(start, job).model, layout=start.layout)  # with the class names
 
     def score(self, model: Model, groups: Sequence[Integers], *, held_out: bool = False) -> Scores:
-        self._runners.clear()
+        self._caches.clear()
         task = self._task
         batches = self._held_out if held_out else self._training
         if self._cluster is not None:
@@ -124,6 +123,7 @@ class TorchLearner:
             observed = task if held_out else replace(task, evaluation_loss=None)
             self._metrics[held_out] = find_pooled_metrics(observed, task.fresh(), batches)
         module = task.load_module(model)
+        base = hash_base(model)
         collector = ScoreCollector(groups)
         device = batches.device
 
@@ -133,7 +133,7 @@ class TorchLearner:
             for part in np.array_split(examples, math.ceil(len(examples) / batches.batch_size)):
                 batch = batches.batch(part.tolist())
                 with autocast(task.precision, device):
-                    loss = measure(module, batch) if held_out else self._call_cached(measure, module, batch)
+                    loss = self._call_cached(measure, base, module, batch)
                 total += loss * len(part)
             return total
 
@@ -186,16 +186,16 @@ class TorchLearner:
                 return math.nan
             raise
 
-    def _call_cached(self, function: BatchFunction, module: nn.Module, batch: Any) -> Any:
-        """Call a function of a training batch, with the outputs of frozen encoders taken from the cache."""
-        if module not in self._runners:
-            plain = Runner(module)
-            path = ClippingPath(plain.build_clipper, at_once=None, writes_frozen=False)
-            losses = Losses(self._task.loss, None)
-            self._runners[module] = cache_encoders(plain, self._training, losses, path, self._outputs)
-        runner = self._runners[module]
-        if runner is None:
+    def _call_cached(self, function: BatchFunction, base: bytes, module: nn.Module, batch: Any) -> Any:
+        """Call a function of a batch, with the work of frozen layers taken from the cache."""
+        if module not in self._caches:
+            self._caches[module] = open_cache(module, self._outputs, self._training.device, base)
+        cache = self._caches[module]
+        if cache is None:
             return function(module, batch)
-        size = next((len(leaf) for leaf in batch_leaves(batch) if torch.is_tensor(leaf) and leaf.ndim), 1)
-        with frozen_statistics(module):
-            return runner.forward(cast("Losses", lambda *_: function(module, batch)), batch, size)
+        with frozen_statistics(module), nullcontext() if self._is_augmented else cache.attach("rows", by_row=True):
+            return function(module, batch)
+
+    @cached_property
+    def _is_augmented(self) -> bool:
+        return is_augmented(self._training)

@@ -193,6 +193,7 @@ def _check_run(
                 _read_examples(report, torch_task, seconds)
             else:
                 _check_examples(report, torch_task, initial, job, seconds)
+                _check_augmentation(report, torch_task, job)
     if job.privacy is None or report.dp_sgd is not None:
         with report.attempt("training"):
             report.findings.append(_check_training(task, plan, initial, job))
@@ -307,6 +308,23 @@ def _check_examples(report: TaskReport, task: TorchTask, initial: Model, job: Tr
         report.findings.append(held_out.report("held-out examples"))
     if training is not None and training.norms:
         report.findings.append(_check_gradients(list(training.norms.values())))
+
+
+def _check_augmentation(report: TaskReport, task: TorchTask, job: TrainingJob) -> None:
+    """Say how often the frozen layers run if random augmentation keeps DP-SGD from caching them."""
+    from ..dpsgd.encoder_cache.augmentation import is_augmented
+    from ..dpsgd.encoder_cache.encoders import can_cache
+
+    terms = report.dp_sgd
+    if terms is None or not task.encoder_cache_bytes:
+        return
+    if not is_augmented(task.training_batches(job, task.checked_device, private=True)) or not can_cache(task.fresh()):
+        return
+    num_steps = terms.steps * select_private_training(job).num_training_rounds
+    num_passes = round(num_steps * terms.sampling_probability)
+    if num_passes > 1:
+        detail = f"warning: the examples are random, so the frozen layers run about {num_passes:,} times on each"
+        report.add("augmentation", detail, "without random transforms, they run only once on each")
 
 
 def _check_gradients(norms: list[float]) -> Finding:

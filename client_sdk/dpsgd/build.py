@@ -12,8 +12,9 @@ from .checks.passes import trial_mode
 from .checks.probe import Runner
 from .checks.validation import choose_path
 from .checks.weighting import settle_clipping
+from .encoder_cache.augmentation import is_augmented
 from .encoder_cache.encoders import disable_frozen_dropout
-from .encoder_cache.runner import cache_encoders
+from .encoder_cache.runner import open_cache
 from .encoder_cache.store import OutputStore
 from .losses import Losses
 from .ranks import Ranks
@@ -34,9 +35,9 @@ def build_dp_sgd(
     people: People | None,
     tuning: RoundTuning | None,
     store: OutputStore,
-    settings: object,
+    base: bytes = b"",
 ) -> DpSgd:
-    """Return the step for the runner's model. See ``DpSgd`` and ``cache_encoders`` for the arguments.
+    """Return the step for the runner's model. See ``DpSgd`` and ``open_cache`` for the arguments.
 
     Raises:
         ConfigError: the model or the loss does not support DP-SGD.
@@ -53,7 +54,13 @@ def build_dp_sgd(
         advance_spectral_norms(module)
     fixed_values = find_fixed_values(runner, losses, data, terms.privacy)
     losses = settle_clipping(runner, losses, data)
-    path = choose_path(module, data, losses, at_once, runner)
+    path = choose_path(module, data, losses, at_once, runner, base)
+    cache = None
+    # A rank that skipped sharded layers would leave the others waiting in their collectives.
+    if not runner.is_sharded and not path.writes_frozen:
+        cache = open_cache(module, store, data.device, base)
+    if cache is not None and is_augmented(data):
+        cache = None
     return DpSgd(
         module,
         data,
@@ -68,7 +75,7 @@ def build_dp_sgd(
         tuning=tuning,
         scales_loss=scales_loss,
         runner=runner,
-        cache=cache_encoders(runner, data, losses, path, store, settings),
+        cache=cache,
         ranks=ranks,
         weights=losses.weights,
         fixed_values=fixed_values,

@@ -22,6 +22,7 @@ from .accumulator import accumulate
 from .checks.probe import Runner
 from .clipper import Clipper, SingleExampleClipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
+from .encoder_cache.runner import CachedRunner, EncoderCache
 from .feed import Feed, Share
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
@@ -63,7 +64,7 @@ class DpSgd:
         tuning: The settings of ``privacy.tune = "auto"``, which add hooks to the model.
         scales_loss: Whether the passes run in float16, and so need a loss scale.
         runner: Runs the forward passes. By default the module is called as it is.
-        cache: Replaces ``runner`` for the examples of the training set, and reuses the outputs of frozen encoders.
+        cache: Holds what the frozen layers compute for the examples of the training set.
         ranks: The processes that take the step together.
         weights: The rules for class weights.
         fixed_values: The coordinates of the values that get no gradient, by parameter name.
@@ -84,7 +85,7 @@ class DpSgd:
     tuning: RoundTuning | None = None
     scales_loss: bool = False
     runner: Runner | None = None
-    cache: Runner | None = None
+    cache: EncoderCache | None = None
     ranks: Ranks = field(default_factory=Ranks)
     weights: WeightRules = field(default_factory=WeightRules)
     fixed_values: Mapping[str, Tensor] = field(default_factory=dict)
@@ -93,6 +94,8 @@ class DpSgd:
         self._parameters = trainable_parameters(self.module)
         self._losses = Losses(self.loss, self.losses, self.weights)
         self._runner = self.runner or Runner(self.module)
+        self._is_all_cached = self.cache is not None
+        self._latest_norms_B = torch.empty(0)
         noise = self.noise or GaussianNoise(self.ranks.draw_secret())
         self._mechanism = DpSgdMechanism(self.terms, noise, self.ranks.partition)
         clipper = self.clipper
@@ -164,6 +167,10 @@ class DpSgd:
     def try_example(self) -> bool | None:
         """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
         self.module.zero_grad()
+        # While the frozen layers need not run, a pass that has just worked is proof enough.
+        has_worked = self._is_all_cached and bool(self._latest_norms_B.isfinite().any())
+        if not self._runner.any(not has_worked):
+            return True
         # The example has to fit beside the sums of a step.
         _sums = [torch.empty_like(shard, dtype=torch.float32) for shard in self._get_shards().values()]
         return try_example(self._runner, self._losses, self.clipper, self.data, writes_frozen=self.writes_frozen)
@@ -201,14 +208,22 @@ class DpSgd:
     def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
         if not part.members:
             return units.close(bound)
+        runner: Runner | CachedRunner = self._runner
+        if self.cache and (cached := self.cache.prepare_part(part, partial(self._runner.forward, self._losses))):
+            runner = CachedRunner(cached, self._runner.forward)
+        was_all_cached = self._is_all_cached
+        self._is_all_cached = False  # in case the pass raises
         group = open_group(len(part.seeds)) if part.seeds else nullcontext()
         with self._runner.context(part.seed, self.data.device), group:
-            return units.add(part, partial(self._compute_losses, part), bound)
+            clipped = units.add(part, partial(self._compute_losses, runner, part), bound)
+        self._is_all_cached = was_all_cached and runner is not self._runner
+        if len(clipped.norms_B):
+            self._latest_norms_B = clipped.norms_B
+        return clipped
 
-    def _compute_losses(self, part: MicroBatch) -> Tensor:
+    def _compute_losses(self, runner: Runner | CachedRunner, part: MicroBatch) -> Tensor:
         if part.error:  # raised within the pass, so that replicas in lockstep abandon it together
             raise ValueError(part.error)
-        runner = self.cache or self._runner
         if isinstance(self.clipper, SingleExampleClipper):
             losses = forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
         else:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.hooks import force_eager
 from ..dpsgd.physical_batch import MemoryMeter, count_bytes
 from ..dpsgd.vmap.group import divide_group, open_group
@@ -25,7 +26,10 @@ MAX_BYTES = 64 << 20  # of the loaded examples, and of the activations of one pa
 class MappedEvaluation:
     """Applies ``function`` to each example's batch of one. ``restore`` undoes what it writes to the model."""
 
-    def __init__(self, function: Callable[[Any], Any], data: Batches, restore: Callable[[], None]) -> None:
+    def __init__(
+        self, function: Callable[[Any], Any], data: Batches, restore: Callable[[], None], cache: EncoderCache | None
+    ) -> None:
+        self._cache = cache
         self._function = function
         self._data = data
         self._restore = restore
@@ -74,12 +78,18 @@ class MappedEvaluation:
     def _map(self, singles: Sequence[Any]) -> list[Any]:
         results: list[Any] = []
 
+        def forward(single: Any, _size: int = 1) -> Any:
+            return self._function(single)
+
+        stacked = stack(singles)
+        cached = self._cache and self._cache.prepare("private evaluation", forward, stacked, len(singles), "stack")
+
         def collect(single: Any) -> Tensor:
             with MappedOperations(group):
-                values = self._function(single)
+                values = cached.run(forward, single) if cached else forward(single)
             results.extend(group.unbind(to_device(values, CPU)))
             return torch.zeros(())
 
         with open_group(len(singles)) as group:
-            group.map(collect, to_device(stack(singles), self._data.device))
+            group.map(collect, to_device(stacked, self._data.device))
         return results

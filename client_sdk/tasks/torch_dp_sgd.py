@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
@@ -21,6 +22,7 @@ from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.checks.weighting import describe_weights
+from ..dpsgd.encoder_cache.resident import borrow_module
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.physical_batch import BatchSearch
@@ -70,17 +72,22 @@ class TaskDpSgd:
         return replace(terms, unit=self.task.privacy_unit, observed_structure=observed)
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
-        terms, module = self.task.private_terms(job), self.task.load_module(received)
-        data = self.task.training_batches(job, self.task.checked_device, private=True)
-        people = self.task.find_units(data.examples, data.check)
-        tuning = self.read_tuning(terms, job)
-        method, statistics_S = self.build(terms, job, module, data, people, tuning), None
-        if tuning is not None:
-            statistics_S = tuning.sum_statistics(method)
-        sums = method.sum_first_step()
-        self.task.rehearsals.note_example(job, method.try_example())
+        terms = self.task.private_terms(job)
+        with self.borrow_module(received) as (module, base):
+            data = self.task.training_batches(job, self.task.checked_device, private=True)
+            people = self.task.find_units(data.examples, data.check)
+            tuning = self.read_tuning(terms, job)
+            method, statistics_S = self.build(terms, job, module, data, people, tuning, base=base), None
+            if tuning is not None:
+                statistics_S = tuning.sum_statistics(method)
+            sums = method.sum_first_step()
+            self.task.rehearsals.note_example(job, method.try_example())
         parts = [sums[tensor.name].flatten().float() for tensor in received.layout.of(Role.TRAINABLE)]
         return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
+
+    def borrow_module(self, received: Model) -> AbstractContextManager[tuple[nn.Module, bytes]]:
+        """Load a module for one round; see ``borrow_module``."""
+        return borrow_module(self.task._cached.encoder_outputs, received, self.task.load_module)
 
     def require_rehearsal(self, job: TrainingJob, data: Batches | None = None) -> None:
         """Take a step on synthetic values if one is due, and raise its error."""
@@ -135,6 +142,7 @@ class TaskDpSgd:
         people: People | None,
         tuning: RoundTuning | None = None,
         store: OutputStore | None = None,
+        base: bytes = b"",
     ) -> DpSgd:
         """Build the gradient method, after checking that the ledger was charged for ``terms``."""
         require_charged(terms, job, len(data.examples if people is None else people))
@@ -152,5 +160,5 @@ class TaskDpSgd:
             people=people,
             tuning=tuning,
             store=store or self.task._cached.encoder_outputs,
-            settings=job.training.parameters,
+            base=base,
         )

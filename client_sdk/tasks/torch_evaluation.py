@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,6 +20,7 @@ from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ..cluster_settings import Precision
 from ..dpsgd.empty_means import skip_empty_means
+from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.losses import NEEDS_BATCH
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.unpadded import evaluate_unpadded
@@ -106,12 +107,14 @@ class Evaluator:
 
         return self._drop_failing_loss(run, _warn_of_loss)
 
-    def evaluate_separately(self, module: nn.Module, batches: Batches) -> Iterator[Mapping[str, float]]:
+    def evaluate_separately(
+        self, module: nn.Module, batches: Batches, cache: EncoderCache | None = None
+    ) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each example, and restore the module's state in between.
 
         An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
         """
-        evaluation = SeparateEvaluation(self, module, batches, log_first_errors())
+        evaluation = SeparateEvaluation(self, module, batches, log_first_errors(), cache)
 
         def evaluate_each() -> Iterator[Mapping[str, float]]:
             yield from evaluation.evaluate_all()
@@ -185,7 +188,15 @@ class Evaluator:
 class SeparateEvaluation:
     """Evaluates single examples, each from the same state of the module."""
 
-    def __init__(self, evaluator: Evaluator, module: nn.Module, batches: Batches, on_error: OnError) -> None:
+    def __init__(
+        self,
+        evaluator: Evaluator,
+        module: nn.Module,
+        batches: Batches,
+        on_error: OnError,
+        cache: EncoderCache | None = None,
+    ) -> None:
+        self._cache = cache
         self.evaluator, self.examples = evaluator, distinct_examples(batches)
         self._module, self._batches, self._on_error = module, batches, on_error
         self._state = ModelState(module, evaluator.loss, evaluator.metrics)
@@ -199,7 +210,7 @@ class SeparateEvaluation:
             return
         data = Batches(self.examples, batches.batch_size, batches.collate, batches.device)
         forward = partial(self._predict, loss, pooled)
-        for index, result in enumerate(MappedEvaluation(forward, data, self._state.restore)):
+        for index, result in enumerate(MappedEvaluation(forward, data, self._state.restore, self._cache)):
             measured = None
             with suppress(Exception):  # the example's own pass logs the error
                 measured = result and self._summarise(loss, pooled, *result)
@@ -239,8 +250,10 @@ class SeparateEvaluation:
         """Return the metrics of a batch with copies of one example, or raise what the task raises."""
         subset: Any = Subset(self.examples, [index] * copies)  # type: ignore[arg-type]
         single = Batches(subset, copies, self._batches.collate, self._batches.device)
+        # The index keeps examples apart that differ only in what the model is not given, such as their labels.
+        caching = self._cache.attach(f"example {index}") if self._cache else nullcontext()
         try:
-            with module_mode(self._module, training=False), torch.no_grad():
+            with module_mode(self._module, training=False), torch.no_grad(), caching:
                 return self.call(lambda module: evaluator._measure_separately(module, single)).metrics
         finally:
             self._state.restore()

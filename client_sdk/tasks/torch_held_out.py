@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from typing import Any, cast
 
 import torch
+from torch import nn
 from torch.utils.data import Subset
 
 from ...core.class_names import use_labels
 from ...models.modelfile import Model
+from ..dpsgd.encoder_cache.encoders import hash_base
+from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
 from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People
 from ..task import EvaluationOutline, Measurement
@@ -45,7 +49,12 @@ class TaskEvaluation:
             return Measurement(num_examples=0, metrics={})
         module = self.task.load_module(model)
         with module_mode(module, training=False), torch.no_grad(), use_labels(model.layout.labels):
-            return self.task.measured(module, examples, self.task.checked_device, check)
+            cache = self._open_cache(module, model)
+            with cache.attach("evaluation") if cache else nullcontext():
+                return self.task.measured(module, examples, self.task.checked_device, check)
+
+    def _open_cache(self, module: nn.Module, model: Model) -> EncoderCache | None:
+        return open_cache(module, self.task._cached.encoder_outputs, self.task.checked_device, hash_base(model))
 
     def outline(self, *, has_held_out: bool) -> EvaluationOutline:
         outline = EvaluationOutline(
@@ -85,7 +94,8 @@ class TaskEvaluation:
         module = self.task.load_module(model)
         with use_labels(model.layout.labels):
             data, units = self.task.open_held_out_units(self.task.checked_device, share, by_person=by_person)
-        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data), units)
+            cache = self._open_cache(module, model)
+        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache), units)
 
     def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
         held_out = self.task.test_data()

@@ -97,10 +97,14 @@ class CallCache:
     def attach(self, model: object) -> Iterator[None]:
         """Intercept ``model.forward`` in the block. A compiled model or a pipeline's proxy is left as it is."""
         original = inspect.getattr_static(type(model), "forward", None)
-        is_ordinary = isinstance(model, nn.Module) and inspect.isfunction(original) and "forward" not in vars(model)
-        if not is_ordinary or original is None or _has_own_hooks(model):
+        if not isinstance(model, nn.Module) or not inspect.isfunction(original) or _has_own_hooks(model):
             yield
             return
+        cached = vars(model).get("forward")  # the cache of frozen layers may have replaced it
+        if cached is not None and not hasattr(cached, "is_cached"):
+            yield
+            return
+        run = cached or MethodType(original, model)
 
         @wraps(original)  # libraries read the signature
         def forward(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
@@ -108,7 +112,7 @@ class CallCache:
                 return original(module, *args, **kwargs)
             self._is_running = True
             try:
-                return self._answer((args, dict(sorted(kwargs.items()))), lambda: original(module, *args, **kwargs))
+                return self._answer((args, dict(sorted(kwargs.items()))), lambda: run(*args, **kwargs))
             finally:
                 self._is_running = False
 
@@ -117,6 +121,8 @@ class CallCache:
             yield
         finally:
             vars(model).pop("forward", None)
+            if cached is not None:
+                vars(model)["forward"] = cached
 
     @contextmanager
     def record(self) -> Iterator[None]:

@@ -145,7 +145,8 @@ class TorchTask:
             attribute of the dataset with one ID per example, or else a key or attribute of each example. An integer
             is a position in each example. Such a key or position is removed before ``collate``. A function takes an
             example and returns its ID.
-        encoder_cache_bytes: Memory in which DP-SGD on a CPU keeps the outputs of frozen encoders; 0 disables the cache.
+        encoder_cache_bytes: Host memory for what the frozen layers compute for each record, and for the model between
+            the rounds of DP-SGD; 0 disables the cache. See docs/guides/frozen-encoders.md.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
         labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
             ``id2label`` or from the dataset. A site compares them with the run's; ``labels=()`` turns that off.

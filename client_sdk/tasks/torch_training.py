@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from torch import nn
+
 from ...algorithms.private_training.selection import select_private_training
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
@@ -45,7 +47,15 @@ class TaskTraining:
         return train_or_measure(self.task, received, job, terms, partial(self._run, received, job, terms))
 
     def _run(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
-        module, private, job = self.task.load_module(received), terms is not None, with_proximal_term(received, job)
+        if terms is None:
+            return self._train(self.task.load_module(received), received, job, None)
+        with TaskDpSgd(self.task).borrow_module(received) as (module, base):
+            return self._train(module, received, job, terms, base)
+
+    def _train(
+        self, module: nn.Module, received: Model, job: TrainingJob, terms: DpSgdParameters | None, base: bytes = b""
+    ) -> LocalResult:
+        private, job = terms is not None, with_proximal_term(received, job)
         data = self.task.training_batches(job, self.task.checked_device, private=private)
         people = self.task.find_units(data.examples, data.check) if private else None
         plan = data.plan(job) if people is None else plan_people(job.training, people)
@@ -56,7 +66,7 @@ class TaskTraining:
         tuning, optimizer, last_step = None, self.task.optimizer, plan.num_steps
         if terms is not None:
             tuning, last_step = TaskDpSgd(self.task).read_tuning(terms, job), terms.steps
-            method = dp_sgd = TaskDpSgd(self.task).build(terms, job, module, data, people, tuning)
+            method = dp_sgd = TaskDpSgd(self.task).build(terms, job, module, data, people, tuning, base=base)
             if tuning is not None:
                 job = tuning.job
             if select_private_training(terms.privacy).replaces_optimizer:

@@ -88,6 +88,12 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
     sources = locate_parameters(frozen_parameters(module)) if model.base is not None else {}
     if device is not None:
         module.to(device)
+    load_trained(module, model)
+    load_frozen(frozen_parameters(module), model.frozen, sources)
+
+
+def load_trained(module: nn.Module, model: Model) -> None:
+    """Copy the trainable parameters and the buffers of ``model`` into ``module``."""
     arrays = model.arrays()
     for prefix, loss in module.named_modules():
         for name, own in loss.named_buffers(prefix) if isinstance(loss, _Loss) else ():
@@ -97,7 +103,6 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
         for name, tensor, role in _federated_tensors(module):
             if role is not Role.FROZEN:
                 tensor.copy_(torch.from_numpy(np.require(arrays[name], requirements=("C", "A", "W"))))
-    load_frozen(frozen_parameters(module), model.frozen, sources)
 
 
 @cache

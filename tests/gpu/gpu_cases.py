@@ -20,7 +20,9 @@ from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from foedus.client_sdk.dpsgd.noise import buckets, keystream
+from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
+from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
@@ -166,3 +168,47 @@ def replicate_batchnorm(device):
     state = model.parts[0].state_dict()
     distance = max(float((state[name].cpu() - value).abs().max()) for name, value in expected.state_dict().items())
     return {"counters": counters[-1], "distance": distance, "batch_bytes": sum(t.nbytes for t in data.load(indices))}
+
+
+def train_with_frozen_layers(device, batched):
+    """Return the rows that the frozen layers compute in two rounds and two evaluations, and compare with a CPU."""
+    rows = []
+
+    class Counting(nn.Tanh):
+        def forward(self, x):
+            rows.append(len(x) * (get_group().size if is_batched(x) else 1))
+            return x.tanh()
+
+    def build():
+        encoder = nn.Sequential(nn.Linear(300, 400), Counting()).requires_grad_(False)
+        return nn.Sequential(encoder, nn.Linear(400, 2))
+
+    def compute_losses(model, batch):
+        return nn.functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
+
+    inputs = torch.randn(8, 300, generator=torch.Generator().manual_seed(0))
+    data = torch.utils.data.TensorDataset(inputs, torch.arange(8) % 2)
+    task = TorchTask(
+        name="frozen",
+        model=build,
+        loss=lambda model, batch: compute_losses(model, batch).mean(),
+        example_losses=compute_losses if batched else None,
+        train_data=lambda: data,
+        test_data=lambda: data,
+        device=device,
+    )
+    training = LocalTraining(steps=3, batch_size=8, learning_rate=0.5)
+    privacy = ExamplePrivacy(noise_multiplier=1e-9, clip_norm=1.0)
+    job = TrainingJob(run="r", round=1, site="s", seed=1, training=training, privacy=privacy)
+    initial = task.initial(0)
+    reference = replace(task, device="cpu", encoder_cache_bytes=0)
+    expected = reference.train_privately(initial, job).model
+    loss = reference.evaluate(expected).metrics["loss"]
+    counts = []
+    for _ in range(2):
+        rows.clear()
+        trained = task.train_privately(initial, job).model
+        torch.testing.assert_close(trained.trainable_D, expected.trainable_D, rtol=0, atol=1e-4)
+        torch.testing.assert_close(task.evaluate(trained).metrics["loss"], loss, rtol=1e-3, atol=0)
+        counts.append(sum(rows))
+    return counts

@@ -315,25 +315,28 @@ MUTATIONS = {
     ),
     "unchecked-counts": Mutation("Counts.validate", "test_malformed_counts_leave_the_averages_and_name_the_site"),
     "cache-ignores-the-example": Mutation(
-        "_CachingRunner.forward",
-        "test_a_record_never_gets_the_output_of_another_with_the_same_input",
-        "example + context.encode()",
-        "context.encode()",
+        "EncoderCache.prepare", "test_only_changed_records_are_encoded_again", "scope + digest", "scope"
     ),
     "cache-ignores-the-encoder": Mutation(
-        "_Encoder.call", "test_a_changed_encoder_does_not_reuse_outputs", "hash_module(self.module)", "b''"
+        "EncoderCache.prepare", "test_a_changed_encoder_does_not_reuse_outputs", "self.parts.digest + ", ""
     ),
     "cache-stores-impure-calls": Mutation(
-        "_Encoder.call", "test_a_call_with_side_effects_is_not_cached", "not is_pure", "False"
+        "Recorder.handle", "test_dropout_in_an_encoder_is_kept_by_default", "may_skip and is_pure", "may_skip"
     ),
     "study-switches-to-the-head-late": Mutation(
         "_require_visible", "test_a_study_cannot_change_what_it_trains_after_a_result", "history.disclosures", "False"
     ),
-    "cache-returns-its-own-tensor": Mutation(
-        "_Encoder.call", "test_editing_an_output_in_place_leaves_the_cache_intact", "_copy(rows[0])", "rows[0]"
-    ),
     "cache-hides-reordered-rows": Mutation(
-        "_join_rows", "test_rows_that_are_reordered_for_some_batches_stay_unbatchable", "in tensors", "in ()"
+        "Replay._keeps_rows", "test_a_model_that_sorts_its_batch_gets_sorted_rows", "provenance is None", "True"
+    ),
+    "cache-trusts-an-untried-trace": Mutation(
+        "EncoderCache._record_alone",
+        "test_a_function_that_the_trace_cannot_see_turns_the_cache_off",
+        "not self.store.verdicts.get(key)",
+        "False",
+    ),
+    "cache-reads-placeholders": Mutation(
+        "Replay.handle", "test_a_pass_that_departs_from_its_trace_is_computed_in_full", "self._run_skipped()", "pass"
     ),
     "people-clipped-per-example": Mutation(
         "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._rows is None", "True"

@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from ....core.parameters import current_parameters
 from ....privacy.mechanisms.gaussian import fresh_secret
 from ...dpsgd.build import build_dp_sgd
 from ...dpsgd.checks.probe import Runner
@@ -70,7 +69,6 @@ def build_rank_dp_sgd(
         people=people,
         tuning=tuning,
         store=store or OutputStore(task.encoder_cache_bytes),
-        settings=dict(current_parameters()),
     )
 
 

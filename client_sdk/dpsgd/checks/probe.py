@@ -18,9 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from ....core.class_names import get_run_labels
 from ....core.memory import is_out_of_memory
-from ....core.parameters import current_parameters
 from ....errors import ConfigError
 from ...training.batch_types import map_batch, to_device
 from ...training.conversion import HALF
@@ -31,12 +29,13 @@ from ...training.trainer import Batches, module_mode
 from ..class_weights import ClassWeights
 from ..clipper import Clipper, GhostClipper, trainable_parameters
 from ..clipping import ClipBound, ClippedSums
+from ..encoder_cache.encoders import describe_settings
 from ..hooks import UnbatchableError, force_eager
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics, local_values
 from ..sampling import concatenate, group_by_shape
 from ..vmap_clipper import VmapClipper
-from .digests import hash_module, hash_rows, hash_shards
+from .digests import hash_batch, hash_module, hash_shards
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4
@@ -193,12 +192,12 @@ class Probe:
         if any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
             return None  # its tensors are not among its attributes
         losses = self._losses
-        settings = (self._limit, current_parameters(), get_run_labels(), losses.weights.clips_by_class)
+        settings = (self._limit, describe_settings(), losses.weights.clips_by_class)
         with _IgnoreErrors(self._runner):
             if sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers())) <= _MAX_HASHED_BYTES:
-                state = hash_shards(model) if self._runner.is_sharded else hash_module(model, allow_trainable=True)
+                state = hash_shards(model) if self._runner.is_sharded else hash_module(model)
                 singles = [self._collate([example]) for example in self._examples]
-                return hash_rows([state, singles, losses.example_losses is None, repr(settings)])[0]
+                return hash_batch([state, singles, losses.example_losses is None, repr(settings)])
         return None
 
     def _compare_clipping(self, candidates: list[Any], size: int) -> str | None:
@@ -308,6 +307,15 @@ def unrepeatable_error() -> ConfigError:
         hint="keep the state of the loss and the collate function in the model, and draw random numbers from "
         "the global generators of torch, numpy or random",
     )
+
+
+def hash_task(model: nn.Module, data: Batches, settings: object) -> bytes | None:
+    """Return a digest of a model without its parameters' values, and of the examples that a probe would try."""
+    with suppress(Exception), isolated_randomness(0, data.device):  # a task's own code may raise anything
+        examples = (read_example(data.examples, index) for index in _spread(range(len(data.examples)), _SAMPLED))
+        digests = [hash_batch(collate_copies(data.collate, [example])) for example in examples]
+        return hash_batch([hash_module(model, parameters=False), digests, repr(settings), describe_settings()])
+    return None
 
 
 def spread_indices(total: int, first: int) -> Iterator[int]:

@@ -22,7 +22,7 @@ from ..failures import log_locally
 from ..fallback import watch_loops
 from ..losses import Losses
 from ..model_state import has_statistics
-from .probe import Probe, Runner, open_probe
+from .probe import Probe, Runner, hash_task, open_probe
 from .vmap_trial import find_vmap_obstacle
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,12 @@ def infer_example_losses(losses: Losses, model: Callable[[], nn.Module]) -> Loss
 
 
 def choose_path(
-    model: nn.Module, data: Batches, losses: Losses, at_once: int | None, runner: Runner | None = None
+    model: nn.Module,
+    data: Batches,
+    losses: Losses,
+    at_once: int | None,
+    runner: Runner | None = None,
+    base: bytes = b"",
 ) -> ClippingPath:
     """Choose the fastest path that keeps the sensitivity bound, and log it. The model is left unchanged.
 
@@ -78,11 +83,17 @@ def choose_path(
         losses: the task's losses.
         at_once: the site's limit on examples per forward pass, or None.
         runner: runs the model on a rank of a cluster, in which case the call is collective.
+        base: a digest of the frozen weights. With it, a fast path is chosen once for the same model and examples.
 
     Raises:
         ConfigError: the task keeps state outside the model, or a sharded model uses reentrant checkpointing.
     """
     runner = runner or Runner(model)
+    digest = None
+    if base:
+        digest = hash_task(model, data, (base, at_once, losses.example_losses is None, losses.weights.clips_by_class))
+    if digest in losses.verdicts:
+        return _recall(runner, losses.verdicts[digest], at_once)
     with open_probe(runner, data, losses, at_once) as probe:
         if probe.is_usable:
             probe.require_repeatable()
@@ -94,6 +105,8 @@ def choose_path(
                 hint="stop the site before it spends more of its budget, and run 'foedus task check'",
             )
         path = _recall_or_choose(runner, probe, data, losses, at_once)
+    if digest is not None and path.name != LOOP:
+        losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     _log("dp_sgd_path_chosen", logging.INFO, path=path.name, reason=path.reason)
     if path.name == LOOP and at_once != 1:
         reason = f"DP-SGD runs one example at a time, which is slow, because {path.reason}"
@@ -107,9 +120,7 @@ def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losse
     """Repeat the checks that found a fast path only if their inputs have changed."""
     digest = probe.hash_inputs()
     if not runner.any(digest not in losses.verdicts):
-        writes_frozen, name, reason = losses.verdicts[digest]
-        build = runner.build_vmap_clipper if name == VMAP else runner.build_clipper
-        return ClippingPath(build, at_once, writes_frozen, name, reason)
+        return _recall(runner, losses.verdicts[digest], at_once)
     losses.verdicts.clear()
     if probe.is_usable:
         _warn_of_changes(runner.model, probe, losses)
@@ -117,6 +128,12 @@ def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losse
     if digest is not None and path.name != LOOP:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     return path
+
+
+def _recall(runner: Runner, verdict: tuple[bool, str, str], at_once: int | None) -> ClippingPath:
+    writes_frozen, name, reason = verdict
+    build = runner.build_vmap_clipper if name == VMAP else runner.build_clipper
+    return ClippingPath(build, at_once, writes_frozen, name, reason)
 
 
 def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:

@@ -1,223 +1,303 @@
-"""Run DP-SGD's forward passes with the outputs of frozen encoders taken from a cache.
+"""Run forward passes with the work of frozen layers taken from a cache.
 
-An output is stored under a digest of the whole example, the encoder's arguments and the encoder itself. It is therefore
-returned only for an identical example, and no example can change the gradient of a different one through the cache.
-Outputs are taken from a batch only if the task has declared its examples independent.
+Each example is recorded alone or under ``vmap``, from the same model state. Its tensors are stored under a digest of
+the whole example and of the frozen layers. They are therefore returned only for an identical example, and no example
+can change the gradient of a different one through the cache. Whether the cache is used may depend on the data, because
+that affects only speed and rounding.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from ....core.logs import log_event
-from ...training.batch_types import batch_leaves, batch_structure, map_batch
+from ....errors import ConfigError
+from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
-from ...training.trainer import Batches, module_mode
-from ..checks.digests import UncacheableError, hash_module, hash_rows
-from ..checks.probe import Runner
-from ..checks.validation import BATCHED, ClippingPath
+from ..checks.digests import UncacheableError, hash_rows
+from ..hooks import force_eager
 from ..losses import Losses
-from ..model_state import ModelState, frozen_statistics
-from ..provenance import list_tensors
-from ..sampling import concatenate
-from ..vmap.group import ExampleGroup, get_group
-from .calls import Inputs, call_checked, intercept, unobserved
-from .selection import Signatures, list_candidates, select_encoders
+from ..model_state import ModelState
+from ..sampling import MicroBatch
+from ..vmap.group import UnbatchableError, open_group
+from ..vmap.operations import MappedOperations
+from ..vmap.randomness import ExampleRandomness
+from .encoders import FrozenParts, can_cache
+from .recording import Recorder, Trace
+from .replay import Replay
 from .store import OutputStore
+from .tracing import intercept, list_distinct, unobserved
 
 log = logging.getLogger(__name__)
 
-_TRIAL_EXAMPLES = 3  # tried in turn, since the task may raise on some
+Forward = Callable[[Any, int], Any]  # takes a batch on the device, and its number of examples
+Form = Literal["single", "stack", "rows"]
+
+_MAX_FAILURES = 3  # in one job
+_TRIAL_SIZE = 4
+_TOLERANCE = 0.02  # allows for half precision
 
 
-def cache_encoders(
-    runner: Runner, data: Batches, losses: Losses, path: ClippingPath, store: OutputStore, settings: object = None
-) -> Runner | None:
-    """Return a runner that caches the outputs of the model's frozen encoders, or None if none qualifies.
-
-    Args:
-        runner: Runs the model.
-        data: The training examples.
-        losses: The task's losses.
-        path: The result of ``choose_path``.
-        store: The task's outputs from earlier jobs.
-        settings: Whatever else the task's code can read that differs between jobs.
-    """
-    model, batched = runner.model, path.name == BATCHED
-    if runner.is_sharded:  # a rank that skipped an encoder would leave the others waiting in its collectives
-        return None
-    # From a GPU, copying and hashing the inputs would take about as long as the encoder does.
-    if (
-        not store.max_bytes
-        or data.device.type != "cpu"
-        or path.writes_frozen
-        or any(map(_is_compiled, model.modules()))
-    ):
-        return None
-    if not (candidates := list_candidates(model)):
-        return None
-    selected: dict[nn.Module, Signatures] = {}
-    with module_mode(model, training=True), frozen_statistics(model):
-        state = ModelState(model, losses.loss, losses.example_losses, writes_frozen=False)
-
-        def run(example: Any, size: int, seed: int) -> None:
-            batch = concatenate([_copy(example) for _ in range(size)])
-            try:
-                with isolated_randomness(seed, data.device):
-                    runner.forward(losses, batch, size)
-            finally:
-                state.restore()
-
-        for place in range(_TRIAL_EXAMPLES):
-            try:
-                with isolated_randomness(0, data.device):
-                    example = replace(data, batched_reads="never").batch(
-                        [place * len(data.examples) // _TRIAL_EXAMPLES]
-                    )
-                selected = select_encoders(candidates, partial(run, example), batched=batched)
-            except Exception:  # noqa: BLE001, S112  (training handles the task's errors)
-                continue
-            break
-        state.verify()
-    names = {module: name for name, module in model.named_modules() if module in selected}
-    log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=", ".join(names.values()) or "none")
-    if not selected:
-        return None
-    store.begin_job()
-    encoders = [
-        _Encoder(module, selected[module], store, repr((name, batched, settings))) for module, name in names.items()
-    ]
-    return _CachingRunner(runner, encoders)
+class _Entry(NamedTuple):
+    trace: Trace
+    tensors: Sequence[Tensor]
 
 
-def _is_compiled(module: nn.Module) -> bool:
-    is_wrapper = isinstance(module, torch.jit.ScriptModule) or "_orig_mod" in module._modules
-    return is_wrapper or module._compiled_call_impl is not None
+@dataclass(frozen=True, slots=True)
+class CachedPass:
+    """A forward pass whose examples are all in the cache."""
+
+    cache: EncoderCache
+    keys: Sequence[bytes]
+    entries: Sequence[_Entry]
+
+    def run(self, forward: Forward, batch: Any, size: int = 1) -> Any:
+        """Return ``forward(batch, size)``. The batch holds the examples, or stands for them under ``vmap``."""
+        result, is_complete = _replay(self.cache.parts, self.entries, forward, batch, size)
+        if not is_complete:
+            self.cache.discard(self.keys)
+        return result
 
 
-class _CachingRunner(Runner):
-    def __init__(self, runner: Runner, encoders: Sequence[_Encoder]) -> None:
-        super().__init__(runner.model)
-        self._runner, self._encoders = runner, encoders
+@dataclass(frozen=True, slots=True)
+class CachedRunner:
+    """Runs the pass of one micro-batch, in place of a ``Runner``."""
+
+    cached: CachedPass
+    run: Callable[[Losses, Any, int], Tensor]
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
-        group = get_group()
-        try:
-            with unobserved():
-                examples = hash_rows(batch, size) if group is None else _hash_group(group, batch)
-        except UncacheableError:
-            return self._runner.forward(losses, batch, size)
-        calls: Counter[nn.Module] = Counter()
+        """Return the losses of a batch of ``size`` examples."""
+        losses_B: Tensor = self.cached.run(partial(self.run, losses), batch, size)
+        return losses_B
 
-        def call(encoder: _Encoder, inputs: Inputs) -> Any:
-            calls[encoder.module] += 1
-            context = repr((calls[encoder.module], torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu")))
-            keys = [example + context.encode() for example in examples]
-            with suppress(Exception):  # an error of the encoder's own is raised again below
-                return encoder.call(inputs, keys) if group is None else encoder.call_each(group, inputs, keys)
-            return encoder.module.forward(*inputs[0], **inputs[1])
 
-        with intercept({encoder.module: partial(call, encoder) for encoder in self._encoders}):
-            return self._runner.forward(losses, batch, size)
+def open_cache(model: nn.Module, store: OutputStore, device: torch.device, base: bytes = b"") -> EncoderCache | None:
+    """Return a job's cache, or None if the model has too few frozen weights. See ``FrozenParts`` for ``base``."""
+    if store.max_bytes and can_cache(model):
+        with suppress(UncacheableError):
+            parts = FrozenParts(model, base)
+            store.begin_job()
+            return EncoderCache(parts, store, device)
+    return None
 
 
 @dataclass(slots=True)
-class _Encoder:
-    """A frozen module with cached outputs.
+class EncoderCache:
+    """The cache of one model during one job."""
 
-    Its snapshot and digest are taken at the first call, since the model's forward pass may set its mode.
-    """
-
-    module: nn.Module
-    signatures: Signatures
+    parts: FrozenParts
     store: OutputStore
-    scope: str
-    _state: ModelState | None = None
-    _digest: bytes = b""
+    device: torch.device
+    _failures: int = 0
+    _uses_vmap: bool = True
+    _working: set[str] = field(default_factory=set)  # the purposes for which an example was cached
 
-    def call(self, inputs: Inputs, examples: Sequence[bytes], on_impure: Callable[[], None] = lambda: None) -> Any:
-        """Return a new copy of the output for a batch. The module runs only on the examples that are not cached.
+    def prepare(self, purpose: str, forward: Forward, batch: Any, size: int, form: Form) -> CachedPass | None:
+        """Record the examples that are not cached. Return None if the pass has to run without the cache.
 
-        Raises:
-            UncacheableError: the caller must run the module itself.
+        Args:
+            purpose: Tells the functions that are passed as ``forward`` apart.
+            forward: Runs the model. It is also called for recording, so it must have no effects outside the model.
+            batch: The batch of the pass.
+            size: Its number of examples.
+            form: Whether it is a batch of one, a stack for ``vmap``, or has one row per example.
         """
-        size = len(examples)
-        with unobserved():
-            if self._state is None:
-                self._state = ModelState(self.module, parameters=False)
-                self._digest = hash_module(self.module) + self.scope.encode()
-            batched = self.signatures.get(batch_structure(inputs), []) if size > 1 else []
-            if not self._digest or (size > 1 and not batched) or not self._state.is_intact():
-                raise UncacheableError
-            arguments = hash_rows(inputs, size, batched)
-            keys = [hashlib.sha256(self._digest + a + b).digest() for a, b in zip(examples, arguments, strict=True)]
-            rows = list(map(self.store.get, keys))
-            missing = [index for index, row in enumerate(rows) if row is None]
-            subset = _select_rows(inputs, batched, missing) if 0 < len(missing) < size else inputs
-        if missing:
-            output, is_pure = call_checked(self.module, self._state, subset, len(missing))
-            if not is_pure:
-                on_impure()
-                if subset is inputs:
-                    return output
-                raise UncacheableError
-            with unobserved():
-                for number, index in enumerate(missing):
-                    rows[index] = _copy(output, slice(number, number + 1) if len(missing) > 1 else None)
-                self.store.add({keys[index]: rows[index] for index in missing})
-        return _copy(rows[0]) if size == 1 else _join_rows(rows, inputs)
-
-    def call_each(self, group: ExampleGroup, inputs: Inputs, examples: Sequence[bytes]) -> Any:
-        """Return the output under ``vmap``. The module runs alone on each example that is not cached."""
-        remaining = iter(examples)
-
-        def call(own: Inputs) -> Any:
-            return self.call(own, [next(remaining)], on_impure=partial(group.refuse, "a frozen module has effects"))
-
-        return group.call_each("a frozen module", call, [inputs])
-
-
-def _hash_group(group: ExampleGroup, batch: Any) -> list[bytes]:
-    """Return a digest of each example's tensors."""
-    with group.suspend():
-        return [hash_rows(own)[0] for own in group.unbind(list_tensors(batch_leaves(batch)))]
-
-
-def _copy(value: Any, rows: slice | None = None) -> Any:
-    """Clone the tensors of a nested batch, or some of their rows."""
-    return map_batch(lambda x: (x if rows is None else x[rows]).clone() if isinstance(x, Tensor) else x, value)
-
-
-def _select_rows(inputs: Inputs, batched: Sequence[bool], indices: Sequence[int]) -> Inputs:
-    flags = iter(batched)
-    subset: Inputs = map_batch(lambda x: x[list(indices)] if next(flags) and isinstance(x, Tensor) else x, inputs)
-    return subset
-
-
-def _join_rows(rows: Sequence[Any], inputs: Inputs) -> Any:
-    """Concatenate the outputs of single examples. Raise UncacheableError if their shapes differ."""
-    with unobserved():
-        shapes = {tuple(leaf if leaf is None else (leaf.shape, leaf.dtype) for leaf in batch_leaves(r)) for r in rows}
-        if len(shapes) > 1 or len(set(map(batch_structure, rows))) > 1:
-            raise UncacheableError
-        if any(leaf is not None and leaf.shape[:1] != (1,) for leaf in batch_leaves(rows[0])):
-            raise UncacheableError
-    tensors = [leaf for leaf in batch_leaves(inputs) if isinstance(leaf, Tensor)]
-
-    def join(*leaves: Any) -> Tensor | None:
-        if leaves[0] is None:
+        if self._failures >= _MAX_FAILURES or self.parts.has_changed():
             return None
-        # Ghost clipping follows which tensors have reordered rows. The empty tensors pass that on from the inputs.
-        return torch.cat([*(tensor.new_empty(0, dtype=leaves[0].dtype) for tensor in tensors), *leaves])
+        try:
+            stacked = map_batch(partial(_stack_leaf, form), batch)
+            digests = hash_rows(stacked, size)
+        except (UncacheableError, RuntimeError):  # the batch holds more than dense tensors and scalars
+            return None
+        scope = self.parts.digest + purpose.encode()
+        keys = [hashlib.sha256(scope + digest).digest() for digest in digests]
+        found = {key: entry for key in keys if (entry := self.store.get(key))}
+        missing = {key: row for row, key in enumerate(keys) if key not in found}
+        if found:
+            self._working.add(purpose)
+        if missing:
+            found |= self._record(purpose, forward, stacked, missing)
+        entries = [found[key] for key in keys if key in found]
+        if len(entries) < size or len({entry.trace for entry in entries}) > 1:
+            return None
+        if form == "rows" and size > 1 and not self._can_batch(forward, batch, entries):
+            return None
+        return CachedPass(self, keys, entries)
 
-    return map_batch(join, *rows)
+    def prepare_part(self, part: MicroBatch, forward: Forward) -> CachedPass | None:
+        """Call ``prepare`` for a micro-batch of DP-SGD."""
+        if part.error or not part.size:
+            return None
+        if part.size == 1:
+            return self.prepare("DP-SGD", forward, part.batch, 1, "single")
+        return self.prepare("DP-SGD", forward, part.batch, part.size, "stack" if part.seeds else "rows")
+
+    @contextmanager
+    def attach(self, purpose: str, *, by_row: bool = False) -> Iterator[None]:
+        """Cache the calls of the model in the block, each as a whole or by the rows of its arguments."""
+        model = self.parts.model
+
+        def forward(arguments: Any, _size: int) -> Any:
+            return model.forward(*arguments[0], **arguments[1])
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            arguments = args, kwargs
+            size = _count_rows(arguments) if by_row else 1
+            form: Form = "rows" if size > 1 else "single"
+            cached = self.prepare(f"{purpose}/{model.training}", forward, arguments, size, form)
+            if cached is None:
+                return forward(arguments, size)
+            return cached.run(forward, arguments, size)
+
+        with intercept({} if "forward" in vars(model) else {model: call}):
+            yield
+
+    def discard(self, keys: Sequence[bytes]) -> None:
+        """Forget examples whose pass has departed from its trace."""
+        self._failures += 1
+        for key in keys:
+            self.store.pop(key)
+
+    def _record(self, purpose: str, forward: Forward, stacked: Any, missing: dict[bytes, int]) -> dict[bytes, _Entry]:
+        """Record and store rows of a stack. One that raises is left to the caller's own pass."""
+        state = ModelState(self.parts.model, writes_frozen=False)
+        entries: dict[bytes, _Entry] = {}
+        keys = list(missing)
+        has_tried_vmap = False
+        while keys and self._failures < _MAX_FAILURES:
+            if len(keys) > 1 and purpose in self._working and self._uses_vmap and not has_tried_vmap:
+                has_tried_vmap = True
+                with suppress(Exception), self._trial(state):
+                    group = _select(stacked, [missing[key] for key in keys])
+                    entries.update(zip(keys, self._record_group(forward, group, len(keys)), strict=True))
+                    break
+            key = keys.pop()
+            # One unusual example must not change the trace of the others.
+            opened = set(self.store.opened) if purpose in self._working else self.store.opened
+            with suppress(Exception):
+                single = _select(stacked, missing[key])
+                entries[key] = self._record_alone(Recorder(self.parts, opened), forward, single, state)
+                self._working.add(purpose)
+            if purpose not in self._working:
+                self._failures += 1
+        try:
+            state.verify()
+        except ConfigError:  # one example may have changed the weights for the others
+            self._failures = _MAX_FAILURES
+            return {}
+        for key, entry in entries.items():
+            self.store.add(key, entry, entry.tensors)
+        return entries
+
+    def _record_alone(self, recorder: Recorder, forward: Forward, single: Any, state: ModelState) -> _Entry:
+        with self._trial(state):
+            expected, trace, tensors = recorder.record(lambda one: forward(one, 1), self._copy(single))
+        entry = _Entry(self.store.share(trace.describe(), trace), [tensor.cpu() for tensor in tensors])
+        key = self.parts.digest, trace.names, "alone"
+        if not self.store.verdicts.get(key):
+            # Compiled extensions and TorchScript read tensors without a trace, and would get placeholders.
+            with self._trial(state):
+                if not self._reproduces(expected, forward, single, [entry]):
+                    raise UncacheableError
+            self.store.verdicts[key] = True
+            log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=", ".join(dict.fromkeys(trace.names)))
+        return entry
+
+    def _record_group(self, forward: Forward, stacked: Any, size: int) -> list[_Entry]:
+        recorder = Recorder(self.parts, set(self.store.opened))
+        traces = []
+
+        def record(single: Any) -> list[Tensor]:
+            with MappedOperations(group), ExampleRandomness([0] * group.size):
+                _, trace, tensors = recorder.record(lambda one: forward(one, 1), single)
+            traces.append(trace)
+            return tensors
+
+        try:
+            with open_group(size) as group:
+                stacks = [values_B.cpu() for values_B in group.map(record, to_device(stacked, self.device))]
+        except UnbatchableError:
+            self._uses_vmap = False
+            raise
+        if not self.store.verdicts.get((self.parts.digest, traces[0].names, "alone")):
+            raise UncacheableError
+        trace = self.store.share(traces[0].describe(), traces[0])
+        return [_Entry(trace, [values_B[row].clone() for values_B in stacks]) for row in range(size)]
+
+    def _can_batch(self, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
+        """Return whether the kept tensors can be concatenated. A few examples are tried once for each kind of trace."""
+        if any(tensor.shape[:1] != (1,) for tensor in entries[0].tensors):
+            return False
+        key = self.parts.digest, entries[0].trace.names, "batched"
+        if key not in self.store.verdicts:
+            self.store.verdicts[key] = False
+            state = ModelState(self.parts.model, writes_frozen=False)
+            with suppress(Exception):
+                batch = _select(batch, slice(_TRIAL_SIZE))
+                with self._trial(state):
+                    expected = forward(self._copy(batch), len(entries[:_TRIAL_SIZE]))
+                with self._trial(state):
+                    self.store.verdicts[key] = self._reproduces(expected, forward, batch, entries[:_TRIAL_SIZE])
+        return self.store.verdicts[key]
+
+    def _reproduces(self, expected: Any, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
+        result, is_complete = _replay(self.parts, entries, forward, self._copy(batch), len(entries))
+        pairs = zip(list_distinct(expected), list_distinct(result), strict=True)
+        return is_complete and all(_is_close(one.detach(), other.detach()) for one, other in pairs)
+
+    @contextmanager
+    def _trial(self, state: ModelState) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.callback(state.restore)
+            stack.enter_context(isolated_randomness(0, self.device))
+            stack.enter_context(force_eager())
+            yield
+
+    def _copy(self, batch: Any) -> Any:
+        return map_batch(lambda leaf: leaf.to(self.device, copy=True) if isinstance(leaf, Tensor) else leaf, batch)
+
+
+def _replay(parts: FrozenParts, entries: Sequence[_Entry], forward: Forward, batch: Any, size: int) -> tuple[Any, bool]:
+    """Return the result of a pass, and whether it has followed the whole trace."""
+    trace = entries[0].trace
+    with unobserved():
+        stacks = [torch.stack(rows) for rows in zip(*(entry.tensors for entry in entries), strict=True)]
+    replay = Replay(parts, trace, dict(zip(trace.kept, stacks, strict=True)), size)
+    result = replay.trace(lambda one: forward(one, size), batch)
+    return result, replay.is_complete
+
+
+def _stack_leaf(form: Form, leaf: Any) -> Any:
+    """Give a tensor a first dimension over the batches of one, on the host."""
+    if isinstance(leaf, str) and form == "stack":  # it belongs to the first example, and the task cannot read it
+        return ""
+    if not isinstance(leaf, Tensor):
+        return leaf
+    if form == "stack":
+        return leaf.cpu()
+    return leaf.cpu().unsqueeze(1 if form == "rows" else 0)
+
+
+def _count_rows(batch: Any) -> int:
+    """Return the number of rows that all tensors of a batch have, or else 1."""
+    lengths = {len(tensor) if tensor.dim() else 1 for tensor in list_distinct(batch)}
+    return max(1, *lengths) if len(lengths) == 1 else 1
+
+
+def _select(batch: Any, rows: int | slice | list[int]) -> Any:
+    return map_batch(lambda leaf: leaf[rows] if isinstance(leaf, Tensor) else leaf, batch)
+
+
+def _is_close(expected: Tensor, found: Tensor) -> bool:
+    distance = (expected.double() - found.double()).norm()
+    return expected.shape == found.shape and bool(distance <= _TOLERANCE * expected.double().norm())

@@ -6,13 +6,16 @@ import logging
 import threading
 import weakref
 from collections import OrderedDict
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from torch import Tensor
 
 from ....core.logs import log_event
-from ...training.batch_types import batch_leaves
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _LEAF_BYTES = 1024  # allowance for the Python objects around each tensor
 
@@ -41,11 +44,16 @@ class OutputStore:
     Attributes:
         max_bytes: Nothing is added that would take all stores of the process, such as a simulation's, beyond this size.
         nbytes: Size of this store.
+        opened: The frozen modules that cannot be skipped in one piece.
+        verdicts: The results of the cache's trial passes.
     """
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes, self.nbytes, self._job, self._was_full = max_bytes, 0, 0, False
+        self.opened: set[str] = set()
+        self.verdicts: dict[Hashable, bool] = {}
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
+        self._shared: weakref.WeakValueDictionary[Hashable, Any] = weakref.WeakValueDictionary()
 
     def begin_job(self) -> None:
         """Allow all present outputs to be evicted until they are used again."""
@@ -59,20 +67,34 @@ class OutputStore:
             self._entries[key] = entry._replace(last_job=self._job)
             return entry.output
 
-    def add(self, outputs: Mapping[bytes, Any]) -> None:
-        """Keep as many of the outputs as fit."""
+    def pop(self, key: bytes) -> Any:
+        """Remove an output and return it, or return None."""
+        with _lock:
+            if (entry := self._entries.pop(key, None)) is None:
+                return None
+            self.nbytes -= entry.nbytes
+            return entry.output
+
+    def add(self, key: bytes, output: Any, tensors: Sequence[Tensor]) -> None:
+        """Keep an output if it fits. ``tensors`` are those that it holds."""
+        nbytes = sum(tensor.nbytes + _LEAF_BYTES for tensor in tensors)
         with _lock:
             _stores.add(self)
+            self.pop(key)
             room = self.max_bytes - (count_stored_bytes() - self.nbytes)
-            for key, output in outputs.items():
-                nbytes = sum(getattr(leaf, "nbytes", 0) + _LEAF_BYTES for leaf in batch_leaves(output))
-                while self.nbytes + nbytes > room and self._is_oldest_unused():
-                    self.nbytes -= self._entries.popitem(last=False)[1].nbytes
-                if self.nbytes + nbytes > room:
-                    self._report_full()
-                elif key not in self._entries:
-                    self._entries[key] = _Entry(output, nbytes, self._job)
-                    self.nbytes += nbytes
+            while self.nbytes + nbytes > room and self._is_oldest_unused():
+                self.pop(next(iter(self._entries)))
+            if self.nbytes + nbytes > room:
+                self._report_full()
+                return
+            self._entries[key] = _Entry(output, nbytes, self._job)
+            self.nbytes += nbytes
+
+    def share(self, key: Hashable, value: T) -> T:
+        """Return the value that other outputs already use for this key, or else ``value``."""
+        with _lock:
+            shared: T = self._shared.setdefault(key, value)
+            return shared
 
     def _report_full(self) -> None:
         if not self._was_full:

@@ -7,6 +7,7 @@ from pathlib import Path
 import raising_task
 import torch
 from foedus import PooledMetrics, TorchTask
+from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
@@ -34,7 +35,7 @@ class Encoder(nn.Module):
         self.folder, self.layers = folder, nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
 
     def forward(self, x):
-        note(self.folder, "encoded", len(x))
+        note(self.folder, "encoded", len(x) * (get_group().size if is_batched(x) else 1))
         for layer in self.layers:
             x = layer(x).tanh()
         return x

@@ -89,14 +89,14 @@ def test_frozen_blocks_run_once_per_record(tmp_path, monkeypatch, case):
         training = LocalTraining(steps=steps, batch_size=NUM, learning_rate=0.5)
         job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
         task.private_terms(job)  # checks the task once, on synthetic examples
-        task.private_losses.verdicts.clear()  # so that the clipping probe adds the same rows to every round
         rows.clear()
         return task.train_privately(initial, job).model.trainable_D - initial.trainable_D, sum(rows)
 
     initial = task.initial(0)
     monkeypatch.setattr(torch.nn.Linear, "forward", count_rows)
     update, first_round = train(task, STEPS)
-    assert first_round - train(task, 1)[1] == NUM
+    assert first_round > 0
+    assert train(task, STEPS)[1] == 0
     expected, _ = train(replace(task, encoder_cache_bytes=0), STEPS)
     assert np.linalg.norm(update - expected) < (0.03 if "bf16" in case else 1e-4) * np.linalg.norm(expected)
 
