@@ -26,7 +26,7 @@ MAX_NAME_LENGTH = 63
 def new(folder: Path, template: str, as_json: bool) -> None:
     """Create a working study.
 
-    The templates torch and huggingface use DP-SGD, secure aggregation and a robust rule.
+    The templates torch, images and huggingface use DP-SGD, secure aggregation and a robust rule.
     The project's README.md shows how to run it. FOLDER may exist, but no file in it is ever overwritten.
     """
     files = [str(path.relative_to(folder)) for path in create_project(folder, template)]

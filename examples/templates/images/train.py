@@ -1,0 +1,70 @@
+"""Run a plan in a simulation, in a local federation or in a real one."""
+
+import argparse
+import logging
+from pathlib import Path
+
+import foedus
+from task import make_task
+
+HERE = Path(__file__).parent
+SITES = {name: {"data": HERE / "data" / name} for name in ("north", "south", "east", "west")}
+POLICY = {"protections": ["masks", "committee"], "datasets": {"{{name}}": {"max_epsilon": 8.0}}}  # of local sites
+SHOWN_METRICS = ("accuracy", "auc", "loss")
+
+
+def make_site_tasks():
+    return {name: make_task(**arguments) for name, arguments in SITES.items()}
+
+
+def print_round(number, metrics):
+    if metrics:
+        values = ", ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items()) if name in SHOWN_METRICS)
+        print(f"round {number}: {values}", flush=True)
+
+
+def simulate(plan):
+    history = foedus.simulate(make_site_tasks(), plan)
+    print(f"{history.verdict.label}: {history.verdict.result}")
+    for result in history.reported.rounds:  # with the noise that a privacy budget requires
+        print_round(result.number, result.metrics)
+    if history.privacy:
+        print(history.reported.privacy)
+    if history.reported is not history:
+        print("exact loss (only in a simulation):", *(f"{loss:.3f}" for _, loss in history.curve("loss")))
+
+
+def train(client, plan):
+    run = client.submit(plan, make_task())
+    print(f"run {run.id} uses secure aggregation mode {run.plan['protection']!r}", flush=True)
+    for event in client.watch(run, trackers=[foedus.CsvTracker(HERE / "metrics.csv")]):
+        if event.name == "round_evaluated":
+            print_round(event.round, event.metrics)
+        elif event.name in ("run_waiting", "round_failed", "work_refused"):
+            print(event.site, event.detail, flush=True)
+    finished = client.wait(run)  # raises an error if the run failed
+    for notice in finished.notices:
+        if notice.level == "warning":
+            print("warning:", notice.text)
+    print(finished.verdict.result)
+    if finished.privacy:
+        print(finished.privacy)
+    print("saved", client.fetch(run, "last", HERE / "model.safetensors").path)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("where", choices=["simulation", "gain", "local", "federation"])
+    parser.add_argument("--plan", default=HERE / "plan.toml", help="the plan file; plan.toml by default")
+    parser.add_argument("--operator", help="folder with the operator's credentials, for a real federation")
+    options = parser.parse_args()
+    logging.basicConfig(format="%(levelname)s: %(message)s")
+    if options.where == "simulation":
+        simulate(options.plan)
+    elif options.where == "gain":
+        foedus.simulate_gain(make_site_tasks(), options.plan, epsilons=[2, 8], plot=HERE / "gain.html")
+    elif options.where == "local":
+        with foedus.local_federation(make_site_tasks(), policy=POLICY) as federation:
+            train(federation.client, options.plan)
+    else:
+        train(foedus.connect(options.operator), options.plan)
