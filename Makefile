@@ -21,8 +21,9 @@ TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 # The tests that depend most on the versions of libraries, and whole federations for the server's dependencies.
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
-# The tests that need torchvision or timm, and those of DP-SGD that depend most on PyTorch's internals.
-NEWEST_TESTS := tests/newest tests/client_sdk/dpsgd
+# The tests that need torchvision and timm, and those that compare sharded DP-SGD with one process.
+NEWEST_TESTS := tests/examples/templates/test_images.py tests/client_sdk/cluster/test_dpsgd.py \
+    tests/client_sdk/cluster/test_torch_versions.py tests/client_sdk/dpsgd/test_encoder_cache.py tests/client_sdk/dpsgd/test_vmap.py
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 NEED_DATA := joining modes private_language_model private_large_data private_robust private_tuning real_tables robust_accuracy robust_few_sites
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
@@ -102,7 +103,7 @@ test-floors: .venv-floors/.installed
 	$(TEST_ENV) .venv-floors/bin/pytest -p old_versions -n logical --maxprocesses 4 --dist loadfile --tier=quick --tier=middle $(FLOOR_TESTS) $(ARGS)
 
 test-newest: .venv-newest/.installed
-	$(TEST_ENV) .venv-newest/bin/pytest $(or $(ARGS),-n logical --maxprocesses 4 --dist loadfile $(NEWEST_TESTS))
+	$(TEST_ENV) .venv-newest/bin/pytest -n logical --maxprocesses 4 --dist loadfile $(NEWEST_TESTS) $(ARGS)
 
 test-py314: | $(PY314)
 	$(MAKE) test test-middle VENV=.venv-py314 PYTHON=$(PY314)

@@ -27,6 +27,7 @@ from ..elastic.rank import RankContext
 from ..model.meta_init import build_on_meta
 from ..parallel.dp_tuning import ShardedCentredLayer
 from ..parallel.sharded import ShardedModel
+from ..torch_versions import warn_of_untested_version
 from ..training.dpsgd import RankRunner, build_rank_dp_sgd
 from .isolation import reload_task
 from .train import build_module, commit_result, parallelize
@@ -55,6 +56,7 @@ def run_rehearsal_job(rank: RankContext) -> None:
 
     replicas = model.mesh.layout.dp
     with collect_doubts() as doubts:
+        warn_of_untested_version(model.mesh.layout)
         has_stepped = rehearse(runner, losses, data, job, task.privacy_unit, step, replicas, search)
     result = JobResult(
         num_examples=0,

@@ -4,6 +4,7 @@ import pytest
 from foedus.client_sdk.cluster import torch_versions
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.dpsgd.checks.doubts import collect_doubts
 from foedus.errors import ConfigError
 
 
@@ -18,3 +19,22 @@ def test_a_layout_is_refused_below_its_version_of_torch(monkeypatch, layout, too
         make_mesh(ParallelLayout(**layout), "cpu")
     monkeypatch.setattr(torch_versions, "TORCH_VERSION", needed)
     torch_versions.require_supported_layout(ParallelLayout(**layout))
+
+
+@pytest.mark.parametrize(
+    ("layout", "version", "warns"),
+    [
+        ({"dp": 2, "shard": True}, (2, 99), True),
+        ({"tp": 2}, (2, 11), True),
+        ({"dp": 2}, (2, 99), False),
+        ({"tp": 2}, torch_versions.TORCH_VERSION, False),
+    ],
+)
+def test_sharded_dp_sgd_warns_of_an_untested_version(monkeypatch, caplog, layout, version, warns):
+    if not warns and "tp" in layout and version < torch_versions.SHARDING_VERSION:
+        pytest.skip("this version cannot shard")
+    monkeypatch.setattr(torch_versions, "TORCH_VERSION", version)
+    with collect_doubts() as doubts:
+        torch_versions.warn_of_untested_version(ParallelLayout(**layout))
+    assert ["untested on PyTorch" in doubt for doubt in doubts] == [True] * warns
+    assert caplog.messages == ["dp_sgd_untested_torch"] * warns
