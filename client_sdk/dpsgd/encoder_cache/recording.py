@@ -48,9 +48,9 @@ class Trace:
     kept: tuple[bytes, ...]
 
     @property
-    def names(self) -> tuple[str, ...]:
-        """The skipped operations and modules."""
-        return tuple(step.name for step in self.steps.values())
+    def kind(self) -> tuple[object, ...]:
+        """The skipped calls and the dtypes of their results. Examples of different shapes usually agree in these."""
+        return tuple((step.name, *(output.dtype for output in step.outputs)) for step in self.steps.values())
 
     def describe(self) -> tuple[object, ...]:
         """Return a value that is equal for interchangeable traces."""

@@ -203,14 +203,15 @@ class EncoderCache:
         with self._trial(state):
             expected, trace, tensors = recorder.record(lambda one: forward(one, 1), self._copy(single))
         entry = _Entry(self.store.share(trace.describe(), trace), [tensor.cpu() for tensor in tensors])
-        key = self.parts.digest, trace.names, "alone"
+        key = self.parts.digest, trace.kind, "alone"
         if not self.store.verdicts.get(key):
             # Compiled extensions and TorchScript read tensors without a trace, and would get placeholders.
             with self._trial(state):
                 if not self._reproduces(expected, forward, single, [entry]):
                     raise UncacheableError
             self.store.verdicts[key] = True
-            log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=", ".join(dict.fromkeys(trace.names)))
+            names = dict.fromkeys(step.name for step in trace.steps.values())
+            log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=", ".join(names))
         return entry
 
     def _record_group(self, forward: Forward, stacked: Any, size: int) -> list[_Entry]:
@@ -229,7 +230,8 @@ class EncoderCache:
         except UnbatchableError:
             self._uses_vmap = False
             raise
-        if not self.store.verdicts.get((self.parts.digest, traces[0].names, "alone")):
+        if not self.store.verdicts.get((self.parts.digest, traces[0].kind, "alone")):
+            self._uses_vmap = False  # under autocast, for example, it gives other dtypes
             raise UncacheableError
         trace = self.store.share(traces[0].describe(), traces[0])
         return [_Entry(trace, [values_B[row].clone() for values_B in stacks]) for row in range(size)]
@@ -238,7 +240,7 @@ class EncoderCache:
         """Return whether the kept tensors can be concatenated. A few examples are tried once for each kind of trace."""
         if any(tensor.shape[:1] != (1,) for tensor in entries[0].tensors):
             return False
-        key = self.parts.digest, entries[0].trace.names, "batched"
+        key = self.parts.digest, entries[0].trace.kind, "batched"
         if key not in self.store.verdicts:
             self.store.verdicts[key] = False
             state = ModelState(self.parts.model, writes_frozen=False)

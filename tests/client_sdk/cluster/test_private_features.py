@@ -121,7 +121,7 @@ def test_replicas_encode_each_example_once_in_small_physical_batches(on_cluster,
     # Later rounds encode only in their trial passes, whichever examples they sample.
     later = count_encoded(1, NUM)[0]
     assert count_encoded(8, NUM // 2)[0] == later
-    assert NUM <= first - later <= NUM + 2 * AT_ONCE  # each replica tries one batch without the cache
+    assert later < NUM // 4 < NUM <= first - later
     assert max(map(max, take_notes(tmp_path, "passes").values())) == AT_ONCE
     expected = replace(task.task, encoder_cache_bytes=0).train_privately(model, job).model
     assert np.abs(expected.trainable_D - model.trainable_D).max() > 1e-5

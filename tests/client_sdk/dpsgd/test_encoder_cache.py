@@ -446,8 +446,8 @@ def test_task_check_shows_the_cost_of_augmentation(noise):
         return [x + noise * torch.randn_like(x), y]
 
     task = make_task(collate=augment, batched=False)
-    settings = {"training": {"steps": 4, "batch_size": NUM // 2}, "privacy": {"noise_multiplier": 1.0, "clip_norm": 1}}
-    plan = Plan.model_validate({"name": "t", "task": "t", "rounds": 5} | settings)
+    privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
+    plan = Plan(name="t", task="t", rounds=5, training=LocalTraining(steps=4, batch_size=NUM // 2), privacy=privacy)
     report = check_task(task, plan, task.initial(0), num_sites=4, seconds=1)
     details = [finding.detail for finding in report.findings if finding.name == "augmentation"]
     assert ["about 10 times" in detail for detail in details] == [True] * noise
