@@ -13,6 +13,7 @@ import pytest
 import torch
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.diagnostics.task_check import check_task
+from foedus.client_sdk.dpsgd.encoder_cache.runner import open_cache
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.sampling import PoissonSampler
@@ -404,6 +405,19 @@ def test_an_output_that_depends_on_the_longest_example_is_not_stored_from_a_batc
             return features[:, : WIDTH + (x[:, 0] > 0).long().max()]
 
     assert train_both(make_task(lambda: Classifier(Trimming))) >= NUM
+
+
+def test_a_model_that_sorts_its_batch_gets_sorted_rows():
+    class Sorted(Classifier):
+        def forward(self, x):
+            return self.head(self.encoder(x[x[:, 0].argsort()]))
+
+    model = Sorted().eval()
+    x, _ = make_data().tensors
+    x[:TRIAL, 0] = torch.arange(TRIAL)  # the trial does not notice the sorting
+    expected = model(x)
+    with open_cache(model, OutputStore(1 << 30), torch.device("cpu")).attach("rows", by_row=True):
+        torch.testing.assert_close(model(x), expected)
 
 
 def count_earlier_bytes():
