@@ -117,7 +117,7 @@ class Evaluator:
         evaluation = SeparateEvaluation(self, module, batches, log_first_errors(), cache)
 
         def evaluate_each() -> Iterator[Mapping[str, float]]:
-            yield from evaluation.evaluate_all()
+            yield from evaluation.evaluate_many(range(len(evaluation.examples)))
             evaluation.verify()
 
         return evaluate_each()
@@ -201,16 +201,21 @@ class SeparateEvaluation:
         self._module, self._batches, self._on_error = module, batches, on_error
         self._state = ModelState(module, evaluator.loss, evaluator.metrics)
 
-    def evaluate_all(self) -> Iterator[Mapping[str, float]]:
+    def evaluate_many(self, indices: range) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each example. A task's own metric functions return Python numbers, so they run alone."""
         loss, metrics, batches = self.evaluator.loss, self.evaluator.metrics, self._batches
         pooled = metrics if type(metrics) is PooledMetrics and metrics.extra is None else None
         if loss is None or metrics is not pooled or batches.batch_size == 1:
-            yield from map(self.evaluate, range(len(self.examples)))
+            yield from map(self.evaluate, indices)
             return
-        data = Batches(self.examples, batches.batch_size, batches.collate, batches.device)
-        forward = partial(self._predict, loss, pooled)
-        for index, result in enumerate(MappedEvaluation(forward, data, self._state.restore, self._cache)):
+        subset: Any = Subset(self.examples, indices)  # type: ignore[arg-type]
+        data = Batches(subset, batches.batch_size, batches.collate, batches.device)
+
+        def forward(single: Any) -> tuple[Tensor, Any]:
+            return self.call(lambda _module: self._predict(loss, pooled, single))
+
+        results = MappedEvaluation(forward, data, self._state.restore, self._cache)
+        for index, result in zip(indices, results, strict=True):
             measured = None
             with suppress(Exception):  # the example's own pass logs the error
                 measured = result and self._summarise(loss, pooled, *result)
@@ -258,7 +263,7 @@ class SeparateEvaluation:
         finally:
             self._state.restore()
 
-    def call(self, measure: Callable[[nn.Module], Measurement]) -> Measurement:
+    def call(self, measure: Callable[[nn.Module], T]) -> T:
         """Return ``measure(module)``. A cluster overrides this to run the module through its engine."""
         return measure(self._module)
 

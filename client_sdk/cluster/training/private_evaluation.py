@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import chain
+from typing import TypeVar
 
 import torch.distributed as dist
 from torch import nn
@@ -13,7 +16,6 @@ from ....errors import CannotLearn
 from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.passes import read_templates
 from ...dpsgd.checks.synthetic import Template, stack_singles
-from ...task import Measurement
 from ...tasks.torch_evaluation import Evaluator, OnError, SeparateEvaluation, log_first_errors
 from ...training.loading import CPU, Batches
 from ..collective_errors import check_cancelled, is_system_fault
@@ -24,6 +26,7 @@ from .evaluation import RankFailed
 from .step import any_rank
 
 Metrics = Mapping[str, float]
+T = TypeVar("T")
 
 
 def evaluate_examples(
@@ -35,12 +38,12 @@ def evaluate_examples(
         JobCancelled: If ``should_stop`` returned True on any rank.
     """
     evaluation = _RankEvaluation(model, evaluator, data, log_first_errors())
-    indices, num_replicas = range(len(data.examples)), model.mesh.layout.dp
+    indices, size = range(len(data.examples)), evaluation.chunk_size
     results: list[Metrics] = []
     with _unwrap_failure():
-        for first in indices[::num_replicas]:
+        for first in indices[::size]:
             check_cancelled(should_stop())
-            metrics = evaluation.evaluate_divided(indices[first : first + num_replicas])
+            metrics = evaluation.evaluate_divided(indices[first : first + size])
             if dist.get_rank() == 0:
                 results += metrics
     evaluation.verify()
@@ -68,12 +71,18 @@ class _RankEvaluation(SeparateEvaluation):
     def __init__(self, model: ShardedModel, evaluator: Evaluator, data: Batches, on_error: OnError) -> None:
         self._model, self._mesh, self._runner = model, model.mesh, RankRunner(model)
         super().__init__(evaluator, model.parts[0], data, on_error)
+        self.chunk_size = self._mesh.layout.dp
+        if not self._runner.is_sharded:
+            self.chunk_size *= data.batch_size
 
     def evaluate_divided(self, indices: range) -> list[Metrics]:
-        """Evaluate up to one example on each replica, and return the metrics of all. Spare replicas repeat one."""
-        own = indices[self._mesh.dp_rank % len(indices)]
+        """Divide up to ``chunk_size`` examples among the replicas, and return the metrics of all."""
+        if not self._runner.is_sharded:
+            size = math.ceil(len(indices) / self._mesh.layout.dp)
+            return self._gather(list(self.evaluate_many(indices[self._mesh.dp_rank * size :][:size])))
+        own = indices[self._mesh.dp_rank % len(indices)]  # spare replicas repeat an example
         if not self._mesh.layout.shard:
-            return self._gather(self.evaluate(own))[: len(indices)]
+            return self._gather([self.evaluate(own)])[: len(indices)]
         metrics: Metrics = {}
         has_finished = False
         with suppress(Exception):
@@ -81,11 +90,11 @@ class _RankEvaluation(SeparateEvaluation):
                 metrics = self.attempt(own, self.evaluator)
             has_finished = True
         if _all_ranks(has_finished):
-            return self._gather(metrics)[: len(indices)]
+            return self._gather([metrics])[: len(indices)]
         # With the same example on all replicas, an error can have no other cause than that example.
         return [self.evaluate(index) for index in indices]
 
-    def call(self, measure: Callable[[nn.Module], Measurement]) -> Measurement:
+    def call(self, measure: Callable[[nn.Module], T]) -> T:
         try:
             with self._runner.reshard_afterwards():
                 return self._model.engine.evaluate(lambda module, _loss: measure(module))
@@ -96,11 +105,11 @@ class _RankEvaluation(SeparateEvaluation):
                 raise RankFailed(error) from None
             raise
 
-    def _gather(self, metrics: Metrics) -> list[Metrics]:
+    def _gather(self, metrics: list[Metrics]) -> list[Metrics]:
         gathered = [metrics] * self._mesh.layout.dp
         if len(gathered) > 1:
             dist.all_gather_object(gathered, metrics, group=self._mesh.dp_group)
-        return gathered
+        return list(chain.from_iterable(gathered))
 
 
 def _all_ranks(flag: bool) -> bool:
