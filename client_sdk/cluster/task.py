@@ -26,6 +26,7 @@ from ...models.modelfile import Model, write_round_model
 from ...plan import LocalTraining
 from ...privacy.guarantee import Unit
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
+from ...protos.messages import LayerReport
 from ..algorithm.examples import open_wrapped_set
 from ..algorithm.runner import with_proximal_term
 from ..algorithm.shared_noise import build_clipped_sum
@@ -173,6 +174,20 @@ class ClusterTask:
         self.task.note_structure(job, result.structure)
         note_doubts(*result.doubts)
         return result.num_steps > 0
+
+    def inspect_layers(self, job: TrainingJob, num_sites: int) -> LayerReport:
+        """Return the site's part in the choice of what a run trains. See ``torch_layers.inspect_layers``."""
+
+        def report(_steps: int) -> None:
+            job.report(0)
+
+        if self.task.train_function is not None:
+            return LayerReport()
+        job = apply_settings(self.task.recipe, job)
+        parallel, settings = self._resolve_training_layout(job, report, private=True)
+        with job_folder(self.folder / "jobs") as folder:
+            inputs = _write_round(folder, job, None) | {"privacy": job.privacy, "num_sites": num_sites}
+            return self._complete(self._describe_job("layers", parallel, settings, **inputs), folder, report).layers
 
     def _refuse_kept_optimizer(self, job: TrainingJob) -> None:
         if job.training.keep_optimizer_state:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from functools import partial
 
 from ...core.logs import log_event
 from ...core.parameters import use_parameters
@@ -23,15 +24,17 @@ log = logging.getLogger(__name__)
 def report_layers(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> LayerReport:
     """Return a site's part in the choice. It names the head only after a rehearsal with the other layers frozen."""
     torch_task = find_torch_task(task)
-    if torch_task is None or hasattr(task, "ranks"):  # a cluster's model may not fit in this process
+    if torch_task is None:
         return LayerReport()
     whole = task.layout()
     if not watches_noise(plan, whole):
         return LayerReport()
     from .torch_layers import inspect_layers  # needs PyTorch
 
+    # A cluster has its own method, because its model may not fit in this process.
+    inspect = getattr(task, "inspect_layers", partial(inspect_layers, torch_task))
     with use_parameters(job.training.parameters):
-        report = inspect_layers(torch_task, job, num_sites)
+        report: LayerReport = inspect(job, num_sites)
     if not report.head:
         return report
     try:

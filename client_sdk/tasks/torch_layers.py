@@ -9,11 +9,14 @@ from torch import nn
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.tuning.algorithm import DROWNED
 from ...models.head_only import LEAST_BODY_VALUES
+from ...models.layout import Layout
 from ...protos.messages import LayerReport
+from ..dpsgd.checks.probe import Runner
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.tuning.observation import find_only_output
 from ..task import TrainingJob
+from ..training.loading import Batches
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
 
@@ -25,16 +28,24 @@ LEAST_HEAD_INPUTS = 128
 def inspect_layers(task: TaskInterface, job: TrainingJob, num_sites: int) -> LayerReport:
     """Compare a run's noise with the model's size. Only the number and the shapes of the records are used."""
     data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
-    people = task.find_units(data.examples, data.check)
-    method = select_private_training(job)
-    terms = method.calibrate(len(data.examples if people is None else people), job.round)
     module = task.fresh().to(task.checked_device)
     state = ModelState(module, parameters=False)  # the model function may return the same module every time
     try:
         runner = AutocastRunner(module, task.precision, data.device)
-        head = find_only_output(runner, task.private_losses, data, task.layout(), task.head)
+        return inspect_model(task, runner, task.layout(), data, job, num_sites)
     finally:
         state.restore()
+
+
+def inspect_model(
+    task: TaskInterface, runner: Runner, layout: Layout, data: Batches, job: TrainingJob, num_sites: int
+) -> LayerReport:
+    """Like ``inspect_layers``, for a model that is built. On a cluster, the call is collective."""
+    people = task.find_units(data.examples, data.check)
+    method = select_private_training(job)
+    terms = method.calibrate(len(data.examples if people is None else people), job.round)
+    module = runner.model
+    head = find_only_output(runner, task.private_losses, data, layout, task.head)
     linear = None if head is None else module.get_submodule(head.path)
     body = _list_dense_parameters(module, linear)
     size = sum(parameter.numel() for parameter in body)

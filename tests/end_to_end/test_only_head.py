@@ -27,10 +27,14 @@ DEFENCES = {"protection": "auto", "aggregator": {"name": "robust"}, "evaluation"
 SIZES = (240, 160, 120, 80)
 
 
-async def start_sites(world, policy, sizes=SIZES, *, approves=False, **parameters):
+async def start_sites(world, policy, sizes=SIZES, *, approves=False, layouts=(), **parameters):
     for index, size in enumerate(sizes):
         prefix = deep_site.write_records(world.folder / f"records-{index}", size, index)
-        task = TaskEntry(entry=deep_site.ENTRY, parameters={"prefix": prefix, **parameters})
+        task = TaskEntry(
+            entry=deep_site.ENTRY,
+            parameters={"prefix": prefix, **parameters},
+            layout=dict(enumerate(layouts)).get(index),
+        )
         world.homes[f"s{index}"] = await world.add_site(f"s{index}", tasks={"toy": task}, policy_tables=policy)
     for home in world.homes.values() if approves else ():
         home.policy.write_text("approve_studies = true\n" + home.policy.read_text())
@@ -98,6 +102,20 @@ async def test_a_continued_study_keeps_the_head(tmp_path, keys, caplog):
         with pytest.raises(ConfigError, match="foedus task init"):
             await submit(world, model, privacy={"target_epsilon": 8.0, "layers": "all"})
     assert "study_deviates" not in caplog.messages
+
+
+async def test_sites_with_clusters_choose_and_train_the_head(tmp_path):
+    initial = deep_site.make().initial(0)
+    async with Consortium(tmp_path) as world:
+        await start_sites(world, BUDGET, SIZES[1:3], layouts=[{"dp": 2, "shard": True}, {"dp": 2}])
+        run = await submit(world, initial, rounds=4)
+        await wait_for(world, run)
+        assert "Only the head 'head' trains" in world.notices(run)["only_head"].text
+        for home in world.homes.values():
+            assert 7.9 < max(charge.epsilon for charge in list_charges(home)) <= 8
+        model = await fetch_last(world, run)
+    assert names(model.layout.of(Role.TRAINABLE)) == ("head.weight", "head.bias")
+    assert deep_site.score(model) > 0.6  # guessing gives 0.1
 
 
 async def test_a_drowned_network_without_a_head_pauses_before_any_charge(tmp_path):

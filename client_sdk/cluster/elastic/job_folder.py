@@ -19,7 +19,9 @@ from ....core.files import lock_folder, private_folder, remove_path, storage_err
 from ....core.logs import log_event
 from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import StoreError
+from ....models.base_state import get_run_head
 from ....plan import ExamplePrivacy, LocalTraining
+from ....protos.messages import LayerReport
 from ...class_numbering import DeclaredNames
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
@@ -32,7 +34,16 @@ log = logging.getLogger(__name__)
 KEPT_DUMPS = 8
 
 JobKind = Literal[
-    "train", "evaluate", "sum", "evaluate-units", "rehearse", "rehearse-evaluation", "probe", "profile", "offload"
+    "train",
+    "evaluate",
+    "sum",
+    "evaluate-units",
+    "rehearse",
+    "rehearse-evaluation",
+    "probe",
+    "profile",
+    "offload",
+    "layers",
 ]
 
 
@@ -73,6 +84,8 @@ class ClusterJob(Settings):
         kind: Train for one round, evaluate, rehearse DP-SGD, measure costs for the planner ("probe"), record traces
             ("profile") or move the frozen base from one GPU to host memory ("offload"). "sum" adds up clipped
             gradients for shared noise, and "evaluate-units" is private evaluation, which has its own rehearsal.
+            "layers" compares the noise of a run among ``num_sites`` sites with the model's size.
+        head: The only layer that trains, if the run has frozen the others.
         offload_slot: The index of that GPU on the client's machine.
         number: Position among the jobs of the same ranks, from 1.
         task: Task name.
@@ -108,6 +121,8 @@ class ClusterJob(Settings):
     unpadded: bool = False
     correction: JobCorrection | None = None
     data_rules: DataRules = Field(default_factory=get_data_rules)
+    head: str = Field(default_factory=get_run_head)
+    num_sites: int = 0
     has_checked_split: bool = False
     labels: tuple[str, ...] = ()
     declared_names: DeclaredNames | None = None
@@ -158,6 +173,7 @@ class JobResult(Settings):
     counts: str = ""
     example_works: bool | None = None
     batch_size: int | None = None
+    layers: LayerReport = LayerReport()
 
 
 @dataclass(frozen=True, slots=True)

@@ -170,7 +170,7 @@ def _is_charged(job: ClusterJob) -> bool:
     """Return whether the job has been charged to the privacy budget, so that failing it would cost another charge."""
     if job.kind in ("evaluate-units", "rehearse-evaluation"):
         return True
-    return job.privacy is not None and job.kind != "rehearse"
+    return job.privacy is not None and job.kind not in ("rehearse", "layers")
 
 
 def _remove_old_logs(folder: Path) -> None:

@@ -33,7 +33,8 @@ def run_clipped_sum_job(rank: RankContext) -> None:
     model, _ = load_model(rank, task, device, UNTRAINED, data, open_received(rank))
     recall_verdicts(rank, task)
     size = rank.local.job.settings.micro_batch_size
-    method = build_rank_dp_sgd(model, task, data, job.seed, terms, size, people, tuning, open_cache(rank, task))
+    store, base = open_cache(rank, task), rank.resident.base.identity
+    method = build_rank_dp_sgd(model, task, data, job.seed, terms, size, people, tuning, store, base)
     statistics_S = None
     if tuning is not None:
         statistics_S = tuning.sum_statistics(method)

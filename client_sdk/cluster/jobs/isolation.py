@@ -32,6 +32,7 @@ _BUILD_FIELDS = {
     "settings",
     "device",
     "data_rules",
+    "head",
     "labels",
     "declared_names",
     "split_secret",

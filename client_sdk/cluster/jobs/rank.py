@@ -26,6 +26,7 @@ import torch.distributed as dist
 from ....core import logs
 from ....core.class_names import use_labels
 from ....core.parameters import use_parameters
+from ....models.base_state import BaseState, use_base_state
 from ...data_rules import use_data_rules
 from ...source.importer import unload_tasks
 from ..collective_errors import run_on_rank_0
@@ -150,6 +151,8 @@ def dispatch_job(rank: RankContext) -> None:
             from .timeline import run_profile_job as work
         case "rehearse":
             from .rehearsal import run_rehearsal_job as work
+        case "layers":
+            from .layers import run_layers_job as work
         case "sum":
             from .clipped_sum import run_clipped_sum_job as work
         case "evaluate-units":
@@ -169,6 +172,7 @@ def dispatch_job(rank: RankContext) -> None:
         use_labels(job.labels),
         use_declared_names(job.declared_names),
         use_data_rules(job.data_rules),
+        use_base_state(BaseState(head=job.head).to_json()),
     ):
         with suppress(MetaTensorsKept):
             return work(rank)

@@ -119,7 +119,7 @@ def open_cache(rank: RankContext, task: TorchTask) -> OutputStore:
 def recall_verdicts(rank: RankContext, task: TorchTask) -> None:
     """Give a reloaded task the results of DP-SGD's checks in the run's previous job."""
     job, losses = rank.local.job, task.private_losses
-    key = repr((job.run, job.code_sha256, rank.local.entry, job.settings, job.data_rules))
+    key = repr((job.run, job.code_sha256, rank.local.entry, job.settings, job.data_rules, job.head))
     verdicts, trials = rank.resident.verdicts.get(key, ({}, {}))
     losses.verdicts.update(verdicts)
     losses.weights.trials.update(trials)
@@ -151,8 +151,8 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     dpsgd = None
     if job.privacy is not None:
         recall_verdicts(rank, task)
-        at_once, store = settings.micro_batch_size, open_cache(rank, task)
-        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, at_once, people, tuning, store)
+        at_once, store, base = settings.micro_batch_size, open_cache(rank, task), rank.resident.base.identity
+        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, at_once, people, tuning, store, base)
     monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()

@@ -43,6 +43,11 @@ class ResidentBase:
         """True if a job has loaded the selected base and it has tensors. All ranks agree."""
         return bool(self._fingerprints)
 
+    @property
+    def identity(self) -> bytes:
+        """The digest of the selected base, which is empty without one."""
+        return self._identity.encode()
+
     def select(self, identity: str) -> None:
         """Free the tensors unless they belong to the base with this result of ``identify_base``."""
         if identity != self._identity:

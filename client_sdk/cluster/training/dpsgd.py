@@ -52,6 +52,7 @@ def build_rank_dp_sgd(
     people: People | None = None,
     tuning: RoundTuning | None = None,
     store: OutputStore | None = None,
+    base: bytes = b"",
 ) -> DpSgd:
     """Return this rank's step for a model without pipeline stages. Collective; see ``build_dp_sgd``."""
     runner, scales_loss = RankRunner(model), model.loss_scale is not None
@@ -69,6 +70,7 @@ def build_rank_dp_sgd(
         people=people,
         tuning=tuning,
         store=store or OutputStore(task.encoder_cache_bytes),
+        base=base,
     )
 
 

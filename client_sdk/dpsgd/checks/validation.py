@@ -92,7 +92,7 @@ def choose_path(
     digest = None
     if base:
         digest = hash_task(model, data, (base, at_once, losses.example_losses is None, losses.weights.clips_by_class))
-    if digest in losses.verdicts:
+    if not runner.any(digest not in losses.verdicts):
         return _recall(runner, losses.verdicts[digest], at_once)
     with open_probe(runner, data, losses, at_once) as probe:
         if probe.is_usable:
