@@ -18,6 +18,7 @@ _NUM_STEPS = 40
 _MIN_CASES = 10  # of each class; with fewer, the slope is far from normally distributed
 _RIDGE = 1e-6
 _MAX_SLOPE_ERROR = 5.0
+_HIDDEN_ERROR = 0.25  # relative to the slope; where noise hides the bins, theirs may differ by half
 
 
 def estimate_rate_ratio(curve: Curve) -> Interval | None:
@@ -69,6 +70,9 @@ def estimate_slope(curve: Curve) -> Interval | None:
     error = math.hypot(math.sqrt(covariance_22[1, 1]) / spread / (1 - grouping), slope * grouping)
     if error > _MAX_SLOPE_ERROR or abs(step_2[1]) / spread > error / 10:
         return None
+    # Noise hides the sparse bins at both ends, where a model is most often overconfident.
+    hidden_share = 1 - np.average(weights_B, weights=sampling_B * scores_B**2)
+    error = math.hypot(error, _HIDDEN_ERROR * hidden_share * slope)
     return Interval(slope, slope - Z * error, slope + Z * error)
 
 

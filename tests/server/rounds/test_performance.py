@@ -6,9 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus import PooledMetrics
+from foedus.core.counts.curves import Curve
 from foedus.core.counts.intervals import Interval, estimate_mean, estimate_rate
 from foedus.core.counts.layout import MAX_COUNT, NOISY_STEPS, Counts
 from foedus.core.counts.performance import Performance
+from foedus.core.counts.ranks import COARSE_EDGES
+from foedus.core.counts.risks import estimate_slope
 from foedus.core.counts.skill import Skill, assess_skill
 from foedus.core.counts.summary import summarise
 from foedus.plan import Plan
@@ -144,6 +147,20 @@ def test_calibration_is_judged_apart_from_ranking(plan, factor, offset, beats):
     assert found == pytest.approx(wanted, rel=0.01 if plan is EXACT else 0.3)
     verdict = judge(plan, outcome)
     assert (verdict.label, verdict.beats_constant) == ("improved, but miscalibrated", beats)
+
+
+def test_the_slope_allows_for_overconfidence_that_noise_hides():
+    """Most risks are true, but outliers in a column give a few records extreme ones."""
+    rng = np.random.default_rng(0)
+    scores, labels = draw(rng, 3000, shift=1.0, prevalence=0.22)
+    scores[:250] -= rng.uniform(1, 5, 250)
+    exact = LogisticRegression(C=1e9).fit(scores[:, None], labels).coef_[0, 0]
+    edges = [-np.inf, *COARSE_EDGES, np.inf]
+    counts = np.stack([np.histogram(scores[labels == side], edges)[0] for side in (0, 1)])
+    deviation = np.full(counts.shape, 13.0)
+    slopes = [estimate_slope(Curve.read(rng.normal(counts, deviation), deviation)) for _ in range(100)]
+    assert np.mean([one.value for one in slopes]) > exact + 0.15
+    assert np.mean([one.low < exact < one.high for one in slopes]) > 0.85
 
 
 def test_a_site_at_which_the_model_fails_comes_first():
