@@ -13,7 +13,7 @@ from .interchange.assembly import encode_tensor
 from .layout import Layout, Role, TensorSpec, names
 from .modelfile import Model
 
-# A smaller network learns more as a whole than its head does on random features, even if the noise drowns it.
+# A smaller network can learn more as a whole than its head does on random features, even if the noise drowns it.
 LEAST_BODY_VALUES = 1_000_000
 
 

@@ -15,6 +15,7 @@ from ...algorithms.private_training.selection import select_private_training
 from ...models.layout import Role
 from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
+from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.physical_batch import stack_copies
@@ -33,9 +34,10 @@ _TIMED_SECONDS = 1.0  # the aim for the step with the most copies
 
 @dataclass(frozen=True, slots=True)
 class _Speed:
-    """The seconds to set up DP-SGD, for an example in a step, and for an example's forward pass through all layers."""
+    """The seconds to set up DP-SGD, for an empty step, for each example in it, and for an example's forward pass."""
 
     setup: float
+    step: float
     example: float
     forward: float
 
@@ -49,14 +51,18 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob) -> float:
     people = task.find_units(data.examples, data.check)
     num_units = len(data.examples if people is None else people)
     method = select_private_training(job)
+    num_steps = 0
     num_epochs = 0.0
     for rounds in method.group_rounds(1, job.rounds):
         events = method.calibrate(num_units, rounds[0]).events
+        num_steps += len(rounds) * sum(event.steps for event in events)
         num_epochs += len(rounds) * sum(event.sampling_probability * event.steps for event in events)
-    seconds = num_epochs * len(data.examples) * speed.example
-    if task.layout().of(Role.FROZEN):  # the model stays loaded, and its frozen layers run once for each record
-        return seconds + speed.setup + len(data.examples) * speed.forward
-    return seconds + job.rounds * speed.setup
+    seconds = num_steps * speed.step + num_epochs * len(data.examples) * speed.example
+    if not task.layout().of(Role.FROZEN):
+        return seconds + job.rounds * speed.setup
+    # The model stays loaded. The copies have skipped its frozen layers, which run once for each distinct example.
+    num_passes = num_epochs if is_augmented(data) else 1.0
+    return seconds + speed.setup + num_passes * len(data.examples) * speed.forward
 
 
 def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches) -> _Speed | None:
@@ -86,12 +92,13 @@ def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, c
     method.differentiate(0, np.arange(_FEWEST_COPIES))
     setup = time.perf_counter() - start
     few = _time(partial(method.differentiate, 1, np.arange(_FEWEST_COPIES)), copies.device)
-    count = int(np.clip(_FEWEST_COPIES * _TIMED_SECONDS / few, 2 * _FEWEST_COPIES, _MOST_COPIES))
+    count = int(np.clip(_FEWEST_COPIES * _TIMED_SECONDS / few, 6 * _FEWEST_COPIES, _MOST_COPIES))
     many = _time(partial(method.differentiate, 2, np.arange(count)), copies.device)
     with torch.no_grad(), trial_mode(runner, copies):
         batch = copies.batch(range(_FEWEST_COPIES))
         forward = _time(partial(task.loss, runner.model, batch), copies.device)
-    return _Speed(setup, many / count, forward / _FEWEST_COPIES)
+    example = max(0.0, many - few) / (count - _FEWEST_COPIES)
+    return _Speed(setup, max(0.0, few - _FEWEST_COPIES * example), example, forward / _FEWEST_COPIES)
 
 
 def _time(function: Callable[[], Any], device: torch.device) -> float:
