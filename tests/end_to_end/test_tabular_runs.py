@@ -40,8 +40,9 @@ pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager
-async def federation(folder, budget="8", bystanders=0, policy="", profile=()):
-    shares = (0.05, 0.1, 0.15, 0.2, 0.5) if budget == "none" else (0.05, 0.25, 0.7)  # only a budget allows three sites
+async def federation(folder, budget="8", bystanders=0, policy="", profile=(), shares=(0.05, 0.25, 0.7)):
+    if budget == "none":  # only a budget allows three sites
+        shares = (0.05, 0.1, 0.15, 0.2, 0.5)
     async with loopback(folder) as local:
         key = Ed25519PrivateKey.generate()
         homes = [
@@ -328,6 +329,21 @@ async def test_a_dry_run_refuses_exactly_what_a_secure_site_would(tmp_path):
                     finished.append(limit)
             assert review.state == ("accepted" if limit in finished else "refused"), (limit, review.reason)
     assert finished == [limits[0], limits[-1]]
+
+
+async def test_four_secure_sites_train_with_the_rule_for_noisy_updates(tmp_path):
+    async with federation(tmp_path, profile=["--profile", "secure"], shares=(0.1, 0.2, 0.3, 0.4)) as trial:
+        run = await trial.submit(make_plan(epsilon=8, rounds=8, protection="auto", aggregator={"name": "robust"}))
+        while not (shown := read_run(await trial.local.show(run.id))).verdict:
+            await asyncio.sleep(2)
+        assert (shown.state, shown.reason) == ("finished", "")
+        assert (shown.plan["aggregator"]["name"], shown.plan["protection"]) == ("agreement", "committee")
+        assert (shown.verdict.beats_constant, len(shown.verdict.sites)) == (True, 4)
+        model = trial.local.model(shown.last_sha256)
+    new = make_patients(1000, seed=1)
+    new.to_csv(tmp_path / "new.csv", index=False)
+    predicted = foedus.predict(model, tmp_path / "new.csv").columns["predicted_cost"]
+    assert r2_score(new.cost, predicted) > 0.25  # eight rounds reach about 0.5, and the default 50 reach 0.95
 
 
 async def test_a_run_from_before_an_upgrade_continues(tmp_path, monkeypatch):
