@@ -49,7 +49,7 @@ async def follow_advice(world, run, verb):
 
 
 async def assert_starts(world, run, sites):
-    await world.until(lambda: all(list_charges(world.homes[site], run) for site in sites), seconds=90)
+    await world.until(lambda: all(list_charges(world.homes[site], run) for site in sites))
     assert sorted(world.fed.rounds.find(run, 1).available) == sites
 
 
@@ -84,8 +84,9 @@ async def test_the_printed_command_goes_on_without_the_site(tmp_path, coordinato
         run = await submit(world, rounds=6, coordinator=coordinator)
         await approve(world, run)
         reason, lines = await world.waits(run, "waiting for s3 (TaskFailed"), []
-        with pytest.raises(TimeoutError):
-            await asyncio.to_thread(world.client.wait, run, 3, warn=lines.append)
+        while not lines:
+            with pytest.raises(TimeoutError):
+                await asyncio.to_thread(world.client.wait, run, 1, warn=lines.append)
         assert lines == [f"run {run} is {reason}"]
         await follow_advice(world, run, "amend")
         await assert_starts(world, run, SITES[:3])
