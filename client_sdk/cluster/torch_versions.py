@@ -20,7 +20,7 @@ TORCH_VERSION: Final = tuple(map(int, torch.__version__.split(".")[:2]))
 SHARDING_VERSION: Final = (2, 9)  # FSDP2 and tensor parallelism
 PIPELINE_VERSION: Final = (2, 13)  # stages extend the internals of torch's PipelineStage
 # The versions on which DP-SGD with sharded weights was compared with one process. It depends on PyTorch's internals.
-TESTED_VERSIONS: Final = ((2, 9), (2, 13), (2, 14))
+TESTED_VERSIONS: Final = ((2, 13), (2, 14))
 
 
 def require_supported_layout(layout: ParallelLayout) -> None:

@@ -27,12 +27,10 @@ def test_a_layout_is_refused_below_its_version_of_torch(monkeypatch, layout, too
         ({"dp": 2, "shard": True}, (2, 99), True),
         ({"tp": 2}, (2, 11), True),
         ({"dp": 2}, (2, 99), False),
-        ({"tp": 2}, torch_versions.TORCH_VERSION, False),
+        ({"tp": 2}, (2, 13), False),
     ],
 )
 def test_sharded_dp_sgd_warns_of_an_untested_version(monkeypatch, caplog, layout, version, warns):
-    if not warns and "tp" in layout and version < torch_versions.SHARDING_VERSION:
-        pytest.skip("this version cannot shard")
     monkeypatch.setattr(torch_versions, "TORCH_VERSION", version)
     with collect_doubts() as doubts:
         torch_versions.warn_of_untested_version(ParallelLayout(**layout))
