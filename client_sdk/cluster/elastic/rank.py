@@ -15,7 +15,7 @@ from .membership import Generation
 from .processes import RankEnv
 
 if TYPE_CHECKING:  # a rank joins its group before it imports the code for training
-    from ..state.resident_model import ResidentModel
+    from ..parallel.resident_model import ResidentModel
 
 
 class RestartNeeded(Exception):

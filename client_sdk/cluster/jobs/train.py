@@ -35,11 +35,11 @@ from ..model.meta_init import build_on_meta
 from ..model.micro_batches import micro_batch_size
 from ..parallel.build import parallelize_model
 from ..parallel.optimizers import add_optimizers, load_weights
+from ..parallel.resident_model import ResidentModel
 from ..parallel.sharded import ShardedModel
 from ..parallel.tensor_check import TensorParallelConfig, find_tp_config
 from ..state.model_io import write_trained
 from ..state.resident_base import identify_base
-from ..state.resident_model import ResidentModel
 from ..state.shard_map import ShardMap
 from ..training.dpsgd import build_rank_dp_sgd
 from ..training.evaluation import evaluate

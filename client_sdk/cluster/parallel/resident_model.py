@@ -5,7 +5,7 @@ from __future__ import annotations
 from ....models.layout import Layout
 from ...dpsgd.model_state import ModelState
 from ...tasks.torch_task import TorchTask
-from ..parallel.sharded import ShardedModel
+from .sharded import ShardedModel
 
 
 class ResidentModel:
