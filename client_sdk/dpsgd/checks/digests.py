@@ -11,6 +11,8 @@ import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from torch import Tensor, nn
 
+from ....core.class_names import get_run_labels
+from ....core.parameters import current_parameters
 from ...training.batch_types import batch_leaves, batch_structure
 from ...training.frozen import view_bytes
 from ..model_state import local_values
@@ -26,6 +28,11 @@ _TABLES = frozenset({dict, OrderedDict, set})
 
 class UncacheableError(Exception):
     """The result of a call cannot be cached."""
+
+
+def describe_settings() -> str:
+    """Return the settings of the running job that a task's code can read."""
+    return repr((dict(current_parameters()), get_run_labels()))
 
 
 def hash_batch(value: Any) -> bytes:

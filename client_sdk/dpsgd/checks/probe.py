@@ -29,13 +29,12 @@ from ...training.trainer import Batches, module_mode
 from ..class_weights import ClassWeights
 from ..clipper import Clipper, GhostClipper, trainable_parameters
 from ..clipping import ClipBound, ClippedSums
-from ..encoder_cache.encoders import describe_settings
 from ..hooks import UnbatchableError, force_eager
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics, local_values
 from ..sampling import concatenate, group_by_shape
 from ..vmap_clipper import VmapClipper
-from .digests import hash_batch, hash_module, hash_shards
+from .digests import describe_settings, hash_batch, hash_module, hash_shards
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4

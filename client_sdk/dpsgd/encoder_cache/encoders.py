@@ -8,11 +8,9 @@ from functools import partial
 import torch
 from torch import nn
 
-from ....core.class_names import get_run_labels
-from ....core.parameters import current_parameters
 from ....models.frozen_base import hash_tensors
 from ....models.modelfile import Model
-from ..checks.digests import hash_batch, hash_module
+from ..checks.digests import describe_settings, hash_batch, hash_module
 
 MIN_WEIGHTS = 100_000  # fewer run about as fast as their inputs are hashed
 _MIN_SHARE = 0.1  # of the model's weights; skipping fewer is not worth the memory
@@ -76,11 +74,6 @@ def count_weights(module: nn.Module, *, only_frozen: bool = False) -> int:
 def hash_base(model: Model) -> bytes:
     """Return a digest of a model's frozen tensors. Those of a large base are not read."""
     return hash_batch(sorted(hash_tensors(model.frozen).items()))
-
-
-def describe_settings() -> str:
-    """Return the settings of the running job that a task's code can read."""
-    return repr((dict(current_parameters()), get_run_labels()))
 
 
 def _is_compiled(module: nn.Module) -> bool:

@@ -12,8 +12,9 @@ from ....errors import FoedusError
 from ....models.frozen_base import FrozenBase
 from ....models.modelfile import Model
 from ...training.conversion import load_trained
+from ..checks.digests import describe_settings
 from ..model_state import ModelState
-from .encoders import can_cache, describe_settings, hash_base
+from .encoders import can_cache, hash_base
 from .store import OutputStore, count_stored_bytes
 
 MODULE_KEY = b"module"
