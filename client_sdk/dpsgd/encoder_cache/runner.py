@@ -216,7 +216,7 @@ class EncoderCache:
 
     def _record_group(self, forward: Forward, stacked: Any, size: int) -> list[_Entry]:
         recorder = Recorder(self.parts, set(self.store.opened))
-        traces = []
+        traces: list[Trace] = []
 
         def record(single: Any) -> list[Tensor]:
             with MappedOperations(group), ExampleRandomness([0] * group.size):
