@@ -171,7 +171,7 @@ def _load_notes(sources: Sources, *, lora: bool) -> Problem:
     return _on_encoder(_BertTop, states, labels, len(training), sources, lora=lora)
 
 
-def _read_fashion() -> Records:
+def read_fashion() -> Records:
     data = load_images("fashion-mnist")
     pixels = np.concatenate([data.train.pixels_NP[:NUM_IMAGES], data.test.pixels_NP[:NUM_IMAGES]])
     labels = np.concatenate([data.train.labels_N[:NUM_IMAGES], data.test.labels_N[:NUM_IMAGES]])
@@ -179,7 +179,7 @@ def _read_fashion() -> Records:
 
 
 def _load_fashion(sources: Sources, *, lora: bool) -> Problem:
-    (images, labels), encoder = _read_fashion(), _load_encoder(DINO)
+    (images, labels), encoder = read_fashion(), _load_encoder(DINO)
 
     def run(start: int) -> object:
         return encoder(nn.functional.interpolate(images[start : start + 50], 56, mode="bilinear").expand(-1, 3, -1, -1))
@@ -193,7 +193,7 @@ def _load_fashion_cnn(sources: Sources) -> Problem:
         features = [nn.Conv2d(1, 8, 4, 2, 1), nn.ReLU(), nn.Conv2d(8, 16, 3, 2), nn.ReLU(), nn.Flatten()]
         return nn.Sequential(*features, nn.Linear(144, 32), nn.ReLU(), nn.Linear(32, 10))
 
-    images, labels = _read_fashion()
+    images, labels = read_fashion()
     return _split(build, nn.functional.avg_pool2d(images, 2), labels, NUM_IMAGES, sources)
 
 
