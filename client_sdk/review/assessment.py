@@ -141,9 +141,9 @@ class Assessor:
         answer = replace(answer, code=describe_code(task.code_sha256))
         if review.accepts:
             changes = replace(changes, warnings=read_doubts(task, request, self.site, control) + changes.warnings)
-            answer = replace(answer, structure=self._describe(observe_model, task, request, control) or "")
+            answer = replace(answer, structure=self._describe(observe_model, "", task, request, control))
             answer = replace(answer, layers=self._report_layers(task, policy, request, control))
-            answer = replace(answer, training_seconds=self._describe(time_training, task, request, control) or 0)
+            answer = replace(answer, training_seconds=self._describe(time_training, 0, task, request, control))
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:
@@ -283,7 +283,7 @@ class Assessor:
         return traits if affects_review else TaskTraits(unit=traits.unit)
 
     def _report_layers(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> LayerReport:
-        report = self._describe(read_layers, task, request, control) or LayerReport()
+        report = self._describe(read_layers, LayerReport(), task, request, control)
         if not report.head:
             return report
         objections = check_policy(policy, replace(request, plan=request.plan.with_only_head()))
@@ -294,17 +294,18 @@ class Assessor:
     def _describe(
         self,
         read: Callable[[SiteTask, RunRequest, str, Control], T],
+        default: T,
         task: SiteTask,
         request: RunRequest,
         control: Control,
-    ) -> T | None:
+    ) -> T:
         try:
             return read(task, request, self.site, control)
         except Interrupted:
             raise
         except Exception as error:  # noqa: BLE001  (the first job reports it before any charge)
             log_event(log, "task_not_described", logging.WARNING, error, task=request.plan.task)
-            return None
+            return default
 
     def _probe_metrics(self, task: SiteTask, plan: Plan, traits: TaskTraits, control: Control) -> TaskTraits:
         try:

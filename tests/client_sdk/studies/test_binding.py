@@ -15,7 +15,7 @@ from foedus.client_sdk.studies.terms import find_committee_excess, find_excess
 from foedus.core.configuration import Settings, validate
 from foedus.errors import FoedusError
 from foedus.models.layout import Layout, Role, TensorSpec
-from foedus.plan import Compression, Plan
+from foedus.plan import Compression, HeadSchedule, Plan
 from foedus.planning.resolver import resolve
 from foedus.planning.staleness import tabulate_staleness_weights
 from foedus.privacy.committee.protocol.descriptor import Stage
@@ -208,7 +208,11 @@ def list_unexplained(accepted, listed, adaptations):
 
 
 def test_every_field_of_an_assignment_is_bound_or_listed(committee):
-    accepted = change_every_field(list_assignments(committee), find_excess)
+    cases = list_assignments(committee)
+    private = next(message for _, message in cases if message.privacy)
+    schedule = HeadSchedule(rounds=31, steps=4, evaluate_every=0, rule_parameters={})  # no honest server sends one
+    with_schedule = set_field(private, "privacy.head_schedule", schedule)
+    accepted = change_every_field(cases, find_excess, [with_schedule])
     adaptations = {
         "examples_per_weight": lambda _, new: new in (0, 1),  # equal weights, or the plan's
         "evaluation_every": lambda _, new: new == 0,  # an older server
