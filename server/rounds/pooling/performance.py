@@ -42,7 +42,7 @@ def assess_counts(
         if is_detailed and uses_median(plan):
             result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
         if is_detailed and len(sites) <= MAX_JUDGED_SITES:
-            result["failing_sites"] = _find_failing(skill, {name: assess_skill(one) for name, one in sites.items()})
+            result["failing_sites"] = find_failing(skill, {name: assess_skill(one) for name, one in sites.items()})
     return result
 
 
@@ -55,7 +55,7 @@ def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> 
         metrics[skill.metric] = skill.estimate.to_json()
         result["skill"] = skill.to_json()
         if len(sites) <= MAX_JUDGED_SITES:
-            result["failing_sites"] = _find_failing(skill, {name: assess_r2([one]) for name, one in sites.items()})
+            result["failing_sites"] = find_failing(skill, {name: assess_r2([one]) for name, one in sites.items()})
         if uses_median(plan) and len(sites) > 1:
             for name in sorted(sites, key=lambda name: -np.abs(sites[name].moments_5).sum())[:MAX_SITES]:
                 if _ends_otherwise(skill, assess_r2([one for one in sites.values() if one is not sites[name]])):
@@ -105,7 +105,7 @@ def add_means(
     return result | {"performance": known | {"metrics": metrics}}
 
 
-def _find_failing(skill: Skill, sites: Mapping[str, Skill | None]) -> dict[str, dict[str, float]]:
+def find_failing(skill: Skill, sites: Mapping[str, Skill | None]) -> dict[str, dict[str, float]]:
     """Return the sites whose intervals rule out both a useful gain and half of the pooled one."""
     if skill.margin <= 1 or skill.metric == "accuracy":  # a site with one class has an unbeatable majority
         return {}

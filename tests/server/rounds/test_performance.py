@@ -18,7 +18,7 @@ from foedus.plan import Plan
 from foedus.privacy.evaluation import compute_count_noise
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.pooling.outcome import combine_reports
-from foedus.server.rounds.pooling.performance import _find_failing
+from foedus.server.rounds.pooling.performance import find_failing
 from scipy.special import expit
 from scipy.stats import binomtest, norm
 from sklearn.linear_model import LogisticRegression
@@ -174,7 +174,7 @@ def test_a_site_at_which_the_model_fails_comes_first():
 def test_a_site_with_a_wide_interval_needs_a_wide_gap_to_fail(own, fails):
     """Both intervals end below 0.6. Among several noisy sites, one such as the second occurs by chance."""
     pooled = Skill("auc", Interval(0.72, 0.66, 0.78), 0.5, 0.5)
-    assert ("north" in _find_failing(pooled, {"north": replace(pooled, estimate=Interval(*own))})) == fails
+    assert ("north" in find_failing(pooled, {"north": replace(pooled, estimate=Interval(*own))})) == fails
 
 
 def test_a_class_without_examples_stays_out_of_the_private_auc():
