@@ -1,4 +1,4 @@
-"""What a site finds out about a ``TorchTask`` for the choice between its whole network and its head."""
+"""Compare the noise of DP-SGD with the size of a model, to choose between training all layers and only the head."""
 
 from __future__ import annotations
 
