@@ -21,6 +21,7 @@ jobs:
       PIP_NO_CACHE_DIR: "1"
       # Set this repository variable to PyTorch's CPU index, without which the emulated GPU tests cannot run.
       PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_INDEX_URL }}
+      REQUIRE_RELEASES: "1" # a test fails, instead of being skipped, if the history lacks its release
     steps:
       - uses: actions/checkout@v5
         with:
@@ -29,7 +30,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - name: Make room for PyTorch's CUDA libraries
+      - name: Require PyTorch's CPU index
+        run: ': "${PIP_EXTRA_INDEX_URL:?set the repository variable TORCH_INDEX_URL to the CPU index of PyTorch}"'
+      - name: Make room for the virtual environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Remove nginx and Helm, so that .ci/run installs them with the stream module and in version 4
         run: sudo rm -f /usr/sbin/nginx /usr/local/bin/helm
@@ -38,3 +41,10 @@ jobs:
       - run: .ci/run
         env:
           BASE: ${{ github.event.pull_request.base.sha }}
+      # A run samples the slow tests, so it may not have reached one that needs these.
+      - name: Require every earlier release in the history
+        run: PYTHONPATH=tests/support .venv/bin/python -c 'import release; [one.export() for one in release.RELEASES.values()]'
+      - name: Require g++ and the CPU build of PyTorch, without which the emulated GPU tests are skipped
+        run: |
+          g++ --version
+          .venv/bin/python -c 'import torch; assert not (torch.version.cuda or torch.version.hip), torch.__version__'

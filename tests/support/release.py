@@ -62,9 +62,13 @@ class Release:
 
     @cache  # noqa: B019  (releases live as long as the process; tests share their bytecode and fork server)
     def export(self):
-        """Export the code and return it as a ``Version``. Skip the test if the commit is missing."""
+        """Export the code and return it as a ``Version``.
+
+        If the commit is missing, skip the test, or fail it if REQUIRE_RELEASES is set.
+        """
         if not self.is_in_history():
-            pytest.skip(f"needs commit {self.commit} (release {self.name}); run `git fetch --unshallow`")
+            reason = f"needs commit {self.commit} (release {self.name}); run `git fetch --unshallow`"
+            (pytest.fail if os.environ.get("REQUIRE_RELEASES") else pytest.skip)(reason)
         folder = Path(tempfile.mkdtemp(prefix="foedus-release-"))
         atexit.register(shutil.rmtree, folder, ignore_errors=True)
         command = ["git", "archive", "--prefix=foedus/", self.commit, ".", ":!tests", ":!benchmarks"]
