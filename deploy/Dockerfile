@@ -1,6 +1,7 @@
 # Image for both servers and sites. Build it from the repository root:
 #   docker build -f deploy/Dockerfile -t foedus:0.6.0 .
 # For a server-only image without torch: --build-arg EXTRAS=server,postgres,s3
+# To add the packages that a task imports: --build-arg TASK_PACKAGES="nibabel pydicom"
 # The tag follows Python's and Debian's security updates if you build with --pull.
 # In production, pin it by digest: --build-arg BASE=python:3.11-slim-trixie@sha256:…
 ARG BASE=python:3.11-slim-trixie
@@ -12,7 +13,8 @@ RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-de
 RUN python -m venv /opt/foedus
 WORKDIR /source
 COPY . .
-RUN /opt/foedus/bin/pip install -c constraints.txt ".[${EXTRAS}]"
+ARG TASK_PACKAGES=""
+RUN /opt/foedus/bin/pip install -c constraints.txt ".[${EXTRAS}]" ${TASK_PACKAGES}
 # pip succeeds even if the C kernels fail to compile, and foedus would then use NumPy code that is several times slower.
 RUN ls /opt/foedus/lib/python*/site-packages/foedus/aggregators/compute/_kernels.*so \
     /opt/foedus/lib/python*/site-packages/foedus/privacy/committee/mpc/_gates.*so

@@ -73,6 +73,16 @@ def test_it_installs_pinned_versions_and_carries_no_secret() -> None:
     assert all(not rest.startswith(("http", "git")) for rest in given("COPY"))
 
 
+def test_pip_gets_the_task_packages_of_the_guide() -> None:
+    [packages] = re.findall(r'--build-arg TASK_PACKAGES="(.+)"', (DEPLOY / "containers.md").read_text())
+    [install] = [rest for rest in given("RUN") if "pip install" in rest]
+    assert instructions().index(("ARG", 'TASK_PACKAGES=""')) == instructions().index(("RUN", install)) - 1
+    command = ["/bin/sh", "-c", install.replace("/opt/foedus/bin/pip", "printf '%s\\n'")]
+    for value in ("", packages, "nibabel>=5"):
+        printed = subprocess.check_output(command, env={"EXTRAS": "torch", "TASK_PACKAGES": value}, text=True)
+        assert printed.splitlines() == ["install", "-c", "constraints.txt", ".[torch]", *value.split()]
+
+
 def test_the_context_holds_what_the_wheel_needs_and_nothing_else() -> None:
     lines = (DEPLOY / "Dockerfile.dockerignore").read_text().split()
     assert lines[0] == "*", "everything is left out but what is named"

@@ -100,6 +100,14 @@ def test_the_trial_trains_the_quickstarts_model(image, shell):
         assert peak < 0.75 * int(service["mem_limit"]), name
 
 
+def test_the_image_can_import_a_tasks_packages(tmp_path, monkeypatch):
+    monkeypatch.setattr("images.read_blocks", lambda _: read_blocks("Task packages"))
+    build_image(tmp_path, extras="metrics")
+    python = ["chroot", "--userspec=10001:10001", tmp_path / "root", "/opt/foedus/bin/python"]
+    location = subprocess.check_output([*python, "-c", "import nibabel, pydicom; print(nibabel.__file__)"], text=True)
+    assert location.startswith("/opt/foedus/")
+
+
 def test_the_build_fails_if_a_kernel_does_not_compile(tmp_path, capfd):
     checkout = tmp_path / "checkout"
     copy_checkout(checkout)

@@ -17,7 +17,8 @@ from guest import GATEWAY, Guest, build_bootable, build_disk
 from safetensors.torch import load_file
 
 GUIDE = (CHECKOUT / "deploy" / "README.md").read_text()
-INSTALL, ADD_USER, SERVE, INVITE, JOIN, ADMIT, SUBMIT, INSPECT, APPROVE = re.findall(r"(?ms)^```sh\n(.*?)^```$", GUIDE)
+BLOCKS = re.findall(r"(?ms)^```sh\n(.*?)^```$", GUIDE)
+INSTALL, ADD_USER, ADD_PACKAGES, SERVE, INVITE, JOIN, ADMIT, SUBMIT, INSPECT, APPROVE = BLOCKS
 SITE_UP = re.search(r"(?m)^ExecStart=(.*)", (CHECKOUT / "deploy" / "foedus-site.service").read_text())[1]
 SITES = ("north", "south", "east", "west")
 MOUNT_STORAGE = "mkdir -p /storage; mount --bind /storage /srv"
@@ -139,7 +140,8 @@ def expect(read, pattern):
 def install(folder):
     root = unpack(build_bootable(), folder)
     copy_checkout(root.path / "root" / "foedus")
-    root.run(f"apt-get update\ncd /root/foedus\n{INSTALL}{ADD_USER}")
+    root.run(f"apt-get update\ncd /root/foedus\n{INSTALL}{ADD_USER}{ADD_PACKAGES}")
+    root.run("cd /\nrunuser -u foedus -- /opt/foedus/bin/python -c 'import nibabel, pydicom'")
     build_disk(root)
     return root
 
