@@ -493,6 +493,8 @@ def render_quickstart_items() -> str:
     page = (ROOT / "docs" / "quickstart.md").read_text(encoding="utf-8")
     text = page.partition('```toml title="plan.toml"')[2].partition("```")[0]
     plan = fit_plan(Plan.model_validate(tomllib.loads(text)), num_sites=4)
+    scaled = plan.training.model_copy(update={"measured_columns": 20})  # its model begins with Standardize
+    plan = plan.model_copy(update={"training": scaled})
     items = select_items(list_properties(Terms(plan), metrics="private"))
     rows = [(format_item(item), item.status.value) for item in items if item.status is not Status.PUBLIC]
     return render_table(("What", "Status"), rows)

@@ -27,10 +27,13 @@ def test_default_policy_allows_no_task_but_plain_updates_without_a_budget() -> N
 
 
 def test_safe_policy_requires_approval_secure_aggregation_and_noise() -> None:
-    policy = read_first_policy("site.md")
+    policy = read_first_policy("../who-sees-what.md")
     assert policy.approve_studies
     assert find_profile(policy) == "secure"
-    assert policy.has_budget("training")
+    assert policy.has_budget("heart")
+    written: dict[str, object] = {}
+    apply_profile(written, Policy(), "secure")
+    assert written == {"protections": list(policy.protections), "small_sums": policy.small_sums}
 
 
 def test_competitors_example_is_what_the_profile_writes() -> None:
