@@ -8,6 +8,7 @@ import numpy as np
 
 from ...aggregators.decision import WeightedSum
 from ...errors import RoundFailed
+from ...models.layout import Layout, Role
 from ...plan import Plan
 from ...privacy.mechanisms.clipped_mean import MeanNoise
 from ..storage.records import NoisedRelease
@@ -33,6 +34,8 @@ def advance_model(plan: Plan | ServerOptimizer, context: StepContext, aggregate:
     buffers, noise, noised, server_half = aggregate.buffers, None, aggregate.noised, None
     if isinstance(plan, Plan):
         optimizer, buffer_mode = build_optimizer(plan.server_optimizer), plan.aggregator.buffers
+        if plan.example_privacy is not None and _has_only_frozen_statistics(context.model.layout):
+            buffer_mode = "local"  # secure aggregation would round them, which invalidates the sites' encoder caches
         server_half = build_server_half(plan, context, aggregate)
         if plan.site_privacy is not None:
             if server_half is not None:
@@ -64,6 +67,12 @@ def advance_model(plan: Plan | ServerOptimizer, context: StepContext, aggregate:
         notices=(*aggregate.notices, *files.notices),
         noised=noised,
     )
+
+
+def _has_only_frozen_statistics(layout: Layout) -> bool:
+    """Return whether a model has a frozen base, and no buffers but running statistics, which DP-SGD never updates."""
+    are_statistics = [tensor.name.endswith((".running_mean", ".running_var")) for tensor in layout.of(Role.BUFFER)]
+    return bool(layout.of(Role.FROZEN)) and all(are_statistics)
 
 
 def _prepare_central_dp(context: StepContext, aggregate: Aggregate) -> tuple[MeanNoise, NoisedRelease]:

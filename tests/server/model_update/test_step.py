@@ -96,6 +96,24 @@ def test_plan_decides_server_half_optimizer_and_buffers(context, buffers, varian
     assert step.noised is None
 
 
+@pytest.mark.parametrize(
+    ("name", "privacy", "expected"),
+    [
+        ("norm.running_var", {"target_epsilon": 8.0}, 1),
+        ("norm.running_var", None, 5),
+        ("layer.weight_u", {"target_epsilon": 8.0}, 5),  # spectral_norm's buffers follow the weights
+    ],
+)
+def test_dp_sgd_keeps_the_running_statistics_of_a_frozen_base(context, tmp_path, name, privacy, expected):
+    trainable, buffer, counter = LAYOUT.tensors
+    frozen = TensorSpec("norm.weight", (1,), "float32", Role.FROZEN)
+    layout = Layout((trainable, replace(buffer, name=name), counter, frozen))
+    arrays = {"w": np.zeros(D), name: np.ones(1), "batches": np.array([3]), "norm.weight": np.ones(1)}
+    context = replace(context, model=write_model(tmp_path / "frozen", Model.of(layout, arrays)))
+    step = advance_model(make_plan(privacy=privacy), context, aggregate(context, write_updates(context, [3, 6])))
+    assert read(step).buffers_B.tolist() == [expected]
+
+
 def test_algorithm_keeps_its_state_if_the_rule_selects_nothing(context, tmp_path):
     plan, updates = make_plan(algorithm={"name": "doubling"}), write_updates(context, [3, 6])
     first = advance_model(plan, context, aggregate(context, updates))
