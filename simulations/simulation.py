@@ -23,6 +23,7 @@ from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..errors import RoundFailed
 from ..models.base_state import raise_difference
+from ..models.frozen_base import view_base
 from ..models.head_only import thaw_body, use_form
 from ..models.modelfile import Model
 from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning, selects_tuning
@@ -188,6 +189,8 @@ def run(
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:
         plain = initial.with_labels(()).with_base_state("")  # as a server stores it
+        if plain.base is None:  # the encoder cache would hash bare tensors in every job
+            plain = replace(plain, frozen=view_base(plain.layout, plain.frozen))
         with use_labels(labels), use_form(initial.layout):
             history = _run_in_process(plan, admitted, plain, runtime, fleet, vectorised)
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))

@@ -12,6 +12,7 @@ from deep_site import Headless, Network
 from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.tasks.layer_report import report_layers
 from foedus.errors import ConfigError
+from foedus.models import frozen_base
 from foedus.models.head_only import freeze_body, freeze_layout, thaw_body
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.models.modelfile import write_model
@@ -46,6 +47,29 @@ class TwoHeads(Network):
     def forward(self, x):
         features = self.embed(x)
         return self.head(features) + self.other(features)
+
+
+class UNet(nn.Module):
+    """A U-Net with 2 million values. Its bottleneck has a gate, whose linear layer is no head."""
+
+    def __init__(self, width=144):
+        super().__init__()
+        self.stem = nn.Conv2d(1, width, 3, padding=1)
+        self.down = nn.ModuleList(nn.Conv2d(width, width, 3, 2, 1) for _ in range(4))
+        self.gate = nn.Linear(width, width)
+        self.up = nn.ModuleList(nn.Conv2d(2 * width, width, 3, padding=1) for _ in range(4))
+        self.output = nn.Conv2d(width, 2, 1)
+
+    def forward(self, images):
+        x = self.stem(images)
+        skips = []
+        for layer in self.down:
+            skips.append(x)
+            x = layer(x).relu()
+        x = x * self.gate(x.mean((2, 3))).sigmoid()[..., None, None]
+        for layer, skip in zip(self.up, reversed(skips), strict=True):
+            x = layer(torch.cat([nn.functional.interpolate(x, skip.shape[2:]), skip], 1)).relu()
+        return self.output(x)
 
 
 def make_task(model=Network, size=100, seed=0):
@@ -127,6 +151,19 @@ def test_a_site_reports_from_sizes_alone(model, size, expected):
     assert ask(make_task(model, size)) == expected
 
 
+def test_a_u_net_stays_whole():
+    images = torch.randn(100, 1, 4, 4)
+    data = torch.utils.data.TensorDataset(images, (images[:, 0] > 0).long())
+    task = foedus.TorchTask(
+        name="toy",
+        model=UNet,
+        loss=lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1]),
+        train_data=lambda: data,
+    )
+    plan = resolve(make_plan(), 4, task.layout()).plan
+    assert choose_layers(plan, dict.fromkeys("abcd", ask(task))) == LayerChoice(head="", is_drowned=True)
+
+
 def test_a_model_function_that_returns_one_module_keeps_it_trainable():
     module = Network()
     task = make_task(lambda: module)
@@ -157,6 +194,20 @@ def test_a_simulation_trains_the_head_and_returns_the_whole_model(keys):
     before, after = tasks["s0"].initial(0).arrays(), thaw_body(history.model, tasks["s0"].layout()).arrays()
     assert [name for name in before if not np.array_equal(before[name], after[name])] == ["head.weight", "head.bias"]
     assert deep_site.score(history.model) > 0.75
+
+
+@pytest.mark.slow
+def test_a_simulation_hashes_the_frozen_body_no_more_often_in_a_longer_run(monkeypatch):
+    def count_hashes(rounds):
+        hashed.clear()
+        foedus.simulate({"north": make_task(size=40)}, make_plan({"layers": "head"}, rounds=rounds))
+        return len(hashed)
+
+    hashed = []
+    hash_tensor = frozen_base.hash_tensor
+    monkeypatch.setattr(frozen_base, "MAX_COPIED_BYTES", 0)  # as for a ResNet
+    monkeypatch.setattr(frozen_base, "hash_tensor", lambda raw: hashed.append(len(raw)) or hash_tensor(raw))
+    assert 0 < count_hashes(4) <= count_hashes(2)
 
 
 def test_task_check_states_the_choice_and_its_cost():
