@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 MINILM, DINO = "sentence-transformers/all-MiniLM-L6-v2", "facebook/dinov2-small"
+RESNET = "resnet18.a1_in1k"  # timm's name
 SHARES = (0.1, 0.15, 0.2, 0.25, 0.3)  # of the training records, by site
 NUM_IMAGES = 2000
 
@@ -176,6 +177,12 @@ def read_fashion() -> Records:
     pixels = np.concatenate([data.train.pixels_NP[:NUM_IMAGES], data.test.pixels_NP[:NUM_IMAGES]])
     labels = np.concatenate([data.train.labels_N[:NUM_IMAGES], data.test.labels_N[:NUM_IMAGES]])
     return torch.from_numpy(pixels).reshape(-1, 1, 28, 28), torch.from_numpy(labels)
+
+
+def enlarge(images: Tensor, pixels: int) -> Tensor:
+    """Turn grey images into the normalised colour images that a pretrained model expects."""
+    resized = nn.functional.interpolate(images, pixels, mode="bilinear")
+    return (resized.expand(-1, 3, -1, -1) - 0.45) / 0.225
 
 
 def _load_fashion(sources: Sources, *, lora: bool) -> Problem:
