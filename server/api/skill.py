@@ -94,7 +94,11 @@ def _judge(skill: Json) -> Finding:
         least = _LEAST_DICE
     if skill["low"] > skill.get("baseline", constant) and skill["value"] >= least:
         return "better"
-    if skill["high"] < constant + USEFUL_SHARE * (1 - constant):
+    high = skill["high"]
+    if skill["metric"] == "auc" and skill["value"] < constant <= high:
+        # A trained model hardly ranks below chance. Such an estimate is noise, and must not rule out a useful model.
+        high += constant - skill["value"]
+    if high < constant + USEFUL_SHARE * (1 - constant):
         return "no_better"
     return "unclear"
 

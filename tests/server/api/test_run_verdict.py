@@ -102,6 +102,17 @@ def test_a_model_that_may_rank_well_is_not_rejected_for_its_noisy_loss():
     assert decide_verdict(run).status == "inconclusive"
 
 
+@pytest.mark.parametrize(
+    ("value", "low", "high", "beats_constant"),
+    [(0.27, 0.11, 0.52, None), (0.48, 0.42, 0.54, False), (0.2, 0.1, 0.35, False)],
+)
+def test_a_noisy_auc_below_chance_rules_out_nothing(value, low, high, beats_constant):
+    run = make_run([0.7, 0.71], error=0.02)
+    skill = {"metric": "auc", "value": value, "low": low, "high": high, "constant": 0.5}
+    run["rounds"][1]["pooled"]["performance"] = {"skill": skill}
+    assert decide_verdict(run).beats_constant is beats_constant
+
+
 def test_losing_the_hardest_site_is_no_gain():
     run = make_run([0.7, 0.3])
     run["rounds"][0]["participations"][1]["metrics"] = {"loss": 0.3}
