@@ -1,26 +1,41 @@
-"""The exposures of a noisy update that a site's administrator can accept for one study, by approving it."""
+"""The exposures of an update that a site's administrator can accept for one study, by approving it."""
 
 from __future__ import annotations
 
 import math
 
+from ..errors import SiteVeto
 from ..plan import Plan
+from ..privacy.committee.upload_limits import RoundShape
 from ..privacy.secagg.parameters.descriptor import Mode
-from .consents import GOSSIP, MIXED_MODELS
+from .consents import GOSSIP, MIXED_MODELS, NO_DP
+from .outline import NOMINAL_LAYOUT, outline_cohort
 from .requirements import Requirements
 
+_REVEALS_RECORDS = "This study has no differential privacy, so its model can reveal this site's records."
+_READERS = {
+    "masks": "A sum can have as few as three updates, so the server and two other sites together can read this site's.",
+    "committee": "Any two committee members together can read this site's update, and the server may be one of them. "
+    "The rule's result, which the server and all sites get, can also show part or all of it.",
+}
 
-def list_exposures(site: Requirements, plan: Plan) -> dict[str, str]:
+
+def list_exposures(site: Requirements, plan: Plan, num_sites: int = 0) -> dict[str, str]:
     """Return the exposures that a plan needs beyond the site's policy, and that an approval may accept.
 
-    The site's own noise must protect the update, and no limit that the site has set may depend on hiding it.
+    No limit that the site has set may depend on hiding the update. A false ``num_sites`` is harmless: the site then
+    either asks its administrator needlessly, or keeps its default limits.
 
     Returns:
         A statement of who can read the update, by the name under which the record of studies stores the consent.
     """
     if not site.approves_studies or not plan.trains:
         return {}
-    if site.states_hiding or not _has_own_noise(site, plan):
+    if site.states_hiding:
+        return {}
+    if _needs_consent_without_dp(site, plan, num_sites):
+        return {NO_DP: f"{_REVEALS_RECORDS} {_READERS[plan.protection]}"}
+    if not _has_own_noise(site, plan):
         return {}
     if plan.gossip is not None:
         if site.allows_mode("none") and site.has_peers:
@@ -32,6 +47,25 @@ def list_exposures(site: Requirements, plan: Plan) -> dict[str, str]:
         return {}
     text = "A malicious server alone can read this site's noisy update, because the run is asynchronous."
     return {MIXED_MODELS.key: text}
+
+
+def _needs_consent_without_dp(site: Requirements, plan: Plan, num_sites: int) -> bool:
+    """Return whether only a strict site's defaults stand against the rounds of a plan without DP."""
+    if not site.is_strict or site.has_budget or site.limits_exposure:
+        return False
+    if plan.privacy is not None or plan.noises_sum or plan.coordinator != "synchronous":
+        return False
+    if plan.protection not in _READERS or not site.allows_mode(plan.protection):
+        return False
+    outline = outline_cohort(plan, num_sites, NOMINAL_LAYOUT)
+    if plan.protection == "masks":
+        return outline.num_invited < site.secure.min_sites
+    shape = RoundShape(plan.aggregator, outline.quorum, outline.num_invited, outline.num_sites)
+    try:
+        site.choose_upload_limits(shape, None, lambda: None)
+    except SiteVeto:
+        return True
+    return False
 
 
 def _has_own_noise(site: Requirements, plan: Plan) -> bool:

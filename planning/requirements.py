@@ -18,7 +18,7 @@ from ..privacy.committee.limits import describe_unequal_weights, is_weighted
 from ..privacy.committee.upload_limits import RoundShape, UploadLimits, merge_limits
 from ..privacy.secagg.client.policy import SumPolicy, describe_cause
 from ..privacy.secagg.parameters.descriptor import Mode
-from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
+from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, NO_DP, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
 
 DP_SGD_EPSILON = 10.0  # by default, the largest ε with which DP-SGD replaces a consent
 _SIZE_LIMITS = ("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but")
@@ -59,6 +59,8 @@ class Requirements:
         small_sums: The policy's key of that name.
         has_peers: Whether the policy has a table ``[peers]``.
         approves_studies: Whether the administrator approves each study.
+        limits_exposure: Whether the policy sets a ``dp_sgd_epsilon``, or a consent of ``[committee]``, or denies
+            ``small_sums``. An approval then accepts no exposure without DP.
         accepted: The ``exposures`` that the administrator has accepted for the study in question.
     """
 
@@ -82,6 +84,7 @@ class Requirements:
     small_sums: bool = False
     has_peers: bool = False
     approves_studies: bool = False
+    limits_exposure: bool = False
     accepted: frozenset[str] = frozenset()
 
     @property
@@ -269,7 +272,8 @@ class Requirements:
         """Return the limits for the task's update. ``epsilon`` is the run's total ε under DP-SGD."""
         limits = self.for_updates(mode, noised=noised, dp_sgd=dp_sgd)
         has_own_noise = dp_sgd and not noised
-        if mode is Mode.MASKS and has_own_noise and self._accepts_small_sums(epsilon):
+        is_accepted = NO_DP in self.accepted or (has_own_noise and self._accepts_small_sums(epsilon))
+        if mode is Mode.MASKS and is_accepted:
             limits = self._relax_sizes(limits, noised=True)  # a fifth of the sites may still collude
             if "min_sites" in self.stated:  # otherwise dropouts could leave a smaller sum
                 limits = require_sites(limits, min(self.secure.min_survivors, limits.min_sites), "secure.min_sites")
@@ -360,7 +364,7 @@ class Requirements:
         limits, epsilon = merge_limits(stated.values()), None
         if self.needs_dp_sgd:
             epsilon = forecast_epsilon()
-        hides = self.needs_dp_sgd and not self.dp_sgd_replaces_consent(epsilon)
+        hides = self.needs_dp_sgd and not self.dp_sgd_replaces_consent(epsilon) and NO_DP not in self.accepted
         wanted = limits
         if hides:
             secure = self.secure

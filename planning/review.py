@@ -86,14 +86,15 @@ def review_evaluation(
     return [replace(objection, scope="evaluation") for objection in _count_sites(review, num_sites, 1.0)]
 
 
-def list_strict_exposures(plan: Plan) -> dict[str, str]:
+def list_strict_exposures(plan: Plan, num_sites: int = 0) -> dict[str, str]:
     """Return the exposures that a site which requires secure aggregation must accept when it approves a plan."""
-    return list_exposures(_APPROVING, plan)
+    return list_exposures(_APPROVING, plan, num_sites)
 
 
 def review_as_strict_site(plan: Plan, num_sites: int) -> list[Objection]:
     """Return the objections of a site that requires secure aggregation and sets no limit, once it has approved."""
-    site, objections, epsilon = replace(_APPROVING, accepted=frozenset(list_strict_exposures(plan))), [], None
+    site = replace(_APPROVING, accepted=frozenset(list_strict_exposures(plan, num_sites)))
+    objections, epsilon = [], None
     if plan.example_privacy is not None:
         epsilon = plan.example_privacy.target_epsilon or math.inf
     if plan.trains:

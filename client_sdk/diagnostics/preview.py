@@ -147,7 +147,7 @@ def _preview_round(
     budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
     policy = budgets.policy
     if run_plan is not None:
-        policy = policy.for_study(policy.list_exposures(run_plan.model_copy(update={"task": task})))
+        policy = policy.for_study(policy.list_exposures(run_plan.model_copy(update={"task": task}), num_sites))
     assumed = _require_accepted(policy, run_plan, task, num_sites) if run_plan else 0
     if stated and stated.split:  # this site may be too small to build the whole model
         return _preview_split(

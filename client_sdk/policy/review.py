@@ -42,7 +42,7 @@ def review_plan(
         rounds_trained: Number of those in which this site trained.
         earlier_uses: The result of ``read_model_uses`` for the run's initial model.
     """
-    policy = policy.for_study(policy.list_exposures(plan))
+    policy = policy.for_study(policy.list_exposures(plan, num_sites))
     site, privacy = policy.derive_requirements(plan.task), plan.example_privacy
     trains = plan.trains and rounds_done < plan.rounds
     request = WorkRequest(

@@ -421,9 +421,9 @@ class Policy(Settings):
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
     _accepted: frozenset[str] = PrivateAttr(frozenset())  # see ``for_study``
 
-    def list_exposures(self, plan: Plan) -> dict[str, str]:
+    def list_exposures(self, plan: Plan, num_sites: int = 0) -> dict[str, str]:
         """Return the exposures that the administrator must accept to approve a plan. See ``planning.exposures``."""
-        return list_exposures(self.derive_requirements(plan.task), plan)
+        return list_exposures(self.derive_requirements(plan.task), plan, num_sites)
 
     def for_study(self, accepted: Collection[str]) -> Policy:
         """Return the policy for the one study whose approval accepts these exposures."""
@@ -504,8 +504,16 @@ class Policy(Settings):
             small_sums=self.small_sums,
             has_peers="peers" in self.model_fields_set,
             approves_studies=self.approve_studies,
+            limits_exposure=self._limits_exposure(),
             accepted=self._accepted,
         )
+
+    def _limits_exposure(self) -> bool:
+        if "small_sums" in self.model_fields_set and not self.small_sums:
+            return True
+        if self.committee.model_fields_set & {"allow_exposure", "allow_unequal_weights", "dp_sgd_epsilon"}:
+            return True
+        return "dp_sgd_epsilon" in self.secure.model_fields_set
 
     def _find_strict_key(self, task: str) -> str:
         if self.relaxed:

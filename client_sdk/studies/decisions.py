@@ -12,6 +12,7 @@ import os
 import time
 
 from ...errors import ConfigError, NotFound
+from ...planning.consents import NO_DP
 from ...protos.bounds import printable
 from ..approval import load_policy
 from ..home import SiteHome
@@ -49,7 +50,7 @@ def approve_study(
             hint="to accept that for this study, add --accept-exposure",
         )
     share = choose_epsilon(study, epsilon)
-    relies_on_noise = study.exposures.keys() - {SERVER_SEAT}
+    relies_on_noise = study.exposures.keys() - {SERVER_SEAT, NO_DP}
     if relies_on_noise and not policy.derive_requirements(study.task).trusts_own_noise(share or math.inf):
         raise ConfigError(
             f"study {study.id} exposes the site's update at ε = {share or math.inf:.3g}, which exceeds dp_sgd_epsilon",

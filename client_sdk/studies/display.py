@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from ...core.output import format_time
+from ...planning.consents import NO_DP
 from .entries import Decision
 from .overview import Study
 from .server_seat import SERVER_SEAT
@@ -21,12 +22,14 @@ _UNITS = {
 def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
+    noisy = [text for name, text in study.exposures.items() if name not in (SERVER_SEAT, NO_DP)]
     facts = [
+        ("exposure", study.exposures.get(NO_DP, "")),
         ("fallback", study.fallback),
         ("budget", study.remainder),
         ("privacy unit", _UNITS[study.privacy_unit]),
         ("exposure", study.server_seat),
-        *(("exposure", f"{text} {_EXPOSED}") for name, text in study.exposures.items() if name != SERVER_SEAT),
+        *(("exposure", f"{text} {_EXPOSED}") for text in noisy),
         ("state", format_state(study)),
         ("waits because", study.waiting_reason),
         ("new set of sites", study.new_sites),

@@ -16,6 +16,7 @@ from ...core.logs import log_event
 from ...core.protections import MODES
 from ...errors import ConfigError, Objection, SiteVeto
 from ...plan import Plan
+from ...planning.consents import NO_DP
 from ...privacy.analytics.differencing import Cohort
 from ...privacy.analytics.query import Query
 from ...privacy.peers.records import SERVER_NAME
@@ -265,7 +266,7 @@ class StudyGate:
         """Make a study wait if its approval was given under a release or a policy that did not ask for an exposure."""
         needed, accepted = self._compare_exposures(self.policy.read(), run)
         if needed - accepted:
-            self.request_approval(run, "its approval does not accept that the site's noisy update is exposed")
+            self.request_approval(run, "its approval does not accept that the site's update is exposed")
 
     def _compare_exposures(self, policy: Policy, run: str) -> tuple[set[str], set[str]]:
         """Return the exposures that a run's approved plan needs, and those that its approval accepts."""
@@ -280,9 +281,13 @@ class StudyGate:
         # The site may still hold a job or a model of an earlier version, which must have had noise too.
         plans = [read_terms(one).plan for one in proposals if one.version <= approved.version]
         needed = set.intersection(*({*policy.list_exposures(plan)} if plan else set() for plan in plans))
+        accepted = set(approval.exposures.split())
         if not policy.derive_requirements(approved.task).trusts_own_noise(approval.epsilon or math.inf):
-            return needed, set()
-        return needed, set(approval.exposures.split())
+            accepted &= {NO_DP}
+        needed.discard(NO_DP)  # that consent does not rely on noise, so only the approved version counts
+        if plans[-1] is not None:
+            needed |= policy.list_exposures(plans[-1], approved.num_sites).keys() & {NO_DP}
+        return needed, accepted
 
     def list_objections(self, run: str) -> tuple[Objection, ...]:
         """Return why the site refuses all work of a run or query, unless it only awaits an approval."""

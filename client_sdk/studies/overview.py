@@ -72,7 +72,7 @@ class Study:
         is_verified: Whether the site has verified the submitter's signature.
         changed_by: The operators who have amended or extended it.
         objection: Why the site refuses the study, whatever the administrator decides.
-        exposures: Who can read the site's noisy update beyond what its policy allows. An approval must accept that.
+        exposures: Who can read the site's update beyond what its policy allows. An approval must accept that.
         server_seat: Who can read the update because the server is on the committee, if it is.
         fallback: To which level its plan falls back, and who must upgrade.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
@@ -361,7 +361,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
     changes = read_notes(files.home, latest.run).changes
     data = _describe_data(files, history, latest)
-    exposures = policy.list_exposures(terms.plan) if terms.plan and not history.is_done else {}
+    exposures = policy.list_exposures(terms.plan, latest.num_sites) if terms.plan and not history.is_done else {}
     server_seat = describe_seat(latest, terms.plan)
     if server_seat and latest.server_seat == "added":
         exposures = {SERVER_SEAT: server_seat, **exposures}

@@ -64,9 +64,9 @@ def check_exposure(plan: Plan, num_sites: int) -> Iterator[Notice]:
     elif is_weighted(plan.aggregator):
         text = (
             f"The rule {describe_unequal_weights(plan.aggregator)}. One update can also get most of the weight. A site "
-            "that requires secure aggregation takes part only with DP-SGD, committee.allow_exposure or "
-            f"committee.allow_unequal_weights. The last caps its weight at {MAX_WEIGHT_RATIO} times that of the sites "
-            "that hide it."
+            "that requires secure aggregation takes part only with DP-SGD, its consent to this study, "
+            f"committee.allow_exposure or committee.allow_unequal_weights. The last caps its weight at "
+            f"{MAX_WEIGHT_RATIO} times that of the sites that hide it."
         )
         yield Notice("committee_unequal_weights", text, "info")
     exposure = find_exposure(plan.aggregator, count_lowest_quorum(plan), num_sites or None)

@@ -152,7 +152,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
         "learns": dict(result.learns),
         "tolerates": asdict(result.tolerance),
         "strict_refusal": result.strict_refusal,
-        "strict_exposures": list(list_strict_exposures(outline.plan).values()),
+        "strict_exposures": list(list_strict_exposures(outline.plan, outline.num_sites).values()),
         "strict_uploads": result.strict_uploads,
         "privacy": result.privacy,
         "model_values": num_values if sized else None,
@@ -206,7 +206,7 @@ def _describe_strict_sites(data: dict[str, Any]) -> str:
     if data["strict_refusal"]:
         return f"refuse: {data['strict_refusal']}"
     if data["strict_exposures"]:
-        return "accept if they approve studies, and consent to the exposure of their noisy updates in this one"
+        return "accept if they approve studies, and consent to the exposure of their updates in this one"
     if data["strict_uploads"]:
         return f"accept, but a round with one of them waits for {data['strict_uploads']} updates"
     return "accept"
