@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import platform
 import statistics
 import sys
@@ -44,7 +45,7 @@ def main() -> None:
             with tempfile.TemporaryDirectory() as folder:
                 outcomes.append(asyncio.run(run_cell(Path(folder), CELLS[name], train, test, seed)))
         scores = [one.accuracy for one in outcomes]
-        epsilon = max(max(one.epsilons) for one in outcomes)
+        epsilon = max(max(one.epsilons, default=math.inf) for one in outcomes)
         rows.append(make_row(name, accuracy=scores, epsilon=epsilon))
         if not arguments.json:
             print(f"{name}: accuracy {statistics.mean(scores):.3f} at ε = {epsilon:.3f}", flush=True)

@@ -2,7 +2,7 @@
 
     python benchmarks/real_tables.py FOLDER --split validation --tasks credit --models network --epsilons 8 --seeds 3
 
-"network" is a user's own MLP under the quickstart's plan. Without DP, it has 31 rounds of one epoch. It takes raw
+"network" is a user's own MLP under the quickstart's plan. Without DP, the plan just has no [privacy]. It takes raw
 columns through foedus.Standardize. With --scalers exact, the numbers are instead imputed and scaled by the pooled
 training records, at no privacy cost. The no-code models and boosting have no survival loss.
 
@@ -30,6 +30,7 @@ import numpy as np
 from foedus.errors import FoedusError
 from foedus.simulations import ledger
 from support.real_data import baselines, federated
+from support.real_data.flower_fedavg import predict_flower
 from support.real_data.metrics import SCORE_NAMES, compute_metrics
 from support.real_data.study import Study
 from support.real_data.tasks import HELD_OUT, TASKS, Task, load_task
@@ -41,16 +42,20 @@ Predictor = Callable[..., np.ndarray | Study]
 BASELINES = {
     "pooled-linear": baselines.predict_linear,
     "pooled-boosting": baselines.predict_boosting,
+    "pooled-network": federated.predict_pooled_network,
     "alone-linear": baselines.predict_alone,
+    "flower-fedavg": predict_flower,
 }
 MODELS = (*BASELINES, "network", "no-code-linear", "no-code-mlp")
-SURVIVAL_MODELS = ("pooled-linear", "alone-linear", "network")
+DEFAULT_MODELS = [model for model in MODELS if model != "flower-fedavg"]
+SURVIVAL_MODELS = ("pooled-linear", "pooled-network", "alone-linear", "network")
 ADAPTED_EPSILON = 8
 TABLES = {
     "Score: pooled / within sites": "{score:.3f} / {within_sites:.3f}",
     "Calibration: mean ratio / slope": "{mean_ratio:.2f} / {slope:.2f}",
     "Within sites: adapted / trained alone": "{adapted:.3f} / {alone:.3f}",
     "Claims of the verdicts: right / wrong": "{num_right} / {num_wrong}",
+    "CPU seconds": "{seconds:.0f}",
 }
 
 
@@ -124,7 +129,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--split", choices=("validation", "test"), default="test", help="the records to score on")
     parser.add_argument("--held-out", action="store_true", help=f"use the reserved tasks: {', '.join(HELD_OUT)}")
     parser.add_argument("--tasks", nargs="+", metavar="NAME", help=f"some of {', '.join(TASKS)}")
-    parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=DEFAULT_MODELS)
     parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 1, math.inf], help="inf trains without DP")
     parser.add_argument("--seeds", type=int, default=1, help="runs of each federated model")
     parser.add_argument("--scalers", nargs="+", choices=("layer", "exact"), default=["layer"], help="for the network")

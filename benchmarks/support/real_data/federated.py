@@ -18,13 +18,14 @@ from foedus.client_sdk.tabular.task import TabularTask
 from foedus.planning.tabular.model import TabularModel
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
+from ..pooled import train_pooled
 from .metrics import HORIZON_DAYS
 from .study import Study, name_sites
 from .tasks import Kind, Task
 
-PLAN_WITHOUT_DP = {"rounds": 31, "training": {"epochs": 1}}
+POOLED_RATES = (0.001, 0.01)
 
 
 def build_network(kind: Kind, num_features: int, scaler: str) -> nn.Module:
@@ -61,7 +62,7 @@ def _log_cumulative_hazard(outputs: Tensor, log_days: Tensor | float) -> Tensor:
     return log_shape.exp() * (log_days - log_scale)
 
 
-def _make_dataset(task: Task, rows: pd.DataFrame, scale_by: pd.DataFrame | None) -> TensorDataset:
+def make_dataset(task: Task, rows: pd.DataFrame, scale_by: pd.DataFrame | None) -> TensorDataset:
     outcomes = ["y", "event"] if task.kind == "survival" else ["y"]
     columns = task.encode(rows, scale_by), *(rows[name].to_numpy(np.float32) for name in outcomes)
     return TensorDataset(*map(torch.tensor, columns))
@@ -84,11 +85,11 @@ def train_network(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *,
     held_out = task.select("validation")
     sites = {}
     for name, rows in train.groupby(name_sites(train)):
-        data = (_make_dataset(task, part, scale_by) for part in (rows, held_out[name_sites(held_out) == name]))
+        data = (make_dataset(task, part, scale_by) for part in (rows, held_out[name_sites(held_out) == name]))
         sites[name] = _make_site(task.kind, *data, scaler)
-    plan: dict[str, Any] = PLAN_WITHOUT_DP
+    plan: dict[str, Any] = {"rounds": "auto"}
     if math.isfinite(epsilon):
-        plan = {"rounds": "auto", "privacy": {"target_epsilon": epsilon}}
+        plan["privacy"] = {"target_epsilon": epsilon}
     history = foedus.simulate(sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
 
     def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
@@ -98,6 +99,21 @@ def train_network(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *,
         return convert_outputs(task.kind, outputs.double()).numpy()
 
     return Study(task.kind, history, sites, held_out, predict)
+
+
+def predict_pooled_network(task: Task, train: pd.DataFrame, new: pd.DataFrame) -> np.ndarray:
+    """Train the same network on the pooled, standardised records. The validation split selects the rate and epoch."""
+    data, validation = (make_dataset(task, rows, train) for rows in (train, task.select("validation")))
+    torch.manual_seed(0)
+    model = train_pooled(
+        lambda: build_network(task.kind, data.tensors[0].shape[1], "exact"),
+        lambda model, batch: compute_losses(task.kind, model, batch).mean(),
+        DataLoader(data, 32, shuffle=True),
+        validation.tensors,
+        POOLED_RATES,
+    )
+    with torch.no_grad():
+        return convert_outputs(task.kind, model(torch.tensor(task.encode(new, train))).double()).numpy()
 
 
 def train_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool) -> Study:
