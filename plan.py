@@ -61,6 +61,8 @@ DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites 
 MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
 AUTO_ROUNDS = 31  # of a plan that leaves them out; submission lowers them for a large model
+AUTO_SCHEDULE = "auto-schedule"  # the algorithm of a plan without DP that leaves out its rounds
+MOST_AUTO_ROUNDS = 60  # of such a plan, which ends once its validation loss stops falling
 AUTO_EVALUATIONS = 3  # of such a plan, besides that of the untrained model
 TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", at a small site
 FEWEST_STEPS_OF_HEAD = 2  # per round, if only a linear layer trains; its steps cost little
@@ -1020,6 +1022,15 @@ def selects_tuning(privacy: object, training: object) -> bool:
     return {"epochs", "steps", "max_seconds"}.isdisjoint(_list_given(training) or {})
 
 
+def _name_algorithm(table: object) -> object:
+    """Return the name in a plan's ``algorithm``, before validation."""
+    if table is None:
+        return "fedavg"
+    if isinstance(table, str):
+        return table
+    return (_list_given(table) or {}).get("name")
+
+
 def _read_integer(value: object) -> int | None:
     """Return the integer that validation will make of a value such as "6", or None if validation will refuse it."""
     try:
@@ -1063,8 +1074,9 @@ class Plan(_AdaptiveSettings):
         task: Name of the task, as installed at the sites.
         model: Path of the initial model, relative to the plan file. It is read once, at submission.
         rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer. With 0, the sites
-            only evaluate the model, once. Required unless the plan has automatic DP-SGD settings, where the default,
-            "auto", is 31 short rounds, or fewer for a large model.
+            only evaluate the model, once. The default is "auto". With automatic DP-SGD settings, that is 31 short
+            rounds, or fewer for a large model. Without ``[privacy]``, foedus chooses the optimizer and the learning
+            rate, and ends the run within 60 rounds, once the validation loss stops falling. Other plans need a number.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator. Without the table, the buffer spares a fifth of the sites,
@@ -1084,7 +1096,8 @@ class Plan(_AdaptiveSettings):
         max_failed_rounds: If set, the largest number of retries of a round. The listed default limits only retries that
             waiting cannot help or that cost privacy budget. Also limits consecutive rounds that abort after unmasking.
         cohort: Site sampling, quorum and deadlines.
-        training: Local training settings. Optional for DP-SGD with ``privacy.target_epsilon``, and with ``rounds = 0``.
+        training: Local training settings. Optional for DP-SGD with ``privacy.target_epsilon``, and if ``rounds`` is
+            "auto" or 0.
         algorithm: Algorithm for non-IID data, personalisation or continual learning. A name alone selects its default
             options. Defaults to FedAvg.
         split: Split learning, for sites that are too small for the model.
@@ -1201,11 +1214,32 @@ class Plan(_AdaptiveSettings):
             training |= {"schedule": "linear", "schedule_span": "run"}
         return _add_tuned_length(values | {"privacy": privacy, "training": training})
 
+    @model_validator(mode="before")
+    @classmethod
+    def _add_auto_schedule(cls, values: Any) -> Any:
+        """Give a plan without privacy and rounds the automatic schedule, and one epoch unless it has a length."""
+        if not isinstance(values, dict) or values.get("privacy") is not None:
+            return values
+        is_open = values.get("rounds", "auto") == "auto"
+        name = _name_algorithm(values.get("algorithm"))
+        if is_open and name == "fedavg":
+            values = values | {"algorithm": AUTO_SCHEDULE}
+        elif name != AUTO_SCHEDULE:
+            return values
+        if is_open:
+            values = values | {"rounds": MOST_AUTO_ROUNDS}
+        training = values.get("training", {})
+        if isinstance(training, dict) and training.keys().isdisjoint({"epochs", "steps", "max_seconds"}):
+            values = values | {"training": training | {"epochs": 1}}
+        return values
+
     @field_validator("rounds", mode="before")
     @classmethod
     def _refuse_open_rounds(cls, rounds: object) -> object:
         if isinstance(rounds, str) and rounds == "auto":
-            raise ValueError('"auto" needs automatic DP-SGD settings: give a number, or set privacy.target_epsilon')
+            raise ValueError(
+                '"auto" needs privacy.target_epsilon, or a plan without [privacy] and [algorithm]: give a number'
+            )
         return rounds
 
     @model_validator(mode="after")
@@ -1410,6 +1444,11 @@ class Plan(_AdaptiveSettings):
     def leaves_rounds_open(self) -> bool:
         """True if foedus is still to choose the rounds, of which ``rounds`` is the most."""
         return isinstance(self.privacy, ExamplePrivacy) and self.privacy.tunes("rounds")
+
+    @property
+    def has_auto_schedule(self) -> bool:
+        """True if foedus chooses the learning rate and the end of a run without DP, within ``rounds``."""
+        return self.algorithm is not None and self.algorithm.name == AUTO_SCHEDULE
 
     @property
     def is_tuned(self) -> bool:

@@ -13,6 +13,7 @@ from ..core.configuration import validate
 from ..core.name_lookup import nearest
 from ..errors import ConfigError
 from ..plan import AlgorithmPlan
+from .auto_schedule import AutoSchedule
 from .ditto import Ditto
 from .ewc import Ewc
 from .fedbn import FedBN
@@ -42,6 +43,7 @@ BUILT_IN: dict[str, type[Algorithm]] = {
         FedPer,
         Ditto,
         AutoTune,
+        AutoSchedule,
     )
 }
 

@@ -8,6 +8,7 @@ from ..core.conflict import Conflict
 from ..core.parameters import Scalar
 from ..models.layout import Layout
 from ..plan import AlgorithmPlan, Plan
+from .auto_schedule import STATE_SCHEDULE
 from .extras import require_maskable
 from .interface import Algorithm, Feature
 from .registry import algorithm_for
@@ -34,6 +35,10 @@ def list_algorithm_conflicts(plan: Plan) -> Iterator[Conflict]:
     if (algorithm := algorithm_for(plan.algorithm)) is None:
         return
     refusal = f"algorithm {algorithm.name!r} cannot be combined with"
+    alternative = "choose another algorithm"
+    if plan.has_auto_schedule:  # its author has probably named no algorithm
+        refusal = "the automatic schedule of a plan without rounds cannot be combined with"
+        alternative = STATE_SCHEDULE
     reasons: dict[Feature, str] = {}
     for feature, reason in list_conflicts(algorithm):
         if feature.is_used(plan):
@@ -42,7 +47,7 @@ def list_algorithm_conflicts(plan: Plan) -> Iterator[Conflict]:
         reasons.pop(Feature.PARTIAL_PARTICIPATION, None)
     for feature, reason in reasons.items():
         rule = f"algorithm/{feature.name.lower().replace('_', '-')}"
-        yield Conflict(rule, f"{refusal} {feature}: {reason}", f"{feature.fix}, or choose another algorithm")
+        yield Conflict(rule, f"{refusal} {feature}: {reason}", f"{feature.fix}, or {alternative}")
     if algorithm.keeps_state and plan.site_privacy and plan.site_privacy.population is not None:
         yield Conflict(
             "algorithm/sampled-state",
@@ -54,7 +59,7 @@ def list_algorithm_conflicts(plan: Plan) -> Iterator[Conflict]:
         yield Conflict(
             "algorithm/distributed-dp",
             f"{refusal} distributed DP: the noise would not cover what its server half receives",
-            "remove secure.noise, or choose another algorithm",
+            f"remove secure.noise, or {alternative}",
         )
     if not reasons:  # the algorithm's own checks may rely on what it has declared
         algorithm.validate_plan(plan)

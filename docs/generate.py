@@ -24,6 +24,7 @@ from typing import Any, get_args
 import click
 from foedus import cli, errors
 from foedus.aggregators.registry import list_rules
+from foedus.algorithms.auto_schedule import AutoSchedule
 from foedus.algorithms.registry import BUILT_IN
 from foedus.algorithms.tuning.algorithm import AutoTune
 from foedus.client_sdk.config import SiteConfig
@@ -468,7 +469,7 @@ def render_algorithms() -> Iterator[str]:
             return "no"
         return "yes" if fitted.cohort.late == plan.cohort.late else "dropped"
 
-    offered = {name: kind for name, kind in BUILT_IN.items() if kind is not AutoTune}  # privacy.tune selects that
+    offered = {name: kind for name, kind in BUILT_IN.items() if kind not in (AutoTune, AutoSchedule)}
     if unusable := [name for name in offered if format_supported(name, {}) == "no"]:
         raise SystemExit(f"{unusable[0]} refuses the default plan; update ALGORITHM_OPTIONS in docs/generate.py")
     for changes in ALGORITHM_SETTINGS.values():  # a row that FedAvg fails would blame the algorithms

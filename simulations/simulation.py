@@ -113,7 +113,7 @@ def simulate(
         sites: The number of sites for an equal IID split, or each site's example indices as a list or by name, such as
             ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``. Unnamed sites are numbered, such as
             "site-01" to "site-10".
-        rounds: The number of rounds. With automatic DP-SGD settings, pass "auto" to let foedus choose.
+        rounds: The number of rounds. Pass "auto" to let foedus choose them, with the optimizer and its settings.
         aggregator: The name of an aggregation rule, "robust" to have one selected, or a rule with its parameters.
         training: The local training settings, such as ``{"epochs": 1, "parameters": {"gamma": 2.0}}``.
         seed: The seed for all randomness except that of differential privacy.
@@ -281,7 +281,7 @@ def run_untimed(
 def run_executor(executor: SynchronousExecutor | GossipExecutor) -> History:
     """Run the rounds of an executor's plan."""
     plan = executor.plan
-    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target, executor.pauses_after)
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target, executor.ends_after)
 
     def complete(round: Round) -> Round:
         (up, down), site_metrics = executor.traffic.get(round.number, (0, 0)), executor.site_metrics

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -17,6 +17,7 @@ from ...plan import LocalTraining
 
 Vector = npt.NDArray[np.float32]
 Tensors = Mapping[str, npt.NDArray[Any]]
+Trend = Literal["unknown", "much-better", "better", "same", "worse", "go-back", "recovering"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +67,8 @@ class ServerRound:
         is_buffered: The updates are those of the first sites to finish, in an asynchronous run.
         server_learning_rate: The learning rate of the server optimizer, which receives the algorithm's update.
         sites_choose_steps: Automatic DP-SGD settings let a site take a multiple of ``training.steps``.
+        trend: For the automatic schedule, how the received model's validation loss compares with the best one so far.
+            It is "much-better" if it fell by more than in the round before.
     """
 
     number: int
@@ -87,3 +90,4 @@ class ServerRound:
     is_buffered: bool = False
     server_learning_rate: float = 1.0
     sites_choose_steps: bool = False
+    trend: Trend = "unknown"

@@ -96,7 +96,11 @@ def list_details(terms: Terms, delta: float) -> dict[str, list[str]]:
         return details
     algorithm = f", by {plan.algorithm.name}" if plan.algorithm else ""
     rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"
+    if plan.has_auto_schedule:
+        algorithm, rounds = "", f"each of up to {plan.rounds} rounds"
     times = "once" if plan.num_evaluations == 1 else f"{plan.num_evaluations} times"
+    if plan.has_auto_schedule:
+        times = f"up to {times}"
     head_only = plan.with_only_head()
     if head_only != plan:
         rounds += f", or of {head_only.rounds} at the same ε if only the model's head trains"

@@ -12,9 +12,11 @@ from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
+from ...algorithms.auto_schedule import AutomaticTraining
 from ...algorithms.interface.correction import Term
 from ...errors import ConfigError
 from ...plan import LocalTraining
+from .damped_adam import DampedAdam
 
 OptimizerFactory = Callable[[dict[str, nn.Parameter], LocalTraining], Optimizer]
 GroupSettings = Sequence[Mapping[str, Any]]  # such as "lr" and "momentum", by group number
@@ -26,7 +28,9 @@ _RATE_FACTOR = "foedus_rate_factor"  # key of a parameter group: its initial lea
 def make_optimizer(parameters: Sequence[nn.Parameter], training: LocalTraining) -> Optimizer:
     """Create the local optimizer that the plan specifies."""
     optimizer: Optimizer
-    if training.optimizer == "sgd":
+    if isinstance(training, AutomaticTraining) and training.is_damped:
+        optimizer = DampedAdam(parameters, training.learning_rate, training.weight_decay)
+    elif training.optimizer == "sgd":
         optimizer = SGD(parameters, training.learning_rate, training.momentum, weight_decay=training.weight_decay)
     else:
         kind = Adam if training.optimizer == "adam" else AdamW

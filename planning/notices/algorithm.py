@@ -18,6 +18,13 @@ def state_algorithm(plan: Plan) -> Iterator[Notice]:
     """Name the algorithm with its options, and state what it changes for the sites."""
     if plan.algorithm is None:
         return
+    if plan.has_auto_schedule:
+        text = (
+            "The run has no differential privacy. foedus chooses the optimizer and the learning rate, unless the task "
+            f"or the plan does. It ends the run once the validation loss stops falling, within {plan.rounds} rounds."
+        )
+        yield Notice("algorithm", text, "info")
+        return
     effects: list[str] = []
     with suppress(ConfigError):  # a run stays visible after its plugin was uninstalled
         effects = describe_effects(algorithm := algorithm_for(plan.algorithm))

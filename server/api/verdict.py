@@ -15,7 +15,7 @@ from ...core.counts.labels import list_private_sites
 from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
-from ...plan import Evaluation
+from ...plan import AUTO_SCHEDULE, Evaluation
 from .calibration import judge_calibration
 from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, map_evaluators, read_estimate
 from .skill import (
@@ -352,6 +352,8 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         sentences.append("The two evaluations cover different sites.")
     if kind == "first_evaluated":
         sentences.append("The initial model was not evaluated.")
+    if (run["plan"].get("algorithm") or {}).get("name") == AUTO_SCHEDULE:
+        sentences.append("The same held-out records decided when to stop, so the figures can be slightly optimistic.")
     if status == "best_only":
         sentences.append(f"Use 'foedus run fetch {run['id']} best'.")
     return RunVerdict(

@@ -7,6 +7,7 @@ from typing import NoReturn
 
 from grpc.aio import AioRpcError
 
+from ...algorithms.auto_schedule import STATE_SCHEDULE
 from ...errors import AccessDenied, VersionMismatch
 from ...plan import Plan
 from ...privacy.analytics.query import Query
@@ -34,6 +35,8 @@ def require_known_plan(plan: Plan, error: AioRpcError) -> None:
     answer = str(from_rpc_error(error))
     if not plan.trains and "rounds: Input should be greater than 0" in answer:
         _ask_to_upgrade("this server is too old for a run that only evaluates", Level.V0_4)
+    if plan.has_auto_schedule and "is not installed" in answer:
+        _ask_to_upgrade("this server is too old to choose the rounds without DP", Level.V0_6, f", or {STATE_SCHEDULE}")
     lacks_schedule = "evaluation.first is not a known key" in answer or "privacy.example.tuned" in answer
     if plan.leaves_rounds_open and lacks_schedule:
         _ask_to_upgrade("this server is too old to choose the rounds", Level.V0_5, ", or set rounds = 6 in the plan")

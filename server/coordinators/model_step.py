@@ -17,6 +17,7 @@ from ..notices import record_notice
 from ..rounds.closed_round import ClosedRound, TemporaryRows
 from ..rounds.dp_step import load_central_dp_round
 from ..rounds.site_scores import load_scores
+from ..rounds.stopping import read_convergence
 from ..storage.records import Participation, Round, Run, UpdateScore
 
 
@@ -59,4 +60,5 @@ def load_step_context(fed: Federation, run: Run, round: Round) -> StepContext:
         workers=fed.workers,
         scores=load_scores(fed, run, round.number),
         structure=get_structure(run.plan.algorithm),
+        trend=read_convergence(run).get_trend(round.number),
     )

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from ...aggregators.compute.rows import Rows
 from ...aggregators.compute.workers import Workers
 from ...aggregators.decision import Combination
+from ...algorithms.interface.server_round import Trend
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ..storage.blobs import WrittenFile
@@ -38,6 +39,7 @@ class StepContext:
         scores: Each site's latest score, if the rule carries scores over the rounds.
         structure: The run's encoded model structure, if it has one.
         whole_layout: The layout with its frozen tensors, if ``model`` was written without them.
+        trend: See ``ServerRound.trend``.
     """
 
     number: int
@@ -50,6 +52,7 @@ class StepContext:
     scores: Mapping[str, float] = field(default_factory=dict)
     structure: str = ""
     whole_layout: Layout | None = None
+    trend: Trend = "unknown"
 
 
 @dataclass(frozen=True, slots=True, eq=False)

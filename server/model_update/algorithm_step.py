@@ -77,6 +77,7 @@ class AlgorithmStep:
             is_robust=count_byzantine(self.plan) != 0,
             pause=lambda text: notices.append(Notice(ALGORITHM_ALARM, text)),
             is_buffered=self.plan.buffer is not None,
+            trend=self.context.trend,
         )
         return self._run(round, notices)
 

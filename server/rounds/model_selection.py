@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from ...core.notice import Notice
 from ...plan import Plan
 from ...planning.rule_choice import distrusts_metrics
 from ..monitoring.notice_sources import comparability as notices
 from .comparison import Comparison, Score, bound_median, compare_scores, find_stated_f, is_within_noise, resolve_f
+from .convergence import Convergence, Losses, describe_end, update_convergence
 
 PATIENCE = 3
 
@@ -30,6 +31,7 @@ class Selection:
         num_incomplete: The number of incomplete evaluations since then.
         attained: The best value that counts towards a target.
         num_changes: How often the run has reported a change of its evaluating sites.
+        convergence: The trend of the validation loss, under the automatic schedule.
     """
 
     best: Score | None = None
@@ -38,9 +40,13 @@ class Selection:
     num_incomplete: int = 0
     attained: float | None = None
     num_changes: int = 0
+    convergence: Convergence = field(default_factory=Convergence)
 
     def to_json(self) -> str:
-        return json.dumps(asdict(self), default=sorted)
+        fields = asdict(self)
+        if self.convergence == Convergence():  # a standby of an earlier release rejects the key
+            del fields["convergence"]
+        return json.dumps(fields, default=sorted)
 
     @classmethod
     def from_json(cls, text: str) -> Selection:
@@ -48,6 +54,7 @@ class Selection:
         if best := fields["best"]:
             reports = {site: tuple(report) for site, report in best["reports"].items()}
             fields["best"] = Score(**best | {"sites": frozenset(best["sites"]), "reports": reports})
+        fields["convergence"] = Convergence(**fields.get("convergence", {}))
         return cls(**fields | {"expected": frozenset(fields["expected"])})
 
 
@@ -128,6 +135,13 @@ def update_selection(
         found.append(notices.describe_change(plan, after.num_changes, left, joined, replaced))
     step = SelectionStep(after, is_best, tuple(found))
     return _warn_at_end(plan, step, score) if is_last else step
+
+
+def follow_losses(plan: Plan, step: SelectionStep, number: int, losses: Losses) -> SelectionStep:
+    """Add an evaluation's validation losses to the result of ``update_selection``."""
+    state = update_convergence(step.selection.convergence, number, losses, resolve_f(plan, len(losses)))
+    selection = replace(step.selection, convergence=state)
+    return SelectionStep(selection, step.is_best, (*step.notices, *describe_end(plan, state, number)))
 
 
 def has_reached_target(plan: Plan, selection: Selection) -> bool:

@@ -1,9 +1,10 @@
-"""Stopping criteria of a run: number of rounds, target metric and privacy budget."""
+"""Stopping criteria of a run: number of rounds, target metric, convergence and privacy budget."""
 
 from __future__ import annotations
 
 from ...privacy.accounting.run_account import read_account
 from ..storage.records import Round, Run
+from .convergence import Convergence
 from .model_selection import Selection
 
 
@@ -11,9 +12,18 @@ def is_last_round(run: Run, round: Round) -> bool:
     """Return whether the run ends after this committed round."""
     if round.number <= run.extended_after:
         return False
+    if run.plan.has_auto_schedule and not run.extended_after and read_convergence(run).has_ended(round.number):
+        return True
     evaluation = run.plan.evaluation
     reached = evaluation.target is not None and any(map(evaluation.reached, list_attained(run, round)))
     return round.number >= run.plan.rounds or reached or bool(check_privacy_budget(round))
+
+
+def read_convergence(run: Run) -> Convergence:
+    """Return the trend of the run's validation loss, which only the automatic schedule follows."""
+    if not run.selection:
+        return Convergence()
+    return Selection.from_json(run.selection).convergence
 
 
 def list_attained(run: Run, last: Round) -> list[float]:

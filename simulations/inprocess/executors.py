@@ -28,8 +28,9 @@ from ...server.monitoring.notice_sources.overlap import warn_of_overlap
 from ...server.monitoring.notice_sources.private_metrics import warn_of_omitted
 from ...server.monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
 from ...server.rounds.comparison import Score
+from ...server.rounds.convergence import Losses, read_losses
 from ...server.rounds.divergence import NUM_RECENT, Readings, check_divergence, read_reports, read_sum
-from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
+from ...server.rounds.model_selection import Attendance, Selection, follow_losses, has_reached_target, update_selection
 from ...server.rounds.pausing import describe_pause, find_cause
 from ...server.rounds.pooling.counts import choose_layout
 from ...server.rounds.pooling.outcome import combine_reports, combine_sum
@@ -92,6 +93,7 @@ class TaskExecutor:
         self._num_excluded: Counter[str] = Counter()
         self._weights: list[tuple[int, str, float | None]] = []
         self._selection = Selection()
+        self._losses: Losses = {}
         self._readings: list[Readings] = []
         self._splits = {site: SplitHistory() for site in tasks}
         self._staged: dict[str, SiteState] = {}
@@ -116,6 +118,12 @@ class TaskExecutor:
         """Return whether a comparable evaluation has met the plan's target."""
         return has_reached_target(self.plan, self._selection)
 
+    def ends_after(self, number: int) -> bool:
+        """Return whether a server would pause the run after this round, or end it because it has converged."""
+        if self.plan.has_auto_schedule and self._selection.convergence.has_ended(number):
+            return True
+        return self.pauses_after(number)
+
     def pauses_after(self, number: int) -> bool:
         """Return whether a server would pause the run after this round, and record that."""
         cause = find_cause(self.plan, self.notices.values())
@@ -135,6 +143,7 @@ class TaskExecutor:
     def _judge(self, score: Score) -> None:
         attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))
         step = update_selection(self.plan, self._selection, score, attendance, is_last=score.round == self.plan.rounds)
+        step = follow_losses(self.plan, step, score.round, self._losses)
         self._selection = step.selection
         self._record(step.notices, score.round)
 
@@ -188,6 +197,7 @@ class TaskExecutor:
             if notice := check_divergence(plan, self._readings[0], self._readings[-NUM_RECENT:]):
                 self._record([notice], number)
         self.pooled[number] = outcome.pooled
+        self._losses = read_losses(plan, outcome.metrics, reports)
         self._record(outcome.notices, number)
         return outcome.metrics, outcome.score
 
@@ -251,7 +261,8 @@ class SynchronousExecutor(TaskExecutor):
 
     def aggregate(self, number: int, results: Mapping[str, LocalResult]) -> None:
         """Apply the aggregation rule and the server optimizer, and advance the counted sites' state."""
-        step = self._updater.step(self.model, results, states=self._staged)
+        trend = self._selection.convergence.get_trend(number)
+        step = self._updater.step(self.model, results, states=self._staged, trend=trend)
         self.traffic[number] = self._links.upload_bytes, self._links.download_bytes
         self.model, self._broadcast = step.model, self._updater.broadcast
         self._record(step.notices, number)

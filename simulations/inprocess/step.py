@@ -14,6 +14,7 @@ from ...aggregators.aggregator import Aggregator
 from ...algorithms.compression.stream import Chunk
 from ...algorithms.extras import build_update_layout
 from ...algorithms.interface import Tensors
+from ...algorithms.interface.server_round import Trend
 from ...algorithms.registry import algorithm_for
 from ...algorithms.tuning.run_structure import get_structure
 from ...client_sdk.rounds.encoding import encode_result
@@ -90,6 +91,7 @@ class ModelUpdater:
         results: Mapping[str, LocalResult],
         num_invalid: int = 0,
         states: Mapping[str, SiteState] | None = None,
+        trend: Trend = "unknown",
     ) -> NextModel:
         """Aggregate one round's results into the next model.
 
@@ -98,6 +100,7 @@ class ModelUpdater:
             results: The training results by site. Those with non-finite values are excluded.
             num_invalid: The number of additional replies that could not be parsed.
             states: Each site's state, in which compression stages its residual.
+            trend: See ``ServerRound.trend``.
 
         Raises:
             FoedusError: Aggregation failed. Rule and optimizer state is unchanged.
@@ -135,6 +138,7 @@ class ModelUpdater:
             scores=self._scores,
             structure=get_structure(plan.algorithm if plan else None),
             whole_layout=received.layout,
+            trend=trend,
         )
         aggregate = aggregate_by_rule(
             self.aggregator,

@@ -11,9 +11,11 @@ from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
 from foedus.planning.review import review_as_strict_site
-from mode_matrix import ASYNCHRONOUS, CELLS, GOSSIP, run_cell
+from mode_matrix import ASYNCHRONOUS, CELLS, GOSSIP, MEAN, Cell, run_cell
+from safetensors.numpy import load_file
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "modes.md"
+SHORT_SCHEDULE = {"algorithm": "auto-schedule", "rounds": 5}
 MARGINS = {"krum": 0.35, "multi-krum": 0.2, "bulyan": 0.2}  # these rules discard sites
 
 
@@ -26,7 +28,7 @@ def draw(seed, count):
 
 @pytest.mark.timeout(900)
 @pytest.mark.sample("fedavg", "async-robust", "gossip-robust")
-@pytest.mark.parametrize("name", CELLS)
+@pytest.mark.parametrize("name", [name for name, cell in CELLS.items() if cell.is_private])
 async def test_strict_sites_train_a_good_model(tmp_path, name):
     cell, (features, labels) = CELLS[name], draw(1, 4000)
     evaluation = {"every": 6, "first": True}
@@ -51,6 +53,33 @@ async def test_strict_sites_agree_on_a_head_that_is_not_declared_last(tmp_path, 
     assert outcome.accuracy > 0.9
     assert len(outcome.run.verdict.sites) == 4
     assert "structure" not in outcome.run.plan["algorithm"]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.sample("no-dp")
+@pytest.mark.parametrize("name", ["no-dp", "no-dp-fedavg"])
+async def test_strict_sites_consent_to_a_study_without_dp(tmp_path, name):
+    features, labels = draw(1, 4000)
+    outcome = await run_cell(tmp_path, CELLS[name], draw(0, 20_000), (features, labels), **SHORT_SCHEDULE)
+    assert outcome.accuracy > np.mean(features.argmax(1) == labels) - 0.02
+    assert outcome.exposures == {"no-dp"}
+    assert "not_converged" in {notice.code for notice in outcome.run.notices}
+    assert outcome.run.verdict.usable
+    assert "decided when to stop" in outcome.run.verdict.result
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("line", ["layout.tp = 2", "layout = {dp = 2, shard = true}"])
+async def test_a_cluster_follows_the_automatic_schedule_like_one_process(tmp_path, line):
+    models = []
+    for number, site_line in enumerate(("", line)):
+        folder, cell = tmp_path / str(number), Cell((MEAN,), 3, site_line, is_private=False)
+        folder.mkdir()
+        await run_cell(folder, cell, draw(0, 20_000), draw(1, 10), rounds=2, algorithm="auto-schedule")
+        models.append(load_file(folder / "s0.safetensors"))
+    for name, values in models[0].items():
+        np.testing.assert_allclose(models[1][name], values, atol=1e-4)
 
 
 def is_accepted(cell, num_sites):

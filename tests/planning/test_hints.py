@@ -28,7 +28,7 @@ GOSSIP = [
     for topology in get_args(Gossip.model_fields["topology"].annotation)
     for mixing in get_args(Gossip.model_fields["mixing"].annotation)
 ]
-ALGORITHMS = [name for name in list_algorithms() if name != "auto-tune"]  # submission adds that one
+ALGORITHMS = [name for name in list_algorithms() if not name.startswith("auto-")]  # foedus adds those
 
 KEY = r"(?:\[\w+\]|\w+\.\w+|coordinator|protection|aggregator)"
 VALUE = r'(?:"[^"]*"|\{[^}]*\}|\d+)'

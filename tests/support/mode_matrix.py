@@ -35,16 +35,21 @@ SIZES = (1600, 1000, 600, 400, 800, 500, 300)
 
 @dataclass(frozen=True)
 class Cell:
-    """Lines for the plan, and for the first site's task. The last site may be lost after round 2."""
+    """Lines for the plan, and for the first site's task. The last site may be lost after round 2.
+
+    Unless ``is_private``, the plan has no ``[privacy]`` and the sites have no budget.
+    """
 
     lines: tuple[str, ...] = ()
     sites: int = 4
     site_line: str = ""
     loses_site: bool = False
+    is_private: bool = True
 
     @property
     def plan(self):
-        return QUICKSTART | tomllib.loads("\n".join(self.lines))
+        base = {key: value for key, value in QUICKSTART.items() if self.is_private or key != "privacy"}
+        return base | tomllib.loads("\n".join(self.lines))
 
 
 MEAN, ASYNCHRONOUS, GOSSIP = 'aggregator.name = "mean"', 'coordinator = "asynchronous"', 'coordinator = "gossip"'
@@ -66,6 +71,8 @@ CELLS = {
     "gossip-mean": Cell((GOSSIP, MEAN)),
     "data-parallel": Cell(site_line="layout.dp = 2"),
     "tensor-parallel": Cell(site_line="layout.tp = 2"),
+    "no-dp": Cell(is_private=False),
+    "no-dp-fedavg": Cell((MEAN,), is_private=False),
 }
 
 
@@ -116,7 +123,8 @@ async def enrol(world, cell, width):
         name, keys = f"s{index}", tomllib.loads("" if index else cell.site_line)
         task = TaskEntry(entry=mode_site.ENTRY, parameters={"width": width, "prefix": str(world.folder / name)}, **keys)
         config = '\n[peers]\nlisten = "127.0.0.1:0"\n' * (index == 1)  # the others use the server's relay
-        home = await world.add_site(name, tasks={"toy": task}, policy=POLICY, policy_tables=BUDGET, config=config)
+        budget = BUDGET if cell.is_private else ""
+        home = await world.add_site(name, tasks={"toy": task}, policy=POLICY, policy_tables=budget, config=config)
         select_profile(home, "secure")
         world.homes[name] = home
     world.sign(lists_submitter=True)
@@ -156,5 +164,5 @@ async def run_cell(folder, cell, train, test, seed=0, **keys):
             path = folder / f"{name}.safetensors"
             await asyncio.to_thread(fetch_site_model, world.homes[name].path, run, path)
             scores.append(score(path, *test))
-        epsilons = [list_budgets(home)[0].spent_epsilon for home in world.homes.values()]
+        epsilons = [list_budgets(home)[0].spent_epsilon for home in world.homes.values() if cell.is_private]
         return Outcome(await asyncio.to_thread(client.show, run), min(scores), epsilons, exposures)

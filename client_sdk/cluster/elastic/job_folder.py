@@ -14,6 +14,7 @@ from typing import Literal
 
 from pydantic import ConfigDict, Field
 
+from ....algorithms.auto_schedule import AutomaticTraining
 from ....core.configuration import Settings, validate_json
 from ....core.files import lock_folder, private_folder, remove_path, storage_errors, write_private
 from ....core.logs import log_event
@@ -115,7 +116,7 @@ class ClusterJob(Settings):
     layout: ParallelLayout
     settings: ClusterSettings
     checkpoints: str | None = None
-    training: LocalTraining | None = None
+    training: AutomaticTraining | LocalTraining | None = None
     privacy: ExamplePrivacy | None = None
     tuning: JobTuning | None = None
     unpadded: bool = False

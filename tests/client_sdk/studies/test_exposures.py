@@ -222,3 +222,34 @@ def test_the_approval_page_states_the_cost_of_krum(site):
     site.propose("r1", {"protection": "auto", "aggregator": {"name": "krum"}})
     shown = CliRunner().invoke(root, ["site", "studies", "show", "r1", "--home", str(site.home.path)])
     assert "krum discards 5 of the 6 updates" in shown.output
+
+
+WITHOUT_DP = {"name": "heart", "task": "heart", "protection": "auto"}
+ROBUST = {"aggregator": {"name": "robust"}}
+
+
+def make_plan_without_dp(keys, num_sites):
+    return resolve(Plan.model_validate(WITHOUT_DP | keys), num_sites).plan
+
+
+@pytest.mark.parametrize(("keys", "num_sites"), [({}, 3), ({}, 4), (ROBUST, 3), (ROBUST, 4), (ROBUST, 7)])
+@pytest.mark.parametrize(
+    ("policy", "accepts"),
+    [
+        (NO_BUDGET, True),
+        (SECURE, False),
+        (NO_BUDGET.replace("approve_studies = true", ""), False),
+        (NO_BUDGET.replace("small_sums = true", "small_sums = false"), False),
+        (NO_BUDGET + "[secure]\nmin_sites = 5", False),
+        (NO_BUDGET + "[secure]\ndp_sgd_epsilon = 1", False),
+        (NO_BUDGET + "[committee]\nallow_exposure = false", False),
+    ],
+)
+def test_an_approval_lifts_only_defaults_for_a_study_without_dp(policy, accepts, keys, num_sites):
+    site, plan = parse(policy), make_plan_without_dp(keys, num_sites)
+    assert list(site.list_exposures(plan, num_sites)) == ["no-dp"] * accepts
+    assert bool(review_plan(site, plan, num_sites)) != accepts
+
+
+def test_five_sites_need_no_consent_to_a_masked_sum():
+    assert not parse(NO_BUDGET).list_exposures(make_plan_without_dp({}, 5), 5)
