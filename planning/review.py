@@ -16,6 +16,7 @@ from ..privacy.mechanisms.central_dp import sampling_probability
 from ..privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort, object_to_reuse
 from ..privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
 from ..privacy.secagg.parameters.descriptor import SessionDescriptor
+from .consents import NO_DP
 from .exposures import list_exposures
 from .outline import RoundOutline, make_flat_layout, outline_cohort, outline_metrics_session, outline_session
 from .requirements import STRICT_REQUIREMENTS, Requirements
@@ -92,8 +93,11 @@ def list_strict_exposures(plan: Plan, num_sites: int = 0) -> dict[str, str]:
 
 
 def review_as_strict_site(plan: Plan, num_sites: int) -> list[Objection]:
-    """Return the objections of a site that requires secure aggregation and sets no limit, once it has approved."""
-    site = replace(_APPROVING, accepted=frozenset(list_strict_exposures(plan, num_sites)))
+    """Return the objections of a site that requires secure aggregation and sets no limit, once it has approved.
+
+    The site does not consent to a study without DP, which it could do only if it had no budget.
+    """
+    site = replace(_APPROVING, accepted=frozenset(list_strict_exposures(plan, num_sites)) - {NO_DP})
     objections, epsilon = [], None
     if plan.example_privacy is not None:
         epsilon = plan.example_privacy.target_epsilon or math.inf

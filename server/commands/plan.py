@@ -203,6 +203,8 @@ def _format_runnable(data: dict[str, Any]) -> str:
 
 
 def _describe_strict_sites(data: dict[str, Any]) -> str:
+    if data["strict_refusal"] and data["strict_exposures"] and not data["privacy"]:
+        return f"refuse, unless they have no budget and consent when they approve the study: {data['strict_refusal']}"
     if data["strict_refusal"]:
         return f"refuse: {data['strict_refusal']}"
     if data["strict_exposures"]:

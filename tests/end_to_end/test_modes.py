@@ -10,7 +10,7 @@ import unordered_site
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
-from foedus.planning.review import review_as_strict_site
+from foedus.planning.review import list_strict_exposures, review_as_strict_site
 from mode_matrix import ASYNCHRONOUS, CELLS, GOSSIP, MEAN, Cell, run_cell
 from safetensors.numpy import load_file
 
@@ -87,6 +87,8 @@ def is_accepted(cell, num_sites):
         outline = resolve(Plan.model_validate(cell.plan), num_sites).require_round()
     except ConfigError:
         return False
+    if "no-dp" in list_strict_exposures(outline.plan, num_sites):
+        return True
     return not review_as_strict_site(outline.plan, num_sites)
 
 
