@@ -28,6 +28,7 @@ BEST, BEST_STEP, PREVIOUS = "best", "best_step", "previous"
 STATE_SCHEDULE = 'state rounds and [training], such as epochs = 1, optimizer = "adam" and learning_rate = 0.001'
 ROUNDS_WITHOUT_VALIDATION = 30
 FIRST_DECAY_WITHOUT_VALIDATION = 20
+MAX_EVALUATION_GAP = 10  # in rounds; the first evaluation must precede that decay
 
 STEP_NORM = 0.2  # of an Adam step in which every value moves by the learning rate
 MAX_ADAM_RATE = 0.01
@@ -62,6 +63,11 @@ class AutoSchedule(Algorithm):
     def validate_plan(self, plan: Plan) -> None:
         if plan.split is not None:
             raise ConfigError("the automatic schedule cannot steer a split worker", hint=STATE_SCHEDULE)
+        if plan.evaluation.every > MAX_EVALUATION_GAP:
+            raise ConfigError(
+                f"the automatic schedule needs an evaluation at least every {MAX_EVALUATION_GAP} rounds",
+                hint=f"remove evaluation.every, or {STATE_SCHEDULE}",
+            )
 
     def downloads(self, _layout: Layout) -> tuple[Extra, ...]:
         return (Extra(RATE, 2, "the factors of the learning rate"), Extra(IS_NEW_MLP, 1, "whether the weights decay"))
@@ -90,18 +96,23 @@ class AutoSchedule(Algorithm):
 
     def train(self, site: SiteRound) -> Contribution:
         growth, decay = _read_rate(site.broadcast)
+        if site.training.states("learning_rate"):
+            growth = 1.0
         task = _unwrap(site.task)
-        if not callable(getattr(task, "optimizer", None)):
-            training, start = _choose_training(site, is_torch=hasattr(task, "optimizer")), site.received
+        has_optimizer = callable(getattr(task, "optimizer", None))
+        is_flower_client = hasattr(task, "describe_ported")
+        if not has_optimizer and not is_flower_client:
+            training, start = _choose_training(site, task), site.received
             if getattr(training, "is_damped", False) and not site.training.states("weight_decay"):
                 start = _decay_weights(site, decay**2)  # it ends before the steps do, and so leaves no bias
-            if not site.training.states("learning_rate"):
-                decay *= growth
-            return Contribution(_train_until_finite(site, start, training, decay))
+            return Contribution(_train_until_finite(site, start, training, growth * decay))
         # The task's optimizer need not read the plan's rate, so the site shortens the whole update instead.
         training = site.training
-        if getattr(task, "recipe", None) is None:  # ported code would take the rate for one that the plan states
-            training = _choose_training(site, is_torch=True, has_optimizer=True)
+        if (
+            has_optimizer and getattr(task, "recipe", None) is None
+        ):  # ported code would take the rate for one that the plan states
+            training = _choose_training(site, task)
+            training = training.model_copy(update={"learning_rate": training.learning_rate * growth})
         trained = site.train(site.received, training=training)
         return Contribution(trained, update_D=(trained.trainable_D - site.received.trainable_D) * np.float32(decay))
 
@@ -189,10 +200,10 @@ def choose_adam_rate(num_values: int) -> float:
     return min(MAX_ADAM_RATE, STEP_NORM / math.sqrt(max(1, num_values)))
 
 
-def _choose_training(site: SiteRound, *, is_torch: bool, has_optimizer: bool = False) -> LocalTraining:
+def _choose_training(site: SiteRound, task: Any) -> LocalTraining:
     """Fill in what the plan leaves out. A rate or a momentum without an optimizer refers to SGD, as in any plan."""
     training = site.training
-    if not is_torch:
+    if not hasattr(task, "optimizer"):  # not a task of PyTorch
         return training
     values = dict(training)
     is_open = not any(map(training.states, ("optimizer", "learning_rate", "momentum")))
@@ -200,7 +211,7 @@ def _choose_training(site: SiteRound, *, is_torch: bool, has_optimizer: bool = F
         values["optimizer"] = "adam"
     if values["optimizer"] != "sgd" and not training.states("learning_rate"):
         values["learning_rate"] = choose_adam_rate(site.received.layout.num_trainable)
-    is_damped = is_open and not has_optimizer
+    is_damped = is_open and task.optimizer is None and getattr(task, "train_function", None) is None
     return AutomaticTraining(**values, is_damped=is_damped, avoids_single_example=not training.states("batch_size"))
 
 

@@ -14,7 +14,7 @@ from .requirements import Requirements
 
 _REVEALS_RECORDS = "This study has no differential privacy, so its model can reveal this site's records."
 _READERS = {
-    "masks": "A sum can have as few as three updates, so the server and two other sites together can read this site's.",
+    "masks": "A sum can have as few as three updates, so two other sites together can read this site's update.",
     "committee": "Any two committee members together can read this site's update, and the server may be one of them. "
     "The rule's result, which the server and all sites get, can also show part or all of it.",
 }

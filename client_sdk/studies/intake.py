@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from ...core.configuration import validate_json
 from ...errors import ConfigError
+from ...plan import DEFAULT_MIN_SITES
 from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Query
 from ...privacy.submitters.attribution import OTHER_ROUNDS, UNSIGNED, Attribution
@@ -203,7 +204,7 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
         return replace(proposal, study=history.id, version=version + 1, tabular_json="")
     # The first proposal has settled whether it is part of a tabular plan. ``admit_code`` notices changed code.
     revised = last.revise(request_json=proposal.request_json, **proposal.get_attribution())
-    if revised == last.revise():
+    if revised == last.revise() and not _becomes_small_sum(last, proposal):
         return None
     if revised.is_verified and not last.is_verified and _get_subject(last) != _get_subject(proposal):
         return replace(proposal, study=history.id, version=version + 1, tabular_json="")  # the first was made up
@@ -230,6 +231,14 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
         num_sites=proposal.num_sites,
         unix_seconds=proposal.unix_seconds,
     )
+
+
+def _becomes_small_sum(last: Proposal, proposal: Proposal) -> bool:
+    """Return whether a study without DP has lost so many sites that its masked sums may need consent."""
+    plan = read_terms(last).plan
+    if plan is None or plan.privacy is not None or plan.protection != "masks":
+        return False
+    return proposal.num_sites < DEFAULT_MIN_SITES <= last.num_sites
 
 
 def _get_subject(proposal: Proposal) -> tuple[str, str, str]:

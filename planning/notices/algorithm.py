@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
+from ...algorithms.auto_schedule import ROUNDS_WITHOUT_VALIDATION
 from ...algorithms.description import describe_algorithm, describe_effects
 from ...algorithms.registry import algorithm_for
 from ...core.notice import Notice
@@ -19,9 +20,12 @@ def state_algorithm(plan: Plan) -> Iterator[Notice]:
     if plan.algorithm is None:
         return
     if plan.has_auto_schedule:
+        end = f"It ends the run once the validation loss stops falling, within {plan.rounds} rounds."
+        if not plan.evaluation.every:
+            end = f"Without evaluation, the run takes {min(plan.rounds, ROUNDS_WITHOUT_VALIDATION)} rounds."
         text = (
             "The run has no differential privacy. foedus chooses the optimizer and the learning rate, unless the task "
-            f"or the plan does. It ends the run once the validation loss stops falling, within {plan.rounds} rounds."
+            f"or the plan does. {end}"
         )
         yield Notice("algorithm", text, "info")
         return

@@ -352,7 +352,8 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         sentences.append("The two evaluations cover different sites.")
     if kind == "first_evaluated":
         sentences.append("The initial model was not evaluated.")
-    if (run["plan"].get("algorithm") or {}).get("name") == AUTO_SCHEDULE:
+    has_auto_schedule = (run["plan"].get("algorithm") or {}).get("name") == AUTO_SCHEDULE
+    if has_auto_schedule and not _has_notice(run, "no_validation_loss"):
         sentences.append("The same held-out records decided when to stop, so the figures can be slightly optimistic.")
     if status == "best_only":
         sentences.append(f"Use 'foedus run fetch {run['id']} best'.")

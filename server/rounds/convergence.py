@@ -17,9 +17,11 @@ from ...algorithms.interface.server_round import Trend
 from ...core.notice import Notice
 from ...plan import Plan
 from ..monitoring.notice_sources.metrics import Report
+from .sampling import uses_median
 
 PATIENCE = 6  # evaluations without progress, after which the run ends
 BACKTRACKING_PATIENCE = 3  # after so many, it returns to the best model, so that it ends near that one
+MAX_INCOMPARABLE = 2  # evaluations in a row by other sites, after which the next one becomes the best
 NEGLIGIBLE = 1e-3  # a change of the loss, relative to the best one
 DIVERGED = 0.25  # likewise, a rise
 
@@ -36,6 +38,7 @@ class Convergence:
         best: The losses of the best model. Empty while no site has reported one.
         gain: The best loss before that evaluation, minus its loss.
         num_stalled: The number of evaluations since the loss last made progress.
+        num_incomparable: The number of evaluations in a row that shared too few sites with the best one.
     """
 
     round: int = 0
@@ -43,13 +46,16 @@ class Convergence:
     best: Losses = field(default_factory=dict)
     gain: float = 0.0
     num_stalled: int = 0
+    num_incomparable: int = 0
 
     def get_trend(self, number: int) -> Trend:
         """Return the trend of the model from which round ``number`` starts."""
         return self.trend if self.round == number - 1 else "unknown"
 
-    def has_ended(self, number: int) -> bool:
+    def has_ended(self, plan: Plan, number: int) -> bool:
         """Return whether the run ends after round ``number``. It goes on while its model is far worse than the best."""
+        if plan.evaluation.every and not plan.evaluation.due(number, plan.rounds):
+            return False
         if not self.best:
             return number >= ROUNDS_WITHOUT_VALIDATION
         if self.trend in ("go-back", "recovering"):
@@ -62,6 +68,8 @@ def read_losses(plan: Plan, metrics: Mapping[str, float], reports: Iterable[Repo
     if not plan.has_auto_schedule or plan.evaluation.privacy is not None:
         return {}
     if plan.evaluation.is_pooled:
+        if not metrics or uses_median(plan):  # the sum has failed, or one Byzantine site could set it to any value
+            return {}
         sites = " ".join(sorted(site for site, _, _ in reports))
         return {sites: (1, metrics.get("loss", math.inf))}
     # A site leaves out a loss that is not finite.
@@ -75,11 +83,14 @@ def update_convergence(before: Convergence, number: int, losses: Losses, f: int)
     if len(common) <= 2 * f:
         if len(finite) <= 2 * f:
             return before
+        if before.best and before.num_incomparable < MAX_INCOMPARABLE:
+            return replace(before, num_incomparable=before.num_incomparable + 1)
         return Convergence(number, "better", finite)
     counts_N = [losses[site][0] for site in common]
     level = abs(_average([before.best[site][1] for site in common], counts_N, f))
     gain = _average([before.best[site][1] - losses[site][1] for site in common], counts_N, f)
     after = replace(before, round=number, gain=max(gain, -sys.float_info.max), num_stalled=before.num_stalled + 1)
+    after = replace(after, num_incomparable=0)
     if gain > 0:
         is_faster = gain > before.gain > 0
         if gain > NEGLIGIBLE * level:
@@ -111,14 +122,20 @@ def describe_end(plan: Plan, state: Convergence, number: int) -> Iterator[Notice
     """Say why a run ends after round ``number``, if it does."""
     if not plan.has_auto_schedule:
         return
-    if state.has_ended(number) and state.best:
+    has_ended = state.has_ended(plan, number)
+    if not has_ended and number < plan.rounds:
+        return
+    if state.trend in ("go-back", "recovering"):
+        text = "The last model has a higher validation loss than an earlier one. Use 'foedus run fetch RUN best'."
+        yield Notice("last_model_worse", text)
+    elif has_ended and state.best:
         yield Notice("converged", f"The validation loss had stopped falling by round {number}.", "info")
-    elif state.has_ended(number):
+    elif not state.best:
         text = (
             f"Too few sites reported an exact validation loss, so the run took {number} rounds, which may be too many "
-            "or too few. Give the task test_data."
+            "or too few. The task needs test_data, and a robust rule needs metrics without masks."
         )
         yield Notice("no_validation_loss", text)
-    elif number >= plan.rounds and state.best and not state.num_stalled:
+    elif not state.num_stalled:
         text = f"The validation loss was still falling in round {number}. 'foedus run extend' adds rounds."
         yield Notice("not_converged", text, "info")

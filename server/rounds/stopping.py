@@ -12,7 +12,8 @@ def is_last_round(run: Run, round: Round) -> bool:
     """Return whether the run ends after this committed round."""
     if round.number <= run.extended_after:
         return False
-    if run.plan.has_auto_schedule and not run.extended_after and read_convergence(run).has_ended(round.number):
+    ends_by_itself = run.plan.has_auto_schedule and not run.extended_after
+    if ends_by_itself and read_convergence(run).has_ended(run.plan, round.number):
         return True
     evaluation = run.plan.evaluation
     reached = evaluation.target is not None and any(map(evaluation.reached, list_attained(run, round)))

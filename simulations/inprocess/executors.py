@@ -120,7 +120,7 @@ class TaskExecutor:
 
     def ends_after(self, number: int) -> bool:
         """Return whether a server would pause the run after this round, or end it because it has converged."""
-        if self.plan.has_auto_schedule and self._selection.convergence.has_ended(number):
+        if self.plan.has_auto_schedule and self._selection.convergence.has_ended(self.plan, number):
             return True
         return self.pauses_after(number)
 

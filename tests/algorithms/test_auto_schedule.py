@@ -15,7 +15,7 @@ from foedus.client_sdk.training.damped_adam import DampedAdam
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.plan import LocalTraining, Plan
 from foedus.planning.resolver import resolve
-from foedus.server.rounds.convergence import Convergence, update_convergence
+from foedus.server.rounds.convergence import Convergence, describe_end, read_losses, update_convergence
 from foedus.server.rounds.model_selection import Selection
 from torch import nn
 from torch.nn.functional import mse_loss
@@ -192,8 +192,8 @@ def test_the_trend_and_the_end_follow_the_best_loss():
         "worse",
         "worse",
     ]
-    assert state.has_ended(10)
-    assert not follow({"a": (10, value)} for value in values[:-1])[0].has_ended(9)
+    assert state.has_ended(make_plan(), 10)
+    assert not follow({"a": (10, value)} for value in values[:-1])[0].has_ended(make_plan(), 9)
     assert follow([{"a": (10, 1.0)}, {"a": (10, math.inf)}])[1][-1] == "go-back"
     _, trends = follow({"a": (10, value)} for value in (1.0, 2.0, 3.0, 1.5, 1.6))
     assert trends == ["better", "go-back", "recovering", "recovering", "go-back"]
@@ -207,6 +207,28 @@ def test_an_absent_site_or_a_liar_does_not_change_the_trend():
     for lie in (1e30, math.inf):
         honest = {"a": (10, 0.9), "b": (10, 1.9), "c": (10, 8.9)}
         assert follow([first, honest | {"d": (10**7, lie)}], f=1)[1][-1] == "better"
+
+
+def test_a_failed_forgeable_or_incomplete_masked_sum_changes_nothing():
+    masked, reports = {"evaluation": {"protection": "masks"}}, [("a", 0, {}), ("b", 0, {})]
+    mean = make_plan(aggregator={"name": "mean"}, **masked)
+    assert read_losses(mean, {"loss": 2.0}, reports) == {"a b": (1, 2.0)}
+    assert not read_losses(mean, {}, reports)
+    assert not read_losses(make_plan(**masked), {"loss": 2.0}, reports)
+    first, other = {"a b c": (1, 1.0)}, {"a b": (1, 9.0)}
+    assert follow([first, other, other])[0].best == first
+    assert follow([first, other, other, other])[0].best == other
+
+
+def test_a_run_that_ends_on_a_diverged_model_warns():
+    state, _ = follow([{"a": (10, 1.0)}, {"a": (10, 5.0)}])
+    [notice] = describe_end(make_plan(algorithm="auto-schedule", rounds=2), state, 2)
+    assert (notice.code, notice.level) == ("last_model_worse", "warning")
+
+
+def test_an_optimizer_that_reads_the_plans_rate_gets_the_growth():
+    task = make_task(optimizer=lambda named, training: torch.optim.SGD(named.values(), training.learning_rate))
+    assert train(task, (4, 1))[0].learning_rates[0] == 4 * train(task)[0].learning_rates[0]
 
 
 def test_damped_adam_follows_its_formula():

@@ -100,10 +100,10 @@ def test_shared_noise_keeps_its_rounds_because_each_is_one_step():
     assert (plan.rounds, plan.training.steps) == (31, 1)
 
 
-@pytest.mark.parametrize(("keys", "message"), [({}, "rounds"), ({"rounds": "auto"}, "needs automatic DP-SGD")])
+@pytest.mark.parametrize(("keys", "message"), [({}, "rounds"), ({"rounds": "auto"}, "needs privacy.target_epsilon")])
 def test_other_plans_must_state_their_rounds(keys, message):
     with pytest.raises(ConfigError, match=message):
-        make_plan(privacy=None, training={"steps": 1}, **keys)
+        make_plan(privacy=None, algorithm="scaffold", training={"steps": 1}, **keys)
 
 
 def test_an_older_site_gets_six_long_rounds_which_the_stored_plan_keeps():
