@@ -32,6 +32,7 @@ from foedus.simulations import ledger
 from support.real_data import baselines, federated
 from support.real_data.flower_fedavg import predict_flower
 from support.real_data.metrics import SCORE_NAMES, compute_metrics
+from support.real_data.pooled_network import predict_pooled_network
 from support.real_data.study import Study
 from support.real_data.tasks import HELD_OUT, TASKS, Task, load_task
 from support.report import make_parser, make_row, print_json, publish, table
@@ -42,7 +43,7 @@ Predictor = Callable[..., np.ndarray | Study]
 BASELINES = {
     "pooled-linear": baselines.predict_linear,
     "pooled-boosting": baselines.predict_boosting,
-    "pooled-network": federated.predict_pooled_network,
+    "pooled-network": predict_pooled_network,
     "alone-linear": baselines.predict_alone,
     "flower-fedavg": predict_flower,
 }

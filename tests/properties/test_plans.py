@@ -113,9 +113,9 @@ def test_value_in_place_of_a_table_shows_the_table_form(key, value, entry):
 
 
 def test_a_missing_key():
-    with pytest.raises(ConfigError, match="rounds is missing") as caught:
-        validate(Plan, {key: value for key, value in BASE.items() if key != "rounds"}, "plan.toml")
-    assert "rounds" in caught.value.hint
+    with pytest.raises(ConfigError, match="task is missing") as caught:
+        validate(Plan, {key: value for key, value in BASE.items() if key != "task"}, "plan.toml")
+    assert "task" in caught.value.hint
 
 
 def test_files(tmp_path):

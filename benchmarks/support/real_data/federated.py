@@ -18,14 +18,11 @@ from foedus.client_sdk.tabular.task import TabularTask
 from foedus.planning.tabular.model import TabularModel
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
-from ..pooled import train_pooled
 from .metrics import HORIZON_DAYS
 from .study import Study, name_sites
 from .tasks import Kind, Task
-
-POOLED_RATES = (0.001, 0.01)
 
 
 def build_network(kind: Kind, num_features: int, scaler: str) -> nn.Module:
@@ -99,21 +96,6 @@ def train_network(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *,
         return convert_outputs(task.kind, outputs.double()).numpy()
 
     return Study(task.kind, history, sites, held_out, predict)
-
-
-def predict_pooled_network(task: Task, train: pd.DataFrame, new: pd.DataFrame) -> np.ndarray:
-    """Train the same network on the pooled, standardised records. The validation split selects the rate and epoch."""
-    data, validation = (make_dataset(task, rows, train) for rows in (train, task.select("validation")))
-    torch.manual_seed(0)
-    model = train_pooled(
-        lambda: build_network(task.kind, data.tensors[0].shape[1], "exact"),
-        lambda model, batch: compute_losses(task.kind, model, batch).mean(),
-        DataLoader(data, 32, shuffle=True),
-        validation.tensors,
-        POOLED_RATES,
-    )
-    with torch.no_grad():
-        return convert_outputs(task.kind, model(torch.tensor(task.encode(new, train))).double()).numpy()
 
 
 def train_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool) -> Study:
