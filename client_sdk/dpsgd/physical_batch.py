@@ -37,6 +37,7 @@ from .checks.probe import Runner, spread_indices
 from .checks.synthetic import stack_singles
 from .clipper import Clipper, SingleExampleClipper, trainable_parameters
 from .clipping import ClipBound
+from .encoder_cache.encoders import can_cache
 from .losses import Losses
 from .model_state import ModelState, local_values
 from .sampling import micro_batches
@@ -48,6 +49,7 @@ from .vmap_forward import forward_apart
 CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 _GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement
 _HOST_SHARE = 0.25  # a fragmented heap can be more than twice as large as its tensors
+_SMALL_TRIAL = 4  # enough to show whether the clipper supports a batch
 _NUM_READ = 16  # the examples that the clipping probe runs in a round
 
 
@@ -136,10 +138,13 @@ class BatchSearch:
         largest_sample = self._estimate_largest_sample()
         while True:
             predicted = self._agree(size * budget / peak, limit)
-            if size >= min(limit, largest_sample):
+            goal = min(limit, largest_sample)
+            if predicted >= goal and self._has_cached_encoder_on_host():
+                goal = min(goal, _SMALL_TRIAL)  # a full trial would take as long as the study's one pass of the encoder
+            if size >= goal:
                 return max(size, predicted), True
             # The prediction is too low if much of the memory does not grow with the batch, as the gradient's does not.
-            larger = min(max(predicted, math.ceil(1.5 * size)), limit, largest_sample)
+            larger = min(max(predicted, math.ceil(1.5 * size)), goal)
             if self.runner.any(peak + per_example * (larger - size) > budget or peak * larger / size > free):
                 return max(size, predicted), True
             measured = self._measure(single, larger)
@@ -153,6 +158,9 @@ class BatchSearch:
                 per_example = (measured - peak) / (larger - size)
                 size = larger
                 peak = measured
+
+    def _has_cached_encoder_on_host(self) -> bool:
+        return self.data.device.type == "cpu" and self.cache_bytes > 0 and can_cache(self.runner.model)
 
     def _measure(self, single: Any, size: int) -> float | None:
         """Return the peak bytes of a pass, infinity if it runs out of memory, or None if it fails otherwise."""

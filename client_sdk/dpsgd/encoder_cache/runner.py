@@ -28,7 +28,7 @@ from ..hooks import force_eager
 from ..losses import Losses
 from ..model_state import ModelState
 from ..sampling import MicroBatch
-from ..vmap.group import UnbatchableError, open_group
+from ..vmap.group import DivergenceError, UnbatchableError, open_group
 from ..vmap.operations import MappedOperations
 from ..vmap.randomness import ExampleRandomness
 from .encoders import FrozenParts, can_cache
@@ -172,16 +172,22 @@ class EncoderCache:
         """Record and store rows of a stack. One that raises is left to the caller's own pass."""
         state = ModelState(self.parts.model, writes_frozen=False)
         entries: dict[bytes, _Entry] = {}
-        keys = list(missing)
-        has_tried_vmap = False
-        while keys and self._failures < _MAX_FAILURES:
-            if len(keys) > 1 and purpose in self._working and self._uses_vmap and not has_tried_vmap:
-                has_tried_vmap = True
-                with suppress(Exception), self._trial(state):
-                    group = _select(stacked, [missing[key] for key in keys])
-                    entries.update(zip(keys, self._record_group(forward, group, len(keys)), strict=True))
-                    break
+        groups = [list(missing)]
+        while groups and self._failures < _MAX_FAILURES:
+            keys = groups.pop()
+            if len(keys) > 1 and purpose in self._working and self._uses_vmap:
+                try:
+                    with self._trial(state):
+                        group = _select(stacked, [missing[key] for key in keys])
+                        entries.update(zip(keys, self._record_group(forward, group, len(keys)), strict=True))
+                except DivergenceError as error:  # Transformers, for example, treats texts without padding apart
+                    groups += [[keys[row] for row in rows] for rows in error.parts]
+                except Exception:  # noqa: BLE001  (each example can still run alone)
+                    groups += [[key] for key in keys]
+                continue
             key = keys.pop()
+            if keys:
+                groups.append(keys)
             # One unusual example must not change the trace of the others.
             opened = set(self.store.opened) if purpose in self._working else self.store.opened
             with suppress(Exception):

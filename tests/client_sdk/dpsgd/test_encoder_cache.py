@@ -134,6 +134,38 @@ def test_an_encoder_runs_once_per_record_over_steps_and_rounds(batched):
     assert train_both(task) == 0
 
 
+def test_records_that_take_different_branches_are_encoded_in_groups():
+    sizes = []
+
+    class Branching(Encoder):
+        def finish(self, features, x):
+            is_padded = bool((x[:, 0] > 0).any())
+            if CONTEXT["phase"] == "steps":
+                sizes.append(get_group().size if is_batched(x) else len(x))
+            return -features if is_padded else features
+
+    task = make_task(lambda: Classifier(Branching), batched=False)
+    train(task)
+    assert sum(sizes) <= NUM
+    assert len(sizes) <= 3  # the first record alone, and a group for each branch
+    assert train_both(task) == 0
+
+
+def test_the_rehearsal_does_not_run_the_encoder_on_a_whole_batch():
+    def make_many():
+        return TensorDataset(torch.zeros(500, FEATURES), torch.arange(500) % CLASSES)
+
+    privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
+    training = LocalTraining(steps=1, batch_size=500)
+    job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
+    task = make_task(train_data=make_many)
+    COMPUTED.clear()
+    with RowCounter():
+        dp_sgd_parameters(task, job)
+    assert 0 < COMPUTED["trials"] < 100
+    assert task.rehearsals.limit_batch_size(job, None) is None
+
+
 class Stages(nn.Module):
     """Has its layers as direct children, with functions between them, as the ResNets of torchvision do."""
 
