@@ -6,7 +6,7 @@ Shape suffixes: N examples.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import fields, is_dataclass
 from typing import Any
@@ -26,6 +26,10 @@ UNKNOWN = np.void(bytes(32))  # the digest of an example that cannot be read
 
 _TORCH = "torch.utils.data.dataset"
 _ROWS_AT_ONCE = 4096
+_SHORT_ROW = 512  # values; a longer row costs more in hashing than in calls
+_MAX_KNOWN_BLOCKS = 256  # about a million rows, or 32 MB
+
+_known_blocks: dict[Hashable, bytes] = {}  # the rows' digests, by the shapes and digests of a block of rows
 
 
 def _locate_examples(examples: Any) -> tuple[list[Any], Indices, Indices]:
@@ -193,12 +197,31 @@ def _is_plain(dataset: Any, *names: str) -> bool:
 
 def _hash_tensors(tensors: Any, rows: Indices, check: Callable[[], None]) -> Digests:
     """Return the same digests as ``hash_record`` for rows of a ``TensorDataset``, without a tensor for each."""
-    digests, sha256 = bytearray(), hashlib.sha256
+    digests = bytearray()
     step = max(1, min(_ROWS_AT_ONCE, (1 << 24) * len(tensors[0]) // max(1, sum(one.numel() for one in tensors))))
     for start in range(0, len(rows), step):
         check()
         part = rows[start : start + step].tolist()
         fields = [one[part].detach().cpu().float().reshape(len(part), -1).contiguous().numpy() for one in tensors]
-        for row in zip(*fields, strict=True):
-            digests += sha256(b"".join([sha256(field).digest() for field in row])).digest()
+        digests += _recall_rows(fields)
     return np.frombuffer(digests, "V32")
+
+
+def _recall_rows(fields: list[npt.NDArray[np.float32]]) -> bytes:
+    """Cache ``_hash_rows`` for short rows. A site loads its table several times per round, and splits it each time."""
+    if sum(field.shape[1] for field in fields) > _SHORT_ROW:
+        return _hash_rows(fields)
+    key = tuple((field.shape, hashlib.sha256(field.reshape(-1).data).digest()) for field in fields)
+    digests = _known_blocks.get(key)
+    if digests is None:
+        digests = _hash_rows(fields)
+        if len(_known_blocks) >= _MAX_KNOWN_BLOCKS:
+            _known_blocks.clear()
+        _known_blocks[key] = digests
+    return digests
+
+
+def _hash_rows(fields: list[npt.NDArray[np.float32]]) -> bytes:
+    sha256 = hashlib.sha256
+    rows = zip(*fields, strict=True)
+    return b"".join(sha256(b"".join([sha256(field).digest() for field in row])).digest() for row in rows)

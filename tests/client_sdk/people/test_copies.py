@@ -271,3 +271,12 @@ def test_equal_rows_in_two_parts_of_a_table_overlap_only_as_copies(width):
 def test_another_answer_is_refused():
     with pytest.raises(ConfigError, match="equal_rows = True, expected one of"):
         make_task((), equal_rows=True)
+
+
+def test_a_table_that_was_hashed_before_shows_each_change():
+    features = torch.arange(12.0).reshape(4, 3)
+    labels = torch.zeros(4)
+    hash_examples(TensorDataset(features, labels), no_check)
+    labels[2] = 1
+    for examples in (TensorDataset(features, labels), TensorDataset(features), TensorDataset(features.view(2, 6))):
+        assert hash_examples(examples, no_check).tobytes() == b"".join(map(hash_record, examples))
