@@ -5,6 +5,7 @@
 Four sites require secure aggregation, approve each study, and have a budget of ε = 8. Each system starts from the same
 model, with its processes running and connected. Flower gets the training rounds and steps that foedus has chosen, and
 needs the environment of `make flower`. Accuracy is exact, for the last model on all sites' held-out examples.
+The CPU time is that of the server and the sites, from their start to the verdict.
 """
 
 from __future__ import annotations
@@ -14,10 +15,12 @@ import os
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import torch
 from foedus.client_sdk.analytics.consent import require_approval, select_profile, set_budget
 from foedus.client_sdk.home import SiteHome
@@ -29,6 +32,7 @@ from foedus.simulations.local import LocalFederation
 from opacus.accountants.utils import get_noise_multiplier
 from safetensors.torch import load_file
 from support.flower import find_binaries, run_app
+from support.releases import RELEASES, run_with_release
 from support.report import make_parser, make_row, print_json, publish, table
 from support.site_links import SERVER, SiteLinks
 from support.timing import machine
@@ -43,6 +47,7 @@ START_SECONDS, FLOWER_SECONDS = 600.0, 7200.0
 # Heading, key and format of each column.
 COLUMNS = (
     ("Study", "seconds", "{:.0f} s"),
+    ("CPU time", "cpu_seconds", "{:.0f} s"),
     ("Training rounds", "rounds", "{}"),
     ("Steps per round", "steps", "{}"),
     ("Accuracy", "accuracy", "{:.3f}"),
@@ -58,6 +63,7 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=100, help="each site's bandwidth in each direction, in Mbit/s")
     parser.add_argument("--rtt-ms", type=float, default=40, help="round-trip time between a site and the server")
     parser.add_argument("--without-peer", action="store_true", help="skip Flower")
+    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=[], help="also measure these releases")
     options = parser.parse_args()
     if not options.without_peer and find_binaries() is None:
         parser.error("Flower is not installed: run 'make flower', or pass --without-peer")
@@ -68,15 +74,36 @@ def main() -> None:
         for row in rows:
             row.update(peer=peer["name"], ratio_to_peer=row["seconds"] / peer["seconds"])
         rows.append(peer)
-    cells = [[row["name"], *(form.format(row[key]) for _, key, form in COLUMNS)] for row in rows]
+    for release in options.releases:
+        rows += run_with_release(release, [__file__, *list_release_arguments(options)])
+    cells = [[row["name"], *(form.format(row[key]) if key in row else "" for _, key, form in COLUMNS)] for row in rows]
     publish(options, "whole-study", table(["", *(heading for heading, _, _ in COLUMNS)], cells))
     if options.json:
         print_json("whole_study", vars(options), machine(), rows)
 
 
+def list_release_arguments(options: argparse.Namespace) -> list[str]:
+    """Return the arguments that repeat foedus's rows."""
+    arguments = ["--without-peer", f"--mbit={options.mbit}", f"--rtt-ms={options.rtt_ms}", "--modes", *options.modes]
+    if options.rounds:
+        arguments.append(f"--rounds={options.rounds}")
+    return arguments
+
+
+def count_child_seconds() -> float:
+    """Return the CPU time of this process's descendants, running or ended."""
+    own = psutil.Process()
+    seconds = sum(own.cpu_times()[2:4])
+    for child in own.children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            seconds += sum(child.cpu_times()[:4])
+    return float(seconds)
+
+
 def measure_foedus(options: argparse.Namespace, mode: str) -> dict[str, Any]:
     """Run the study in a new federation, since it spends the sites' whole budget."""
     links = SiteLinks(options.mbit, options.rtt_ms / 1000, SERVER_MBIT)
+    earlier_seconds = count_child_seconds()
     with tempfile.TemporaryDirectory(prefix="foedus-study-") as folder, LocalFederation(Path(folder)) as federation:
         entry = write_task(federation.folder)
         homes = start_federation(federation, links, entry)
@@ -91,13 +118,15 @@ def measure_foedus(options: argparse.Namespace, mode: str) -> dict[str, Any]:
             approve_study(home, study, digest, accept_exposure=True)
         run = federation.client.wait(run)
         verdict, end = run.verdict.label, time.time()
+        cpu_seconds = count_child_seconds() - earlier_seconds
         model = quickstart.build_model()
         model.load_state_dict(load_file(federation.client.fetch(run, "last", Path(folder) / "last.safetensors").path))
     held_out = [quickstart.load_data(number, "test")[:] for number in range(len(SITES))]
     features, labels = map(torch.cat, zip(*held_out, strict=True))
     accuracy = float((model(features).argmax(1) == labels).float().mean())
     schedule = {"rounds": run.plan["rounds"] - 1, "steps": run.plan["training"]["steps"]}
-    return summarise(f"foedus, {mode}", links, start, end, accuracy=accuracy, verdict=verdict, **schedule)
+    outcome = {"accuracy": accuracy, "verdict": verdict, "cpu_seconds": cpu_seconds}
+    return summarise(f"foedus, {mode}", links, start, end, **outcome, **schedule)
 
 
 def write_task(folder: Path) -> str:
