@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import private_robust
@@ -19,11 +20,12 @@ from foedus.examples.heart.task import heart_task
 from foedus.examples.hundred.data import NUM_CHAPTERS, Diagnosis, load_diagnoses
 from foedus.examples.notes.download import find_files
 from foedus.simulations.attacks.eavesdropping import eavesdrop
+from foedus.simulations.datasets.images import load_images
 from foedus.simulations.gain_sites import divide_task, draw_sites, pool_tasks
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from .tuning_tasks import MINILM, SHARES, Problem, Records, Sources
+from .tuning_tasks import MINILM, RESNET, SHARES, Problem, Records, Sources, enlarge
 
 GPT = "distilbert/distilgpt2"
 NUM_TOKENS = 8
@@ -93,10 +95,40 @@ def build_heart(_options: Namespace, seed: int) -> Study:
     return Study({name: heart_task(*split_patients(name, seed), expected_scaling()) for name in HOSPITALS})
 
 
+@torch.no_grad()
+def encode_images() -> tuple[Records, Records]:
+    """Return the training and test images of ``private_robust.py``, as ResNet-18's features at 56 pixels."""
+    import timm
+
+    encoder = timm.create_model(RESNET, pretrained=True, num_classes=0).eval()
+
+    def encode(split: Any) -> Records:
+        images = torch.from_numpy(split.pixels_NP[:10000]).reshape(-1, 1, 28, 28)
+        features = [encoder(enlarge(batch, 56)) for batch in images.split(50)]
+        return torch.cat(features), torch.from_numpy(split.labels_N[:10000])
+
+    data = load_images("fashion-mnist")
+    return encode(data.train), encode(data.test)
+
+
+def load_pretrained_images(cache: Path) -> Problem:
+    """Return a linear head on the features, which are computed once."""
+    if not cache.exists():
+        torch.save(encode_images(), cache)
+    training, test = torch.load(cache)
+    return Problem(partial(nn.Linear, test[0].shape[1], 10), [training], test)
+
+
 def build_robust(name: str, num_honest: int, options: Namespace, seed: int, *, attacked: bool = False) -> Study:
-    """Return a setting of ``private_robust.py``, optionally with its adaptive attacker at ε = 2."""
+    """Return a setting of ``private_robust.py``, optionally with its adaptive attacker at ε = 2.
+
+    The name "pretrained" gives the sites of "network" a pretrained model.
+    """
     validates = options.split == "validation"
-    problem = private_robust.load(name, Sources(options.notes, options.cache, validates), "")
+    if name == "pretrained":
+        problem = load_pretrained_images(options.cache / "images.pt")
+    else:
+        problem = private_robust.load(name, Sources(options.notes, options.cache, validates), "")
     inputs, labels = problem.sites[0]
     dealt = private_robust.deal((torch.arange(len(labels)), labels), num_honest, seed, None)
     sites = [rows.numpy() for rows, _ in dealt]
@@ -179,6 +211,7 @@ STUDIES: dict[str, Callable[[Namespace, int], Study]] = {
     "diagnoses": build_diagnoses,
     "heart": build_heart,
     "images": partial(build_robust, "network", 5),
+    "pretrained-images": partial(build_robust, "pretrained", 5),
     "language": build_language,
     "attacked-notes": partial(build_robust, "notes", 4, attacked=True),
 }
