@@ -2,10 +2,12 @@
 
 import math
 import tomllib
+from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from analysis_site import AnalysisSite
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.analytics.consent import select_profile
@@ -16,12 +18,13 @@ from foedus.client_sdk.rounds.policy_check import check_assignment
 from foedus.client_sdk.studies.decisions import approve_study, withdraw_study
 from foedus.client_sdk.studies.entries import Decision, format_entry
 from foedus.client_sdk.studies.gate import StudyGate
+from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError, SiteVeto
 from foedus.plan import Plan
 from foedus.planning.assignments import plan_assignment
 from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.parameters.descriptor import Mode
-from foedus.protos.messages import Peers, Phase, Work
+from foedus.protos.messages import Peers, Phase, StudyProposal, Work
 from studied_site import PLAN, POLICY, StudiedSite
 
 SECURE = 'protections = ["masks", "committee"]\nsmall_sums = true\n' + POLICY
@@ -253,3 +256,16 @@ def test_an_approval_lifts_only_defaults_for_a_study_without_dp(policy, accepts,
 
 def test_five_sites_need_no_consent_to_a_masked_sum():
     assert not parse(NO_BUDGET).list_exposures(make_plan_without_dp({}, 5), 5)
+
+
+def test_a_study_without_dp_needs_consent_once_it_has_lost_its_fifth_site(tmp_path):
+    plan = make_plan_without_dp({}, 5).model_dump_json()
+    with closing(AnalysisSite(tmp_path)) as site:
+        site.home.policy.write_text(NO_BUDGET)
+        site.home.roster_key.write_text("ab" * 32)
+        gate = StudyGate(site.home)
+        gate.receive(StudyProposal("r1", plan, False, 5), lambda _task: "ab" * 32)
+        approve_study(site.home, "r1", list_studies(site.home)[0].sha256)
+        gate.receive(StudyProposal("r1", plan, False, 4), lambda _task: "ab" * 32)
+        with pytest.raises(ConfigError, match="explicit consent"):
+            approve_study(site.home, "r1", list_studies(site.home)[0].sha256)
