@@ -141,10 +141,11 @@ TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
 DOUBTS = _exact("findings of a trial on synthetic values that have the shapes of a few records", When.DP_SGD)
 DROWNING = _exact("whether the site has too few records to train all of a large network", When.TUNED)
+STRUCTURE = _exact("the model structure, which can show the size of a vocabulary")
 NUMBERING = _exact("whether the site's class names match the run's, or are as many as the model's outputs")
 
 # Things that do not, given what the server has sent.
-SETUP = _public("software, devices and model structure")
+SETUP = _public("software and devices")
 POLICY = _public("policy and decisions")
 KEYS = _public("keys")
 LEDGER_STATE = _public("a ledger state that only the site can decrypt")
@@ -172,9 +173,9 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "metrics", REFUSAL),
     ("StudyReview", "numbering", NUMBERING),
     ("StudyReview", "notes", SETUP),
-    ("StudyReview", "warnings structure", (*SETUP, *DOUBTS)),
+    ("StudyReview", "warnings structure", (*STRUCTURE, *DOUBTS)),
     ("StudyReview", "training_seconds", TIMING),
-    ("LayerReport", "head", (*SETUP, *DOUBTS)),
+    ("LayerReport", "head", (*STRUCTURE, *DOUBTS)),
     ("LayerReport", "is_drowned", DROWNING),
     ("StudyDecision", "run sha256", CONTROL),
     ("StudyDecision", "state reason", POLICY),
@@ -192,10 +193,10 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("PrivacyReport", "disjoint", DISJOINTNESS),
     ("LedgerState", "number sealed", LEDGER_STATE),
     ("Ready", "model_sha256", CONTROL),
-    ("TaskSchema", "task schema_json", SETUP),
+    ("TaskSchema", "task schema_json", STRUCTURE),
     ("TaskSchema", "refusal", REFUSAL),
-    ("ModelSchema", "layout_json rules pretrained ignored config adapter_config digests state_sha256", SETUP),
-    ("TensorRule", "names adapter_names part optional fill converted", SETUP),
+    ("ModelSchema", "layout_json rules pretrained ignored config adapter_config digests state_sha256", STRUCTURE),
+    ("TensorRule", "names adapter_names part optional fill converted", STRUCTURE),
     # Uploads and downloads.
     ("InlineUpdate", "number", CONTROL),
     ("InlineUpdate", "content", (*UPDATE, *SUMMED_SIZE, *NOISE_LEVEL)),
