@@ -136,7 +136,7 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
     if plan.leaves_rounds_open and not plan.shares_noise:
         sentences.append("The model decides the final schedule: a large one takes fewer and longer rounds.")
     if privacy.tunes("distance"):
-        sentences.append("All sites move the same distance in a round, and a very large site takes more steps for it.")
+        sentences.append("A very large site takes more, but shorter, steps per round.")
     elif allows_unequal_steps(plan):
         sentences.append("A site with many records takes more, and may add momentum.")
     if privacy.tunes("steps") and not plan.shares_noise:

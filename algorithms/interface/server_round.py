@@ -68,7 +68,8 @@ class ServerRound:
         server_learning_rate: The learning rate of the server optimizer, which receives the algorithm's update.
         sites_choose_steps: Automatic DP-SGD settings let a site take a multiple of ``training.steps``.
         trend: For the automatic schedule, how the received model's validation loss compares with the best one so far.
-            It is "much-better" if it fell by more than in the round before.
+            It is "much-better" if it fell by more than in the round before, "go-back" if the run must return to the
+            best model, and "recovering" while the loss is still falling after such a return.
     """
 
     number: int

@@ -278,7 +278,7 @@ def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: 
     method = select_private_training(plan, plan.rounds)
     sites = num_sites or DEFAULT_MIN_SITES
     relative = method.compare_noise(terms, method.count_learning_values(layout), sites)
-    detail = f"{relative:.2g} times as long as a clipped gradient, averaged over the run and {sites} such sites"
+    detail = f"{relative:.2g} times as long as a clipped gradient, averaged over the run and {sites} sites of this size"
     if relative <= DROWNED:
         return Finding("noise", True, detail)
     hint = "train fewer parameters, add records or raise ε"
@@ -330,9 +330,8 @@ def _check_augmentation(report: TaskReport, task: TorchTask, job: TrainingJob) -
 def _check_gradients(norms: list[float]) -> Finding:
     usable = [norm for norm in norms if 0 < norm < math.inf]
     num_invalid = sum(not math.isfinite(norm) for norm in norms)
-    detail = (
-        f"of {len(norms):,} examples, {len(norms) - len(usable) - num_invalid:,} zero and {num_invalid:,} not finite"
-    )
+    num_zero = len(norms) - len(usable) - num_invalid
+    detail = f"{num_zero:,} of {len(norms):,} are zero, and {num_invalid:,} are not finite"
     if not usable:
         hint = "DP-SGD would train on noise alone: use a loss that has a gradient on one example, and check the labels"
         return Finding("gradients", False, detail, hint)
