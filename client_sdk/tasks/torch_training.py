@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from torch import nn
 
-from ...algorithms.auto_schedule import AutomaticTraining
 from ...algorithms.private_training.selection import select_private_training
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
@@ -18,13 +17,13 @@ from ..dpsgd.units import plan_people
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.checkpoint import Checkpoint
 from ..training.conversion import module_to_model
+from ..training.loading import avoid_single_example
 from ..training.loss_scale import LossScale
 from ..training.order import length_of
 from ..training.precision import needs_loss_scale
 from ..training.rng import isolated_randomness
 from ..training.schedule import list_rates, track_steps
 from ..training.trainer import (
-    Batches,
     GradientMethod,
     MinibatchGradient,
     module_mode,
@@ -59,7 +58,7 @@ class TaskTraining:
     ) -> LocalResult:
         private, job = terms is not None, with_proximal_term(received, job)
         data = self.task.training_batches(job, self.task.checked_device, private=private)
-        data, job = _avoid_single_example(data, job)
+        data, job = avoid_single_example(data, job, self.task.micro_batch_size)
         people = self.task.find_units(data.examples, data.check) if private else None
         plan = data.plan(job) if people is None else plan_people(job.training, people)
         if not plan.num_steps:
@@ -151,14 +150,3 @@ class TaskTraining:
             num_steps=num_steps(),
             metrics=flatten_metrics(metrics, num_examples),
         )
-
-
-def _avoid_single_example(data: Batches, job: TrainingJob) -> tuple[Batches, TrainingJob]:
-    """Raise a batch size that the automatic schedule has chosen, until no epoch ends with a single example."""
-    training, count = job.training, length_of(data.examples) or 0
-    if not isinstance(training, AutomaticTraining) or not training.avoids_single_example or count <= 1:
-        return data, job
-    size = training.batch_size
-    while count % size == 1:
-        size += 1
-    return replace(data, batch_size=size), replace(job, training=training.model_copy(update={"batch_size": size}))

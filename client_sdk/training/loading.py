@@ -13,6 +13,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import numpy as np
 import torch
 
+from ...algorithms.auto_schedule import AutomaticTraining
 from ..task import TrainingJob, no_check
 from .batch_types import to_device
 from .examples import BatchedReads, read_examples
@@ -202,3 +203,17 @@ class Prefetcher(Generic[T]):
         if self._results is not None:
             self._results.close()
             self._results = None
+
+
+def avoid_single_example(data: Batches, job: TrainingJob, micro_batch_size: int | None) -> tuple[Batches, TrainingJob]:
+    """Raise a batch size that the automatic schedule has chosen, until no forward pass gets a single example."""
+    training = job.training
+    if not isinstance(training, AutomaticTraining) or not training.avoids_single_example:
+        return data, job
+    count = length_of(data.examples) or 0
+    for size in range(training.batch_size, 2 * training.batch_size):
+        batch_sizes = min(size, count), count % size
+        if all(one % (micro_batch_size or size) != 1 for one in batch_sizes):
+            job = replace(job, training=training.model_copy(update={"batch_size": size}))
+            return replace(data, batch_size=size), job
+    return data, job

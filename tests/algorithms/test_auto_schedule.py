@@ -10,6 +10,9 @@ import torch
 from foedus.algorithms.auto_schedule import AutoSchedule
 from foedus.algorithms.interface import ServerRound
 from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.damped_adam import DampedAdam
 from foedus.errors import ConfigError, InvalidUpdate
@@ -23,6 +26,18 @@ from torch.utils.data import TensorDataset
 
 PLAN = {"name": "toy", "task": "toy", "protection": "auto", "aggregator": {"name": "robust"}}
 SIZES = (200, 130, 97, 65)
+BATCH_NORM_TASK = """
+import torch
+from foedus import TorchTask
+from torch import nn
+
+task = TorchTask(
+    name="toy",
+    model=lambda: nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)),
+    loss=lambda model, batch: model(batch).square().mean(),
+    train_data=lambda: list(torch.arange(4 * 81.0).reshape(81, 4).sin()),
+)
+"""
 
 
 def make_plan(**keys):
@@ -123,9 +138,22 @@ def test_the_plans_and_the_tasks_choices_win():
     assert train(task, batch_size=8)[0].num_steps == 8
 
 
-def test_batch_norm_never_gets_a_single_example():
-    task = make_task(65, model=lambda: nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)))
-    assert train(task)[0].num_steps == 2
+def build_batch_norm():
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))
+
+
+@pytest.mark.parametrize(("count", "micro_batch_size", "num_steps"), [(65, None, 2), (65, 16, 2), (81, 16, 3)])
+def test_batch_norm_never_gets_a_single_example(count, micro_batch_size, num_steps):
+    task = make_task(count, model=build_batch_norm, micro_batch_size=micro_batch_size)
+    assert train(task)[0].num_steps == num_steps
+
+
+@pytest.mark.slow
+def test_batch_norm_never_gets_a_single_example_on_a_cluster(tmp_path):
+    (tmp_path / "task.py").write_text(BATCH_NORM_TASK)
+    entry = TaskEntry(entry=f"{tmp_path / 'task.py'}:task", layout={"dp": 2})
+    task = load_tasks({"toy": entry}, tmp_path, ClusterSettings(max_restarts=0))["toy"].task
+    assert train(task)[0].num_steps == 3
 
 
 @pytest.mark.parametrize(("weight", "growth"), [(1000, 2), (10, 1)])

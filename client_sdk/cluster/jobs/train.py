@@ -26,7 +26,7 @@ from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
 from ...training.conversion import module_to_layout
 from ...training.datasets import Data, list_draws
-from ...training.loading import Batches
+from ...training.loading import Batches, avoid_single_example
 from ..collective_errors import JobCancelled, run_on_rank_0
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
@@ -132,6 +132,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     if job.subset:
         data = list_draws(data)
         data = replace(data, examples=Subset(data.examples, job.subset))  # type: ignore[arg-type]
+    data, training_job = avoid_single_example(data, training_job, settings.micro_batch_size)
     people = task.find_units(data.examples) if job.privacy else None
     plan = data.plan(training_job) if people is None else plan_people(training_job.training, people)
     if not plan.num_steps:
