@@ -218,7 +218,7 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(PYTHON) -m venv .venv-newest
 	grep -v '^torch==' constraints.txt > .venv-newest/constraints.txt
 	.venv-newest/bin/pip install --quiet --disable-pip-version-check --no-compile -c .venv-newest/constraints.txt \
-	    -r tests/newest.txt $(TEST_TOOLS) -e '.[server,torch,cluster]'
+	    -r tests/newest.txt $(TEST_TOOLS) -e '.[server,torch,cluster,sklearn]'
 	@touch $@
 
 $(PY314):

@@ -4,7 +4,7 @@
 
 FOLDER holds MTS-Dialog. Encoder outputs, federated models and results stay in --cache; delete them to measure again.
 As a check on training alone, each site also fits scikit-learn's logistic regression with a cross-validated penalty.
-The task "pretrained-images" needs timm.
+The task "pretrained-images" needs timm, so run it first in the environment of `make test-newest`.
 """
 
 from __future__ import annotations
