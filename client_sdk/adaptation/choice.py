@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from .metrics import resample
-from .report import ALONE
+from .report import ALONE, RECALIBRATED
 from .scores import Scores
 
 TIE_ERRORS = 0.25  # losses within this many standard errors of their difference are a tie
@@ -28,7 +28,9 @@ def choose(scores: Mapping[str, Scores]) -> str:
     eligible = [first]
     for name in others:
         fall = np.atleast_1d(samples[first].get("auc", 0.0) - samples[name].get("auc", 0.0))
-        if fall[0] <= AUC_ERRORS * np.nanstd(fall) and _clearly_beats(scores[name], scores[first]):
+        # Recalibration loses no information. Its AUC can still fall, because each fold has its own biases.
+        ranks_as_well = name == RECALIBRATED or fall[0] <= AUC_ERRORS * np.nanstd(fall)
+        if ranks_as_well and _clearly_beats(scores[name], scores[first]):
             eligible.append(name)
 
     def ties(name: str, best: str, errors: float) -> bool:

@@ -113,6 +113,24 @@ def test_the_choice_does_not_reward_predicting_the_majority():
     assert choose({"federated": useful, "fine-tuned": useful, "alone": majority}) == "federated"
 
 
+def test_recalibration_is_chosen_although_the_macro_auc_falls():
+    generator = np.random.default_rng(0)
+    labels = generator.choice(3, 2000, p=[0.9, 0.05, 0.05])
+    logits = np.eye(3)[labels] + generator.normal(size=(2000, 3))  # calibrated for equally frequent classes
+    groups = np.arange(2000) % 16
+
+    def score(logits):
+        losses = cross_entropy(torch.tensor(logits), torch.tensor(labels), reduction="none").numpy()
+        classified = Classified(logits, np.eye(3)[labels], groups, is_multilabel=False)
+        return Scores(np.bincount(groups, losses), np.bincount(groups).astype(float), classified)
+
+    federated = score(logits)
+    biases = np.log([[0.9, 0.02, 0.08], [0.9, 0.08, 0.02]])  # each fold estimates its own
+    recalibrated = score(logits + biases[np.arange(2000) // 1000])
+    assert choose({"federated": federated, "fine-tuned": recalibrated}) == "federated"
+    assert choose({"federated": federated, "recalibrated": recalibrated}) == "recalibrated"
+
+
 @pytest.mark.parametrize(("lead", "expected"), [(0.7, "fine-tuned"), (1.5, "alone")])
 def test_training_alone_must_lead_by_a_standard_error(lead, expected):
     noise = np.tile([1.0, -1.0], 8)  # its mean has a standard error of 1/4
