@@ -1,6 +1,6 @@
 """Compare the automatic DP-SGD settings on 60,000 images with Opacus on the pooled data, at the same total noise.
 
-    python benchmarks/private_large_data.py --page docs/results/privacy.md
+    python benchmarks/private_large_data.py
 
 Five sites train at ε = 3, with local noise and the mean. Opacus gets √5 times the noise of that ε, and
 hand-set values: 600 steps of 2,048 examples, clip norm 0.1, learning rate 3 and momentum 0.9.
@@ -23,7 +23,7 @@ from foedus.simulations.datasets.images import load_images
 from opacus import GradSampleModule
 from opacus.accountants.utils import get_noise_multiplier
 from opacus.optimizers import DPOptimizer
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.tuning_tasks import SHARES, Problem, deal
 from torch import nn
 
@@ -96,7 +96,7 @@ METHODS = {
 
 
 def main() -> None:
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
     options = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -113,7 +113,7 @@ def main() -> None:
             rows.append(make_row(f"{name}, {method}", seconds, reference, accuracy=accuracy))
             cells.append(f"{accuracy:.3f}")
         lines.append([TASKS[name][0], *cells])
-    publish(options, "large-data", table(["Task", *METHODS], lines))
+    print_table(options, table(["Task", *METHODS], lines))
     if options.json:
         print_json("private_large_data", {"epsilon": EPSILON}, {"platform": platform.platform()}, rows)
 
