@@ -148,7 +148,7 @@ def measure_case(rng: np.random.Generator, case: Case, num_draws: int) -> list[s
             if interval := found.estimate(name):
                 hits[name].append(interval.low <= true[name] <= interval.high)
                 errors += [interval.value - true[name]] if name == "auc" else []
-        for row in found.list_classes()[-1]["thresholds"]:
+        for row in found.list_classes()[-1].get("thresholds", ()):  # none if the noise hides the class
             sensitivity = 1 - np.searchsorted(positives, logit(row["threshold"])) / len(positives)
             hits["thresholds"].append(row["sensitivity"]["low"] <= sensitivity <= row["sensitivity"]["high"])
         skill = assess_skill(found)
