@@ -263,6 +263,8 @@ async def test_metrics_obey_the_consent(tmp_path, monkeypatch, protection, min_s
         def build_changed(*arguments):
             plan, model = build_run(*arguments)
             evaluation = plan.evaluation.model_copy(update={"protection": protection})
+            if protection == "none":  # only masks take a list of metrics
+                evaluation = evaluation.model_copy(update={"metrics": type(evaluation)().metrics})
             return plan.model_copy(update={"evaluation": evaluation}), model
 
         monkeypatch.setattr("foedus.server.api.tabular.build_run", build_changed)
