@@ -115,7 +115,9 @@ def test_boosted_trees_are_compared_with_xgboost() -> None:
 def test_the_encoder_cache_is_measured(tmp_path: Path) -> None:
     huggingface.build_base("bert", 3, hidden_size=128, intermediate_size=256).bert.save_pretrained(tmp_path)
     measured = rows("encoder_cache", "--model", str(tmp_path), "--examples", "4", "--tokens", "16", "--rounds", "2")
-    assert [row["kb_per_example"] > 8 for row in measured.values()] == [True, True]
+    # The head needs one pooled vector, and LoRA one for each token. A tensor's Python objects count as 1 KiB.
+    assert measured["head only"]["kb_per_example"] == pytest.approx((128 * 4 + 1024) / 1000)
+    assert measured["LoRA in the last two blocks"]["kb_per_example"] > 16 * 128 * 4 / 1000
 
 
 def test_replicas_are_measured_to_divide_the_noise() -> None:
