@@ -1,6 +1,6 @@
 """Count how often the verdict approves the quickstart's model, and a model of the same records with shuffled labels.
 
-    python benchmarks/verdict.py --studies 100    # about 10 CPU seconds per study
+    python benchmarks/verdict.py --studies 20    # about 30 CPU seconds per study
 
 Each study is a simulation of the quickstart's plan, with the private metrics of sites that have a budget of 8. The
 labels are shuffled within each site, as after a faulty join, and anew for each study.
