@@ -74,6 +74,6 @@ def test_every_model_learns_a_table_in_dollars(tmp_path):
     )
     assert made.returncode == 0, made.stderr
     scores = [row["score"] for row in json.loads(made.stdout)["rows"]]
-    assert len(scores) == 6
+    assert len(scores) == 7
     assert min(scores) > 0.85
-    assert all("ranking" in row["verdicts"][0]["right"] for row in json.loads(made.stdout)["rows"][3:])
+    assert all("ranking" in row["verdicts"][0]["right"] for row in json.loads(made.stdout)["rows"][4:])
