@@ -15,7 +15,7 @@ from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
 from hosted_homes import extract_released_homes
 from release import V0_4
-from release_splits import count_units, describe_agreement_run, run_sampled_study, take_rows
+from release_splits import SAMPLED, SPLIT_TASK, count_units, describe_agreement_run, take_log, take_rows
 from release_state import (
     assert_includes,
     assert_migration_keeps_rows,
@@ -28,6 +28,7 @@ from release_studies import StudyFederation
 from reviewed_sites import until
 
 NUM_TRIED = 9  # rows on which DP-SGD tries the model before it trains; thinning may have dropped them
+THINNED = 2  # the site that splits by its own shuffle
 
 
 @pytest.fixture
@@ -126,7 +127,14 @@ def test_new_study_uses_the_same_rows_and_units(federation, released_rows, ledge
     for index in federation.sites if ledgers == "lost" else ():
         until((federation.home(index) / "ledger/ledger").exists)
         federation.json("ledger", "recover", "--splits", "secret", "--home", federation.home(index))
-    run = run_sampled_study(federation, seed=3)
+    run = federation.submit_study(SAMPLED, SPLIT_TASK, seed=3)
+    # An approval tries training rows locally, also those that thinning drops. The run waits for the other sites.
+    federation.approve(THINNED)
+    tried = take_log(federation, THINNED, "trained")
+    assert not set(tried) & set(released_rows[THINNED]["evaluated"])
+    for index in set(federation.sites) - {THINNED}:
+        federation.approve(index)
+    run = federation.finish(run).id
 
     for index, released in enumerate(released_rows):
         rows = take_rows(federation, index)

@@ -63,11 +63,7 @@ def test_sites_report_the_same_studies_and_ledgers(unpack, name):
             assert (study["submitter"], study["is_verified"]) == ("researcher", True)
             assert [decision["verdict"] for decision in study["decisions"]] == ["approved"]
             del study["outputs"], study["learns"]  # their wording is not stable
-        current = federation.describe_site(index)
-        for study in (*released["site studies"], *current["site studies"]):
-            for message in study.get("messages", ()):  # of the same sentences, only the labels are stable
-                message["contents"] = [line.partition(":")[0] for line in message["contents"]]
-        assert_includes(current, released)
+        assert_includes(federation.describe_site(index), released)
 
 
 def test_ledger_keeps_per_person_and_shared_noise_charges(unpack):

@@ -25,14 +25,16 @@ evaluation.every = 2
 """
 
 
+def take_log(federation, index, use):
+    log = federation.home(index) / f"{use}-rows"
+    rows = sorted(set(map(int, log.read_text().split())))
+    log.unlink()
+    return rows
+
+
 def take_rows(federation, index):
     """Return the rows that a site has trained and evaluated on since the last call."""
-    rows = {}
-    for use in ("trained", "evaluated"):
-        log = federation.home(index) / f"{use}-rows"
-        rows[use] = sorted(set(map(int, log.read_text().split())))
-        log.unlink()
-    return rows
+    return {use: take_log(federation, index, use) for use in ("trained", "evaluated")}
 
 
 def run_sampled_study(federation, seed):

@@ -38,6 +38,9 @@ def assert_includes(current, released, path="$"):
             if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
                 figures = re.findall(FIGURE, value)
                 assert re.findall(FIGURE, current[key])[: len(figures)] == figures, path
+            elif key == "contents" and ".messages[" in path:  # sentences too, of which only the labels are stable
+                labels = [line.partition(":")[0] for line in value]
+                assert [line.partition(":")[0] for line in current[key]] == labels, path
             else:
                 assert_includes(current[key], value, f"{path}.{key}")
     elif isinstance(released, list):
