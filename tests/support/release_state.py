@@ -15,6 +15,8 @@ from foedus.simulations import local
 from release import CURRENT
 
 FIGURE = r"[εδ] = [\d.e-]+"
+DECIMAL = r"\d+\.\d+"
+REWORDED_NOTICES = ("algorithm", "dp_sgd_tuning", "secagg_not_protected")  # not stored: they follow from the plan
 
 
 def set_clock_after_kill(federation, monkeypatch):
@@ -32,12 +34,13 @@ def assert_includes(current, released, path="$"):
     """Check that JSON output has every value that the release printed. It may have more keys."""
     if isinstance(released, dict):
         for key, value in released.items():
-            # This notice follows from the plan, and its text is rewritten when more is known about a mode.
-            if (released.get("code"), key) == ("secagg_not_protected", "text"):
+            if key == "text" and released.get("code") in REWORDED_NOTICES:
                 continue
             if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
                 figures = re.findall(FIGURE, value)
                 assert re.findall(FIGURE, current[key])[: len(figures)] == figures, path
+            elif key == "result" and path.endswith(".verdict"):  # likewise
+                assert re.findall(DECIMAL, current[key]) == re.findall(DECIMAL, value), path
             elif key == "contents" and ".messages[" in path:  # sentences too, of which only the labels are stable
                 labels = [line.partition(":")[0] for line in value]
                 assert [line.partition(":")[0] for line in current[key]] == labels, path
