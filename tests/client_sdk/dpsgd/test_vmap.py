@@ -149,6 +149,8 @@ FAILING = {
     "writes a buffer for one class": remember_rare,
     "random for one class": lambda m, x, y: plain(m, x * (random.random() if y else 1), y),
 }
+# Older versions of PyTorch save a checkpoint's inputs with a custom autograd function, which is met first.
+CHECKPOINT_REASON = "autograd" if hasattr(torch.utils.checkpoint, "_NoopSaveInputs") else "checkpointing"
 # Each loss with a part of the reason.
 LOOPED = {
     "random": (with_hidden(lambda _, h: h * random.random()), "random"),
@@ -158,7 +160,7 @@ LOOPED = {
     "statistics": (with_hidden(update_statistics), "buffer"),
     "logging": (with_term(lambda out, _: 0 * out.sum().item()), "item()"),
     "text": (lambda m, x, y: plain(m, x, y) * (-1) ** len(str(x)), "prints"),
-    "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), "checkpointing"),
+    "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), CHECKPOINT_REASON),
 }
 
 

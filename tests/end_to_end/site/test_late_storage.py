@@ -38,6 +38,7 @@ toy = TorchTask(
 )
 """
 DATA = {"lazy": "Scans()", "listed": "[torch.from_file(name, size=2) for name in FILES]"}
+CAUSES = {"lazy": "training examples cannot be read", "listed": "DP-SGD"}
 SYSTEM = "1 0 8:0 / / rw - ext4 /dev/sda rw\n"
 
 
@@ -79,7 +80,7 @@ async def test_the_site_spends_nothing_until_its_records_are_back(tmp_path, monk
             else:
                 shutil.rmtree(home.path / "mounts", ignore_errors=True)  # as in a home of release 0.4.0
                 site = start_site(home, isolate=reads == "listed")
-                await until(lambda: "DP-SGD" in local.fed.runs.find(run).reason, 200)
+                await until(lambda: CAUSES[reads] in local.fed.runs.find(run).reason, 200)
                 assert "TaskFailed" in local.fed.runs.find(run).reason  # a ConfigError would soon end the run
             assert list_charges(home) == before, local.fed.runs.find(run).reason
             (tmp_path / "away").rename(disk)
