@@ -39,6 +39,7 @@ def test_linux_only_names_are_used_only_where_they_are_checked_for():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("arguments", [["heart"], ["hospitals"], ["shakespeare"]], ids=" ".join)
 def test_a_demo_finishes_without_what_macos_lacks(tmp_path, arguments):
     environment = os.environ | {"PYTHONPATH": str(MACOS), "DEMO_JSON": str(tmp_path / "result.json")}
