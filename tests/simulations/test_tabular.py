@@ -230,9 +230,9 @@ def test_the_statement_includes_the_statistics_and_excluded_sites_take_no_part(f
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_rows", "is_rough"), [(320, True), (600, False)])
+@pytest.mark.parametrize(("num_rows", "is_rough"), [(390, True), (730, False)])
 def test_the_warning_of_rough_statistics_does_not_depend_on_luck(tmp_path, caplog, monkeypatch, num_rows, is_rough):
-    # The counts have noise of ±33. In some trials, it lifts 320 rows above ten times that.
+    # The counts have noise of ±40. In some trials, it lifts 390 rows above ten times that.
     files = write_sites(tmp_path, TRAIN[:num_rows])
     monkeypatch.setattr("foedus.simulations.tabular.os", SimpleNamespace(urandom=np.random.default_rng(0).bytes))
     for trial in range(8):
