@@ -125,16 +125,19 @@ class Study:
         self.skip(86400)
         self.until(waits)
 
-    def count_faults(self):
-        return len(re.findall("site_not_ready|DiskFull", self.federation.log("north")))
+    def count_faults(self, event):
+        return len(re.findall(f"{event}|DiskFull", self.federation.log("north")))
 
-    def inject(self, fault, go_on, is_over):
-        """Start a fault, call ``go_on``, and end the fault once north has noticed it or ``is_over``."""
+    def inject(self, fault, go_on, is_over, event="job_check_failed|work_refused"):
+        """Start a fault, call ``go_on``, and end the fault once north has logged ``event`` or ``is_over``.
+
+        A job has to notice the fault itself. The review that follows a reconnection may log it earlier.
+        """
         if fault in ("data", "disk", "gpu"):
-            before = self.count_faults()
+            before = self.count_faults(event)
             with self.break_resource(fault):
                 go_on()
-                self.until(lambda: self.count_faults() > before or is_over())
+                self.until(lambda: self.count_faults(event) > before or is_over())
             return
         name = "server" if fault == "server" else "north"
         process = self.federation.processes[name]
@@ -169,7 +172,8 @@ class Study:
         for phase, fault in faults.items():
             print(phase, fault)
             if phase == "review":
-                self.inject(fault, partial(self.approve, "north"), lambda: "No privacy budget" in self.reason)
+                approve = partial(self.approve, "north")
+                self.inject(fault, approve, lambda: "No privacy budget" in self.reason, "site_not_ready")
                 continue
             self.reach(phase)
             # A stored result needs neither the data nor the device.

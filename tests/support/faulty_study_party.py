@@ -5,6 +5,7 @@ A site reconnects at once, holds its jobs like ``faulty_study_task``, and flips 
 """
 
 import asyncio
+import logging
 import sys
 import time
 from pathlib import Path
@@ -18,6 +19,8 @@ from foedus.client_sdk.review import reviewer
 from foedus.client_sdk.rounds.budget import PrivacyBudgets
 from foedus.client_sdk.rounds.executor import JobExecutor
 from foedus.core.clock import SystemClock
+from foedus.core.logs import log_event
+from foedus.errors import TaskFailed
 from foedus.privacy.committee.mpc.messenger import Messenger
 from foedus.server.protection.committee import jobs
 from foedus.server.rounds import retries
@@ -57,12 +60,19 @@ def prepare_site():
     hurry()
     limit_disk(HOME)
     reviewer.RETRY_SECONDS = 1
-    plan_use, tag = JobExecutor.plan_use, Messenger._tag
+    plan_use, check_health, tag = JobExecutor.plan_use, JobExecutor._check_health, Messenger._tag
 
     async def plan_later(self):
         kind = "training" if self.job.work.phase.trains else "evaluation"
         await asyncio.to_thread(hold, HOME, f"before-{kind}-{self.job.work.round}", self.job.check)
         return await plan_use(self)
+
+    async def check_and_log(self, *arguments, **options):
+        try:
+            await check_health(self, *arguments, **options)
+        except TaskFailed:  # a gossip peer tries again without refusing the work
+            log_event(logging.getLogger("foedus.tests"), "job_check_failed")
+            raise
 
     def hold_before(name, kind):
         release = getattr(PrivacyBudgets, name)
@@ -80,7 +90,7 @@ def prepare_site():
             return bytes([value[0] ^ 1]) + value[1:]
         return value
 
-    JobExecutor.plan_use, Messenger._tag = plan_later, flip
+    JobExecutor.plan_use, JobExecutor._check_health, Messenger._tag = plan_later, check_and_log, flip
     hold_before("release", "training")
     hold_before("release_evaluation", "evaluation")
 
