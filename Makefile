@@ -7,7 +7,9 @@ endif
 
 PYTHON ?= python3
 BASE ?= $(shell git rev-parse --verify --quiet origin/main || echo main)
-MINUTES ?= 10
+MINUTES ?= 8
+# Chooses the cases of each sweep, so that every release runs others.
+SEED ?= $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 PORT ?= 8000
 EXTRAS ?= server,dashboard,tables,torch
 VENV := .venv
@@ -16,7 +18,11 @@ BUILT_FROM := pyproject.toml $(wildcard aggregators/compute/*.c privacy/committe
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 # Tests start hundreds of interpreters: let them share compiled bytecode, and keep each to one thread.
 TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
-PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile $(if $(RESUME),'--resume=$(RESUME)')
+RESUMING := $(if $(RESUME),'--resume=$(RESUME)')
+PARALLEL := -n logical --maxprocesses 4 --dist loadfile $(RESUMING)
+PYTEST := $(TEST_ENV) $(BIN)/pytest $(PARALLEL)
+# The middle and the slow tier each get half of the minutes.
+CHANGED = '--changed=$(BASE)' --minutes=$(shell awk 'BEGIN { print $(MINUTES) / 2 }')
 TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 # The tests that depend most on the versions of libraries, and whole federations for the server's dependencies.
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
@@ -29,7 +35,7 @@ NEED_DATA := fine_tuning joining layer_choice modes private_language_model priva
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
-.PHONY: help demo test test-middle test-changed test-slow test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel wheels clean
+.PHONY: help demo test test-middle test-changed test-slow test-tiers test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel wheels clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -45,21 +51,9 @@ help:
 	@echo '               CLUSTER=1                 train a language model, with several processes per site'
 	@echo '               DEMO_JSON=FILE            also write the result as JSON'
 	@echo 'make test    run the quick tests; ARGS="-k layout" selects some'
-	@echo '             test-middle: the tests that take seconds each or need a service'
-	@echo '             test-changed: the slow tests related to your changes since main, or since BASE=COMMIT'
-	@echo '             test-slow: exhaustive sweeps and long runs; SHARD=3 runs one shard, RESUME=HEAD continues'
-	@echo '             test-all: installs the services, Slurm and Chromium, and runs all tiers and Flower'
-	@echo '             test-costs: update the middle tier and the shards from the CPU time of your runs'
-	@echo '             test-mutations: check that the tests notice deliberate faults, such as missing noise'
-	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
-	@echo '             test-deploy: follow the deployment guides in Debian; needs root, and installs tools with apt-get'
-	@echo '             test-floors: with the oldest supported libraries'
-	@echo '             test-newest: with the newest tested PyTorch, torchvision and timm; installs about 6 GB'
-	@echo '             test-py314: on Python 3.14; smoke-py314: only a few federations, without PyTorch'
-	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests, partly with apt-get'
-	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
-	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
-	@echo 'make flower  run the tests that need Flower'
+	@echo 'make test-changed  run the tests that detect mutations, and MINUTES=8 of others, chosen by your changes'
+	@echo 'make test-all  run everything that a release needs, for hours; repeat it to continue after an interrupt'
+	@echo '             CONTRIBUTING.md lists the targets for its parts, for GPUs and for deployments'
 	@echo 'make check   check formatting, lint, types, import rules, generated files and the links of the manual'
 	@echo 'make bench   run the benchmarks, which takes hours; BENCHMARKS="aggregate transport" selects some'
 	@echo 'make docs    regenerate the reference pages, and build the manual as a web site'
@@ -73,23 +67,31 @@ help:
 demo: $(VENV)/.installed-demo
 	$(BIN)/foedus demo $(if $(CLUSTER),shakespeare,$(if $(ATTACK)$(AGGREGATOR)$(PRIVACY)$(COORDINATOR),heart,hospitals))
 
-test: $(VENV)/.installed-dev
+test: $(VENV)/.installed-test
 	$(PYTEST) --tier=quick $(ARGS)
 
 test-middle: $(VENV)/.installed-dev
 	$(PYTEST) --tier=middle $(ARGS)
 
 test-changed: $(VENV)/.installed-dev
-	$(PYTEST) --tier=slow '--changed=$(BASE)' --minutes=$(MINUTES) $(if $(SHARD),--shard=$(SHARD)) $(ARGS)
+	$(PYTEST) --tier=middle --guards $(CHANGED) $(ARGS)
+	$(PYTEST) --tier=slow '--sample=$(SEED)' $(CHANGED) $(if $(SHARD),--shard=$(SHARD)) $(ARGS)
+
+test-all: $(VENV)/.installed-dev services slurm chromium
+	REQUIRE_SERVICES=1 REQUIRE_SLURM=1 REQUIRE_CHROMIUM=1 REQUIRE_RELEASES=1 \
+	    $(BIN)/python tests/support/everything.py '--seed=$(SEED)' $(RESUMING) -- '$(subst ','\'',$(ARGS))'
+
+test-tiers: $(VENV)/.installed-dev
+	$(PYTEST) '--sample=$(SEED)' $(ARGS)
 
 test-slow: $(VENV)/.installed-dev
 	$(PYTEST) --tier=slow $(if $(SHARD),--shard=$(SHARD)) $(ARGS)
 
 test-costs: $(VENV)/.installed-dev
-	$(TEST_ENV) $(BIN)/pytest -p tiers -p results -p costs --collect-only -qq
+	$(TEST_ENV) $(BIN)/pytest -p tiers -p results -p sampling -p costs --collect-only -qq
 
 test-mutations: $(VENV)/.installed-dev
-	$(TEST_ENV) $(BIN)/python tests/support/mutations.py $(MUTATIONS)
+	$(TEST_ENV) $(BIN)/python tests/support/mutations.py $(RESUMING) $(MUTATIONS)
 
 test-gpu: $(VENV)/.installed-dev
 	-$(BIN)/python benchmarks/private_steps.py --device cuda
@@ -100,20 +102,16 @@ test-deploy: $(VENV)/.installed-dev
 	TEST_DEPLOY=1 $(TEST_ENV) $(BIN)/pytest tests/deploy/live $(ARGS)
 
 test-floors: .venv-floors/.installed
-	$(TEST_ENV) .venv-floors/bin/pytest -p old_versions -n logical --maxprocesses 4 --dist loadfile --tier=quick --tier=middle $(FLOOR_TESTS) $(ARGS)
+	$(TEST_ENV) .venv-floors/bin/pytest -p old_versions $(PARALLEL) --tier=quick --tier=middle $(FLOOR_TESTS) $(ARGS)
 
 test-newest: .venv-newest/.installed
-	$(TEST_ENV) .venv-newest/bin/pytest -n logical --maxprocesses 4 --dist loadfile $(NEWEST_TESTS) $(ARGS)
+	$(TEST_ENV) .venv-newest/bin/pytest $(PARALLEL) $(NEWEST_TESTS) $(ARGS)
 
 test-py314: | $(PY314)
-	$(MAKE) test test-middle VENV=.venv-py314 PYTHON=$(PY314)
+	$(MAKE) test VENV=.venv-py314 PYTHON=$(PY314)
 
 smoke-py314: .venv-smoke/.installed
 	$(TEST_ENV) .venv-smoke/bin/pytest --tier=quick --tier=middle --no-fork $(SMOKE_TESTS) $(ARGS)
-
-test-all: $(VENV)/.installed-dev services slurm chromium
-	REQUIRE_SERVICES=1 REQUIRE_SLURM=1 REQUIRE_CHROMIUM=1 $(PYTEST) $(ARGS)
-	$(MAKE) flower ARGS=
 
 services:
 	tests/support/install_services.sh
@@ -196,9 +194,14 @@ $(VENV)/.installed-demo: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(INSTALL) -e '.[server,torch,dashboard]'
 	@touch $@
 
+# The tests compile only the modules that they import.
+$(VENV)/.installed-test: $(BUILT_FROM) constraints.txt | $(BIN)/python
+	$(INSTALL) --no-compile -e '.[test]'
+	@touch $@ $(VENV)/.installed-demo
+
 $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(INSTALL) -e '.[dev]'
-	@touch $@ $(VENV)/.installed-demo
+	@touch $@ $(VENV)/.installed-test $(VENV)/.installed-demo
 
 # Flower needs older versions of some packages, so its environment is layered on top of the main one.
 .venv-flower/.installed: $(VENV)/.installed-dev benchmarks/constraints.txt

@@ -18,6 +18,7 @@ pytest_plugins = [
     "overhead",
     "pytester",
     "results",
+    "sampling",
     "seeding",
     "selection",
 ]

@@ -9,7 +9,9 @@ import subprocess
 import tomllib
 from pathlib import Path
 
+import foedus
 import pytest
+from everything import STEPS
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -22,7 +24,7 @@ def script(path: Path, body: str) -> Path:
 
 
 def run(folder: Path, *command: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    settings = ("MAKE", "ARGS", "BASE", "SHARD", "MINUTES", "RESUME", "REQUIRE_")
+    settings = ("MAKE", "ARGS", "BASE", "SHARD", "MINUTES", "RESUME", "REQUIRE_", "SEED")
     settings += ("ATTACK", "AGGREGATOR", "PRIVACY", "COORDINATOR", "CLUSTER")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(settings)}
     return subprocess.run(
@@ -85,7 +87,7 @@ def test_demo_passes_the_json_path_on(checkout: Path, argument: bool) -> None:
 def test_test_passes_arguments_on(checkout: Path) -> None:
     made = run(checkout, "make", "PYTHON=./python", "test", "ARGS=-k layout")
     assert made.returncode == 0, made.stderr
-    assert calls(checkout)[0].endswith("-e .[dev]")
+    assert calls(checkout)[0].endswith("-e .[test]")
     assert calls(checkout)[-1].startswith("pytest ")
     assert calls(checkout)[-1].endswith(" -k layout")
 
@@ -107,9 +109,21 @@ def test_test_gpu_selects_real_gpus(checkout: Path) -> None:
 def test_only_test_all_installs_and_requires_slurm(checkout: Path) -> None:
     script(checkout / "benchmarks" / "constraints.txt", "")
     plans = {target: run(checkout, "make", "-n", target).stdout for target in ("test", "test-slow", "test-all")}
-    assert all("pytest" in plan for plan in plans.values())
+    assert all(plans.values())
     assert [target for target, plan in plans.items() if "slurm" in plan.lower()] == ["test-all"]
     assert plans["test-all"].index("install_slurm.sh") < plans["test-all"].index("REQUIRE_SLURM=1")
+
+
+def test_every_step_of_test_all_is_a_target_and_sweeps_follow_the_seed(checkout: Path) -> None:
+    phony = re.search(r"^\.PHONY:(.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1].split()
+    assert set(STEPS) <= set(phony)
+    assert f"--sample={foedus.__version__}'" in run(checkout, "make", "-n", "test-tiers").stdout
+    assert "--sample" not in run(checkout, "make", "-n", "test-slow").stdout
+    assert run(checkout, "make", "PYTHON=./python", "test").returncode == 0
+    for name in ("services", "slurm", "chromium"):
+        script(checkout / "tests" / "support" / f"install_{name}.sh", "")
+    assert run(checkout, "make", "test-all", "SEED=7", "RESUME=abc", "ARGS=-k 'a or b'").returncode == 0
+    assert calls(checkout)[-1] == "python tests/support/everything.py --seed=7 --resume=abc -- -k 'a or b'"
 
 
 def test_the_floors_that_are_tested_are_those_that_are_declared() -> None:
@@ -163,32 +177,30 @@ def ci(checkout: Path):
     if run(checkout, "make", "--output-sync", "help").returncode:
         pytest.skip("CI needs GNU Make 4, and macOS has 3.81")
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
-    script(checkout / "benchmarks" / "constraints.txt", "")
     tool = (
         'line="$(basename "$0") $*${REQUIRE_CHROMIUM:+ browser-required}${REQUIRE_SERVICES:+ services-required}"; '
         'echo "$line DEMO_JSON=" >> calls; echo .; '
         'case "$line" in *"$FAIL"*) exit 1; esac'
     )
     for name in ("python", "pip", "pytest", "ruff", "mypy", "lint-imports"):
-        for venv in (".venv", ".venv-flower", ".venv-smoke", "build/python-3.14"):
-            script(checkout / venv / "bin" / name, tool)
+        script(checkout / ".venv" / "bin" / name, tool)
     script(checkout / "protos" / "check.sh", tool)
     for name in ("chromium", "services"):
         script(checkout / "tests" / "support" / f"install_{name}.sh", tool)
     return lambda fail, **environment: run(checkout, ".ci/run", FAIL=fail, **environment)
 
 
-def test_ci_runs_two_tiers_flower_and_a_part_of_the_slow_tier(checkout: Path, ci) -> None:
+def test_ci_runs_the_quick_tier_before_it_installs_more_and_then_a_part_of_the_others(checkout: Path, ci) -> None:
     ran = ci("nothing")
     assert ran.returncode == 0, ran.stderr
     assert "== all passed" in ran.stdout
-    quick, middle, *others, slow = (
-        set(call.split()) for call in calls(checkout) if re.match("(python -m )?pytest", call)
-    )
-    assert {"--tier=quick", "services-required"} <= quick
-    assert {"--tier=middle", "services-required"} <= middle
-    assert {"tests/simulations/flower", "tests/end_to_end/test_one_round.py"} <= set.union(*others)
-    assert {"--tier=slow", "--changed=recent", "--shard=next", "browser-required", "services-required"} <= slow
+    lean, quick, full, middle, slow = (set(call.split()) for call in calls(checkout) if re.match("pytest|pip", call))
+    assert ".[test]" in lean
+    assert "--tier=quick" in quick
+    assert ".[dev]" in full
+    further = {"--changed=recent", "--minutes=4", "browser-required", "services-required"}
+    assert {"--tier=middle", "--guards", *further} <= middle
+    assert {"--tier=slow", f"--sample={foedus.__version__}", *further} <= slow
 
 
 def test_ci_takes_the_base_commit_from_the_environment(checkout: Path, ci) -> None:
@@ -198,18 +210,7 @@ def test_ci_takes_the_base_commit_from_the_environment(checkout: Path, ci) -> No
 
 @pytest.mark.parametrize(
     "fail",
-    [
-        ".[dev]",
-        "mypy",
-        "install_services",
-        "--tier=quick",
-        "--tier=middle",
-        "flwr grpcio",
-        "import flwr",
-        "test_one_round",
-        "install_chromium",
-        "--tier=slow",
-    ],
+    [".[test]", "--tier=quick", ".[dev]", "mypy", "install_services", "install_chromium", "--guards", "--tier=slow"],
 )
 def test_ci_stops_at_a_failed_install_check_or_test(checkout: Path, ci, fail: str) -> None:
     ran = ci(fail)

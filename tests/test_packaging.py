@@ -179,7 +179,7 @@ def test_tests_reach_for_nothing_private() -> None:
 def test_every_direct_dependency_is_pinned_within_its_floor(project: dict[str, Any]) -> None:
     extras = project["project"]["optional-dependencies"]
     for constraints, names in {
-        "constraints.txt": ["server", "torch", "sklearn", "dev"],
+        "constraints.txt": ["server", "torch", "sklearn", "test", "dev"],
         "benchmarks/constraints.txt": ["server", "torch", "sklearn", "bench"],
     }.items():
         lines = [line for line in (ROOT / constraints).read_text().splitlines() if line and not line.startswith("#")]

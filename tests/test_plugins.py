@@ -2,11 +2,14 @@
 
 import re
 import subprocess
+from collections import defaultdict
 from pathlib import Path
 
 import psutil
 import pytest
 from leaks import no_process_left
+from mutations import GUARDS
+from sampling import NEVER_SAMPLED
 from tiers import read_table
 
 SWEEP = """
@@ -38,6 +41,12 @@ def test_not_run(): pass
 @pytest.mark.slow
 def test_long(): spin()
 """
+SWEEP_OF_8 = """
+import pytest
+@pytest.mark.slow
+@pytest.mark.parametrize("n", range(8))
+def test_not_run(n): pass
+"""
 DRAWS = """
 import os, random, secrets, numpy, pytest
 @pytest.fixture(scope="module")
@@ -61,7 +70,7 @@ def selected(pytester, *options):
 
 def test_every_test_is_in_one_tier(pytester):
     pytester.makepyfile(test_a=UNMARKED, test_b=SWEEP.format(case=2))
-    pytester.maketxtfile(**{"tests/costs/middle": "test_a.py::test_costly\ntest_b.py::test_sweep"})
+    pytester.maketxtfile(**{"tests/costs/not_quick": "test_a.py::test_costly\ntest_b.py::test_sweep"})
     assert selected(pytester, "--tier=quick") == ["test_plain", "test_costly[1]", "test_short"]
     assert selected(pytester, "--tier=middle") == ["test_costly[2]", "test_sweep[2]"]
     assert selected(pytester, "--tier=slow") == ["test_long", "test_sweep[1]"]
@@ -69,14 +78,60 @@ def test_every_test_is_in_one_tier(pytester):
     assert len(selected(pytester)) == 7
 
 
+def test_the_quick_tier_does_not_import_a_listed_module_unless_it_marks_a_quick_test(pytester):
+    needs_more = "import pytest\n@pytest.mark.middle\ndef test_more(): pass"
+    pytester.makepyfile(test_a=UNMARKED, test_b="import not_installed", test_c=needs_more)
+    pytester.maketxtfile(**{"tests/costs/not_quick": "test_a.py\ntest_b.py"})
+    pytester.runpytest("-p", "tiers", "--tier=quick").assert_outcomes(passed=1, deselected=3)
+    pytester.runpytest("-p", "tiers", "--tier=middle").assert_outcomes(errors=1, deselected=1)
+
+
+def test_a_sample_keeps_a_few_cases_of_slow_sweeps_but_all_that_guard_state_or_privacy(pytester):
+    sweep = "@pytest.mark.parametrize('n', range(9))\ndef {}(n): pass\n"
+    slow = "import pytest\npytestmark = pytest.mark.slow\n"
+    guard, marked = min(GUARDS), "@pytest.mark.exhaustive\n" + sweep.format("test_marked")
+    pytester.makepyfile(
+        test_a=slow + "".join(map(sweep.format, ["test_one", "test_two", guard])) + marked + "def test_plain(): pass",
+        test_b="import pytest\n" + sweep.format("test_fast"),
+        **{"tests/compatibility/test_c": slow + sweep.format("test_stored")},
+    )
+
+    def draw(seed):
+        cases = defaultdict(list)
+        for name in selected(pytester, "-p", "sampling", f"--sample={seed}"):
+            cases[name.partition("[")[0]].append(name.partition("[")[2])
+        return cases
+
+    first = draw(0)
+    whole = dict.fromkeys([guard, "test_marked", "test_fast", "test_stored"], 9)
+    assert {name: len(cases) for name, cases in first.items()} == whole | {
+        "test_one": 2,
+        "test_two": 2,
+        "test_plain": 1,
+    }
+    assert first["test_one"] == first["test_two"] == draw(0)["test_one"] != draw(1)["test_one"]
+
+
+def test_the_folders_that_are_never_sampled_exist():
+    assert [name for name in NEVER_SAMPLED if not (Path(__file__).parents[1] / name).exists()] == []
+
+
 def test_costs_include_child_processes_and_shared_fixtures(pytester):
-    pytester.makepyfile(test_a=COSTLY)
-    middle = pytester.maketxtfile(**{"tests/costs/middle": "test_a.py::test_deleted\ntest_a.py::test_not_run"})
+    needs_more = "def test_it():\n    if False:\n        import transformers"
+    pytester.makepyfile(**{"tests/test_a": COSTLY, "tests/test_b": needs_more, "tests/test_c": SWEEP_OF_8})
+    listed = ["tests/test_a.py::test_deleted", "tests/test_a.py::test_not_run"]
+    not_quick = pytester.maketxtfile(**{"tests/costs/not_quick": "\n".join(listed)})
+    not_quick.with_name("modules.tsv").write_text("tests/test_c.py\t0\t80\t80\n")
     plugins = ("-p", "tiers", "-p", "results")
-    pytester.runpytest_subprocess(*plugins, "-k", "not not_run").assert_outcomes(passed=4)
+    pytester.runpytest_subprocess(*plugins, "-k", "not not_run").assert_outcomes(passed=5)
     pytester.runpytest_subprocess(*plugins, "-p", "costs", "--collect-only")
-    assert read_table(middle) == [f"test_a.py::test_{name}" for name in ("first", "not_run", "second")]
-    assert read_table(middle.with_name("slow.tsv")) == ["test_a.py\t2"]
+    functions = [f"tests/test_a.py::test_{name}" for name in ("first", "not_run", "second")]
+    assert read_table(not_quick) == [*functions, "tests/test_b.py", "tests/test_c.py"]
+    assert [row.split("\t") for row in read_table(not_quick.with_name("modules.tsv"))] == [
+        ["tests/test_a.py", "2", "2", "2", "estimated"],
+        ["tests/test_b.py", "1", "0", "0"],
+        ["tests/test_c.py", "0", "20", "80", "estimated"],
+    ]
 
 
 def test_unknown_quick_case_is_an_error(pytester):

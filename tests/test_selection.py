@@ -4,9 +4,12 @@ from pathlib import Path
 
 import pytest
 from changes import changes_since, count_commits, git, recent_changes, score_modules
-from results import RESULTS, read_results
-from selection import COMMITS_PER_SHARD
-from shards import SHARD_MINUTES, SLOW, divide, read_costs, to_cpu_seconds
+from everything import STEPS, Checks, run_all
+from mutations import GUARDS
+from progress import UNCHANGED, Progress
+from results import RESULTS, list_unfinished, read_results
+from selection import COMMITS_PER_TURN
+from shards import MODULE_COSTS, SHARD_MINUTES, divide, read_costs, to_cpu_seconds
 
 PASSES = "import pytest\npytestmark = pytest.mark.slow\ndef test_it(): pass\n"
 FILES = {
@@ -110,24 +113,51 @@ def ran(pytester, *options):
 
 
 def set_minutes(root, minutes):
-    commit(root, {SLOW: "".join(f"{module}\t{to_cpu_seconds(value):.0f}\n" for module, value in minutes.items())})
+    rows = [[module, *[f"{to_cpu_seconds(value):.0f}"] * 3] for module, value in minutes.items()]
+    commit(root, {MODULE_COSTS: "".join("\t".join(row) + "\n" for row in rows)})
 
 
-def test_the_closest_related_modules_that_fit_are_run(root, pytester):
-    set_minutes(root, {TAKEOVER: 3, LEDGERS: 2})
-    assert ran(pytester, "--changed=main") == []
+def test_the_closest_related_modules_join_those_whose_turn_it_is(root, pytester):
+    set_minutes(root, dict.fromkeys(MODULES, 1))
+    assert ran(pytester, "--changed=main", "--minutes=2") == [BOOK, GUIDE]
     write(root, {"server/hosting/standby/lease.py": "# changed"})
-    assert ran(pytester, "--changed=main") == [TAKEOVER, LEDGERS]
-    assert ran(pytester, "--changed=main", "--minutes=4") == [TAKEOVER]
-    run(pytester, "--changed=main", "--minutes=2.5").stdout.fnmatch_lines([f"1 more need more minutes*{TAKEOVER}"])
+    assert ran(pytester, "--changed=main", "--minutes=2") == [BOOK, TAKEOVER]
+    assert ran(pytester, "--changed=main", "--minutes=3") == [BOOK, TAKEOVER, LEDGERS]
+    run(pytester, "--changed=main", "--minutes=2").stdout.fnmatch_lines([f"*need more minutes: {LEDGERS}"])
     write(root, {TAKEOVER: "def test_it(): assert False"})
     assert run(pytester, "--changed=main").ret == pytest.ExitCode.TESTS_FAILED
+
+
+def test_every_module_that_fits_has_its_turn_whatever_has_changed(root, pytester):
+    set_minutes(root, {BOOK: 1, GUIDE: 1, LEDGERS: 1.9, TAKEOVER: 1})  # one core needs over two minutes for LEDGERS
+    seen = set()
+    for _ in range(3):
+        write(root, {"server/hosting/standby/lease.py": f"# {count_commits(root)}"})
+        seen.update(ran(pytester, "--changed=main", "--minutes=2"))
+        for _ in range(COMMITS_PER_TURN):
+            commit(root, {})
+    assert seen == {BOOK, GUIDE, TAKEOVER}
+
+
+def test_guards_always_run_and_other_tests_stop_when_the_time_is_up(root, pytester, monkeypatch):
+    guard = min(GUARDS)
+    module = f"def test_first(): pass\ndef test_second(): pass\ndef {guard}(): pass\n"
+    write(root, {BOOK: module, LEDGERS: module})
+    set_minutes(root, {BOOK: 1, GUIDE: 9, LEDGERS: 9, TAKEOVER: 9})
+    monkeypatch.setattr("selection.OVERTIME", 1e-9)
+    run(pytester, "--changed=main", "--minutes=2", "--guards")
+    assert {test: record["outcome"] for test, record in read_results(root).items()} == {
+        f"{BOOK}::test_first": "passed",
+        f"{BOOK}::test_second": "skipped",
+        f"{BOOK}::{guard}": "passed",
+        f"{LEDGERS}::{guard}": "passed",
+    }
 
 
 def test_shards_rotate_and_include_unmeasured_modules(root, pytester):
     set_minutes(root, {BOOK: 4, GUIDE: 6, LEDGERS: 9})
     assert ran(pytester, "--shard=1") == ran(pytester, "--shard=next") == [GUIDE, BOOK]
-    for _ in range(COMMITS_PER_SHARD):
+    for _ in range(COMMITS_PER_TURN):
         commit(root, {})
     assert ran(pytester, "--shard=2") == ran(pytester, "--shard=next") == [LEDGERS, TAKEOVER]
     assert "there is no shard '3': choose 1 to 2" in run(pytester, "--shard=3").stderr.str()
@@ -141,11 +171,12 @@ def test_every_module_of_this_suite_is_in_one_shard_of_limited_length():
     assert max(sum(map(costs.get, shard)) for shard in shards) < to_cpu_seconds(1.5 * SHARD_MINUTES)
 
 
-def test_an_xdist_worker_runs_the_shard_and_the_related_modules_longest_first(root, pytester):
+def test_an_xdist_worker_runs_the_shard_and_the_further_modules_longest_first(root, pytester):
     set_minutes(root, {BOOK: 4, GUIDE: 6, LEDGERS: 1, TAKEOVER: 9})
     write(root, {GUIDE: PASSES})
-    pytester.runpytest_subprocess(*PLUGINS, "-p", "xdist", "-n1", "--dist=loadfile", "--changed=main", "--shard=2")
-    assert list_recorded(root) == [TAKEOVER, GUIDE, LEDGERS]
+    options = ("--changed=main", "--minutes=10.3", "--shard=2")
+    pytester.runpytest_subprocess(*PLUGINS, "-p", "xdist", "-n1", "--dist=loadfile", *options)
+    assert list_recorded(root) == [TAKEOVER, GUIDE, BOOK, LEDGERS]
 
 
 def test_resuming_repeats_whole_modules_that_failed_or_did_not_run(root, pytester):
@@ -155,6 +186,39 @@ def test_resuming_repeats_whole_modules_that_failed_or_did_not_run(root, pyteste
     run(pytester, "--resume=HEAD~").assert_outcomes(passed=3, deselected=2)
     assert run(pytester, "--resume=HEAD~").ret == 0
     run(pytester, "--resume=HEAD").assert_outcomes(passed=2, deselected=3)
+
+
+def test_a_progress_file_counts_only_its_own_outcomes_from_the_present_files(root, pytester):
+    write(
+        root, {GUIDE: "import pytest\ndef test_it(): pytest.skip()", LEDGERS: "def test_it(): raise KeyboardInterrupt"}
+    )
+    options, path = ("--progress=build/own.jsonl", f"--resume={UNCHANGED}"), Path("build/own.jsonl")
+    run(pytester, TAKEOVER).assert_outcomes(passed=1)
+    pytester.runpytest_inprocess(*PLUGINS, *options, no_reraise_ctrlc=True).assert_outcomes(passed=1, skipped=1)
+    assert list_unfinished(Progress(root, path), UNCHANGED) == [LEDGERS, TAKEOVER]
+    run(pytester, *options, "--deselect", LEDGERS).assert_outcomes(passed=1, deselected=3)
+    write(root, {"plan.py": "# changed, but not committed"})
+    assert list_unfinished(Progress(root, path), UNCHANGED) == [BOOK, GUIDE, TAKEOVER]
+    assert list_unfinished(Progress(root, path), "HEAD") == []
+
+
+def test_the_release_checks_go_on_after_a_failure_and_repeat_only_what_is_left(root, monkeypatch, capsys):
+    script = '#!/bin/sh\nmkdir -p build; echo "$1" >> build/calls; [ "$1" != "$FAIL" ]\n'
+    commit(root, {"make": script})
+    (root / "make").chmod(0o755)
+    monkeypatch.setenv("MAKE", str(root / "make"))
+
+    def run_checks(failing="", since=UNCHANGED, seed="1"):
+        monkeypatch.setenv("FAIL", failing)
+        write(root, {"build/calls": ""})
+        return run_all(Checks(root, since, seed, "")), tuple((root / "build/calls").read_text().split())
+
+    assert run_checks(failing="flower") == (1, STEPS)
+    assert capsys.readouterr().out.rpartition("== left:")[2].split()[:2] == ["flower", "Run"]
+    assert run_checks() == (0, ("flower",))
+    commit(root, {"plan.py": "# changed"})
+    assert run_checks(since="HEAD~") == (0, ())
+    assert run_checks() == run_checks(seed="2") == (0, STEPS)
 
 
 def test_an_unknown_base_is_named(root, pytester):

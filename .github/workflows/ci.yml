@@ -4,19 +4,22 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * 0" # runs everything
+  workflow_dispatch: # so does this
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   ci:
     # This image has the sudo, conda, npm and Chromium that .ci/run uses.
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 45 || 360 }}
     env:
       PIP_NO_CACHE_DIR: "1"
       # Set this repository variable to PyTorch's CPU index, without which the emulated GPU tests cannot run.
@@ -38,9 +41,12 @@ jobs:
         run: sudo rm -f /usr/sbin/nginx /usr/local/bin/helm
       - name: Allow the user namespaces in which tests fill disks and slow down links
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - if: github.event_name == 'push' || github.event_name == 'pull_request'
+        run: .ci/run
         env:
           BASE: ${{ github.event.pull_request.base.sha }}
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: make test-all SEED=${{ github.run_number }}
       # A run samples the slow tests, so it may not have reached one that needs these.
       - name: Require every earlier release in the history
         run: PYTHONPATH=tests/support .venv/bin/python -c 'import release; [one.export() for one in release.RELEASES.values()]'

@@ -122,7 +122,6 @@ def test_a_mode_is_unknown_until_it_is_registered():
         make_plan(trial_mode.NAME)
 
 
-@pytest.mark.quick
 @each_mode
 async def test_the_model_equals_the_reference_and_no_upload_remains(tmp_path, trial, mode):
     async with Consortium(tmp_path) as made:

@@ -7,7 +7,18 @@ import pytest
 import yaml
 from release import ROOT, Release
 
-JOB = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())["jobs"]["ci"]
+WORKFLOW = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())
+JOB = WORKFLOW["jobs"]["ci"]
+
+
+def test_each_event_runs_one_command_and_the_schedule_runs_everything():
+    events = WORKFLOW[True]  # YAML reads the key "on" as a Boolean
+    commands = {
+        event: [step["run"].partition(" SEED")[0] for step in JOB["steps"] if f"'{event}'" in step.get("if", "")]
+        for event in events
+    }
+    assert commands["push"] == commands["pull_request"] == [".ci/run"]
+    assert commands["schedule"] == commands["workflow_dispatch"] == ["make test-all"]
 
 
 @pytest.mark.parametrize(

@@ -185,5 +185,5 @@ def test_the_page_works(reader, restarts):
 def test_the_page_lists_every_extra_for_users() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     listed = {name for cell in re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE) for name in cell.split("`")}
-    assert extras.keys() - {"dev", "bench", "docs"} <= listed
+    assert extras.keys() - {"test", "dev", "bench", "docs"} <= listed
     assert "dashboard" in blocks("bash")[0]

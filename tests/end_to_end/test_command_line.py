@@ -66,7 +66,6 @@ def test_help(path):
     assert lines[1] != "Options:", f"{path} has no description"
 
 
-@pytest.mark.quick
 async def test_a_whole_run(tmp_path):
     (tmp_path / "plan.toml").write_text(PLAN.format(count=2))
     write_model(tmp_path / "initial.safetensors", toy_model())

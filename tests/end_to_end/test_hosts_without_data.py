@@ -20,7 +20,6 @@ async def add_host(trial) -> SiteHome:
     return await enrolled(trial.local, "host", trial.operator, tasks={})
 
 
-@pytest.mark.quick
 async def test_a_host_is_not_asked_to_answer_a_query(tmp_path):
     async with query_trial(tmp_path, signed=False) as trial:
         host = await add_host(trial)

@@ -100,7 +100,7 @@ def test_the_operator_learns_why_a_plan_cannot_run(federation):
     policy.write_text(allowed)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_a_local_federation_starts_a_split_worker():
     tasks, plan = {site: make_task(part) for site, part in PARTS.items()}, make_plan(PLAIN)
     with pytest.raises(ConfigError, match="a process for each site"):

@@ -4,20 +4,26 @@ A test or module without a passing record keeps its entry, so partial runs are e
 """
 
 import math
+import re
 import statistics
 from collections import Counter, defaultdict
 
-from mutations import MUTATIONS
 from results import read_results
-from shards import SLOW, UNMEASURED_SECONDS
-from tiers import MIDDLE, find_tier, is_marked, read_table
+from sampling import CASES, is_sampled
+from shards import COLUMNS, MODULE_COSTS, read_costs
+from tiers import LISTED, NOT_QUICK, find_tier, is_marked, name_function, name_module
 
 # A function is quick if its cases take no more CPU time than this, on average and in total.
-CASE_SECONDS, FUNCTION_SECONDS = 0.2, 1.0
-WAITING_SECONDS = 2.0  # the same limit for the average case's elapsed time
-IMPORT_SECONDS, MIN_NEARBY = 15, 10  # for estimates
+CASE_SECONDS, FUNCTION_SECONDS = 0.05, 0.5
+WAITING_SECONDS = 0.5  # the same limit for the average case's elapsed time
 SERVICES = {"postgres", "seaweedfs"}  # fixtures
-GUARDS = {mutation.test for mutation in MUTATIONS.values()}
+# ``make test`` does not install these, so a module that imports one has no quick test.
+OTHER_LIBRARIES = re.compile(
+    r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|grimp|huggingface_hub|lifelines|lightning|'
+    r"matplotlib|mlflow|monai|nbclient|nbformat|obstore|onnx\w*|openpyxl|peft|PIL|playwright|psycopg|ray|statsmodels|"
+    r"tenseal|tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
+    re.MULTILINE,
+)
 
 
 def measure(items, records):
@@ -36,75 +42,77 @@ def measure(items, records):
     return costs
 
 
-def _group(items, separator):
+def _group(items, name):
     groups = defaultdict(list)
     for item in items:
-        groups[item.nodeid.partition(separator)[0]].append(item)
-    return sorted(groups.items())
+        groups[name(item)].append(item)
+    return dict(sorted(groups.items()))
 
 
-def _is_middle(cases, costs, records):
+def _is_costly(cases, costs, records):
     if any(SERVICES.intersection(records[case.nodeid]["fixtures"]) for case in cases):
         return True
-    if cases[0].originalname in GUARDS:
-        return False
     if sum(records[case.nodeid]["seconds"] for case in cases) > WAITING_SECONDS * len(cases):
         return True
     return sum(costs[case] for case in cases) > min(FUNCTION_SECONDS, CASE_SECONDS * len(cases))
 
 
-def list_middle(items, records, previous):
+def list_not_quick(items, records, previous):
+    """Yield each module without a quick test, and the expensive functions of the other modules."""
     costs = measure(items, records)
-    for function, cases in _group(items, "["):
-        measured = [case for case in cases if case in costs]
-        if not measured:
-            if function in previous:
-                yield function
-        elif _is_middle(measured, costs, records):
-            yield function
-
-
-def _estimate(tests, costs, samples):
-    """Estimate from other cases of the same function, or else from the nearest folder with enough slow tests."""
-    for folder in tests[0].path.parents:
-        nearby = [seconds for item, seconds in costs.items() if folder in item.path.parents]
-        if len(nearby) >= MIN_NEARBY:
-            break
-    else:
-        return UNMEASURED_SECONDS
-    total = IMPORT_SECONDS
-    for test in tests:
-        total += costs.get(test, statistics.fmean(samples.get(test.nodeid.partition("[")[0], nearby)))
-    return total
-
-
-def list_slow(items, records, previous):
-    """Yield a row for each module. It is marked as estimated until all of its tests have run without a failure."""
-    everything = measure(items, records)
-    samples = {function: [everything[case] for case in cases] for function, cases in _group(everything, "[")}
-    slow = [item for item in items if find_tier(item) == "slow"]
-    costs = measure(slow, records)
-    for module, tests in _group(slow, "::"):
-        measured = [costs[test] for test in tests if test in costs]
-        outcomes = {records.get(test.nodeid, {}).get("outcome") for test in tests}
-        if measured and outcomes <= {"passed", "skipped"}:
-            yield f"{module}\t{max(1, math.ceil(sum(measured)))}"
-        elif module in previous:
-            yield previous[module]
+    for module, tests in _group(items, name_module).items():
+        unmarked = [test for test in tests if find_tier(test) == "quick" and not is_marked(test, "quick")]
+        functions, costly = _group(unmarked, name_function), []
+        for function, cases in functions.items():
+            measured = [case for case in cases if case in costs]
+            if _is_costly(measured, costs, records) if measured else {function, module} & previous:
+                costly.append(function)
+        if len(costly) == len(functions) or OTHER_LIBRARIES.search(tests[0].path.read_text()):
+            yield module
         else:
-            yield f"{module}\t{math.ceil(_estimate(tests, costs, samples))}\testimated"
+            yield from costly
+
+
+def _estimate(tests, records, previous):
+    """Return the cost of each of a module's tests in one tier, and whether a whole function is unmeasured.
+
+    A case costs the mean of its function. Unmeasured functions divide what is left of the previous total.
+    """
+    measured, costs = measure(tests, records), {}
+    for cases in _group(tests, name_function).values():
+        if known := [measured[case] for case in cases if case in measured]:
+            costs |= dict.fromkeys(cases, statistics.fmean(known))
+    unknown = [test for test in tests if test not in costs]
+    rest = max(previous - sum(costs.values()), CASE_SECONDS * len(unknown))
+    return costs | {test: rest / len(unknown) for test in unknown}, bool(unknown)
+
+
+def list_module_costs(items, records, listed, previous):
+    for module, tests in _group(items, name_module).items():
+        tiers, totals, is_guess = _group(tests, lambda test: find_tier(test, listed)), Counter(), False
+        for tier in tiers.keys() - {"quick"}:
+            costs, has_unknown = _estimate(tiers[tier], records, previous[tier].get(module, 0))
+            totals[tier], is_guess = sum(costs.values()), is_guess or has_unknown
+            if tier == "slow":
+                for cases in _group(costs, name_function).values():
+                    share = min(1, CASES / len(cases)) if is_sampled(cases[0]) else 1
+                    totals["sampled"] += share * sum(map(costs.get, cases))
+        if totals:
+            seconds = [max(1, math.ceil(round(totals[column], 3))) if column in totals else 0 for column in COLUMNS]
+            yield "\t".join([module, *map(str, seconds), *["estimated"] * is_guess])
 
 
 def _write_table(path, title, lines):
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join([f"# {title} Written by make test-costs.", *lines, ""]))
 
 
 def pytest_collection_finish(session):
     if session.testsfailed:  # a module that cannot be imported would lose its entries
         return
-    root = session.config.rootpath
-    records = read_results(root)
-    others = [item for item in session.items if find_tier(item) != "slow" and not is_marked(item, "quick")]
-    _write_table(root / MIDDLE, "The middle tier.", list_middle(others, records, set(read_table(root / MIDDLE))))
-    rows = {row.partition("\t")[0]: row for row in read_table(root / SLOW)}
-    _write_table(root / SLOW, "CPU seconds of each module's slow tests.", list_slow(session.items, records, rows))
+    root, items = session.config.rootpath, session.items
+    records, previous = read_results(root), {tier: read_costs(root, tier) for tier in ("middle", "slow")}
+    listed = list(list_not_quick(items, records, session.config.stash[LISTED]))
+    _write_table(root / NOT_QUICK, "Modules and functions outside the quick tier.", listed)
+    rows = list_module_costs(items, records, set(listed), previous)
+    _write_table(root / MODULE_COSTS, f"CPU seconds of each module: {', '.join(COLUMNS)}.", rows)

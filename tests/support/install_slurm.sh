@@ -21,7 +21,7 @@ as_root=()
 [ "$(id -u)" = 0 ] || as_root=(sudo)
 if ! has apt-get || ! "${as_root[@]}" true; then
     echo "The Slurm tests need ${packages[*]}, and installing them needs apt-get and root or sudo." >&2
-    echo "Install them yourself, or run 'make test test-middle test-slow flower', which skips those tests." >&2
+    echo "Install them yourself, or run 'make test-tiers', which skips those tests." >&2
     exit 2
 fi
 

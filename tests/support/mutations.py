@@ -4,24 +4,30 @@
 and tests are found by name, so they can move without a change here.
 """
 
+import argparse
 import ast
 import os
+import queue
 import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from xml.etree import ElementTree
 
 import fork_server
 from changes import git
+from progress import Progress
 
 ROOT = Path(__file__).resolve().parents[2]
 # Imported once for all runs of pytest. foedus is not among them, because each run must import its own fault.
 LIBRARIES = ("dp_accounting", "grpc", "opacus", "pandas", "pydantic", "torch._dynamo")
 NOT_SOURCE = ("benchmarks", "build", "deploy", "dist", "docs", "tests")
+PROGRESS = Path("build/progress/mutations.jsonl")
 
 
 @dataclass(frozen=True)
@@ -1396,6 +1402,7 @@ MUTATIONS = {
         "redact_error", "test_why_it_ended_is_for_the_site_s_log_alone", "type(error).__name__", "repr(error)"
     ),
 }
+GUARDS = {mutation.test for mutation in MUTATIONS.values()}
 
 
 class Outdated(Exception):
@@ -1485,33 +1492,63 @@ def _run_tests(copy, arguments):
     return failed, done
 
 
-def main(names):
-    if unknown := sorted(set(names) - set(MUTATIONS)):
-        sys.exit(f"unknown mutations {unknown}; choose from {', '.join(MUTATIONS)}")
-    chosen = {name: MUTATIONS[name] for name in names or MUTATIONS}
-    missed = []
+def _try_fault(copies, mutation, test):
+    """Run a mutation's test with its fault, in a copy that no other fault is using."""
+    copy = copies.get()
+    try:
+        path, text = mutate(ROOT, mutation)
+        target = copy / path.relative_to(ROOT)
+        target.write_text(text)
+        failed, done = _run_tests(copy, ["--exitfirst", test])
+        shutil.copy2(path, target)
+    finally:
+        copies.put(copy)
+    return failed, done
+
+
+def try_faults(chosen, jobs):
+    """Yield the name of each mutation, and whether its test notices it."""
+    tests = {name: find_test(ROOT, mutation) for name, mutation in chosen.items()}
     os.environ["PYTHONSAFEPATH"] = "1"
     if sys.platform == "linux":
         fork_server.install(LIBRARIES)
-    with tempfile.TemporaryDirectory(prefix="foedus-mutations-") as folder:
-        copy = _copy_checkout(Path(folder))
-        tests = {name: find_test(copy, mutation) for name, mutation in chosen.items()}
-        _, control = _run_tests(copy, sorted(set(tests.values())))
-        if control.returncode != 0:
-            sys.exit(f"{control.stdout}{control.stderr}\nThe tests must pass without any fault.")
-        for name, mutation in chosen.items():
-            path, text = mutate(copy, mutation)
-            original = path.read_text()
-            path.write_text(text)
-            failed, done = _run_tests(copy, ["--exitfirst", tests[name]])
-            path.write_text(original)
-            print(f"{'caught' if failed else 'MISSED'}  {name}  {tests[name]}", flush=True)
-            if not failed:
-                missed.append(name)
-                print(done.stdout[-2000:], done.stderr[-2000:], flush=True)
-    print(f"{len(chosen) - len(missed)} of {len(chosen)} faults were caught")
-    return 1 if missed else 0
+    with tempfile.TemporaryDirectory(prefix="foedus-mutations-") as folder, ThreadPoolExecutor(jobs) as pool:
+        distinct = sorted(set(tests.values()))
+        shares = [distinct[job::jobs] for job in range(min(jobs, len(distinct)))]
+        folders = [_copy_checkout(Path(folder, str(job))) for job in range(len(shares))]
+        for _, control in pool.map(_run_tests, folders, shares):
+            if control.returncode != 0:
+                sys.exit(f"{control.stdout}{control.stderr}\nThe tests must pass without any fault.")
+        copies = queue.SimpleQueue()
+        for copy in folders:
+            copies.put(copy)
+        outcomes = pool.map(partial(_try_fault, copies), chosen.values(), tests.values())
+        with closing(outcomes):  # cancels the remaining faults after an interrupt
+            for name, (failed, done) in zip(chosen, outcomes, strict=True):
+                print(f"{'caught' if failed else 'MISSED'}  {name}  {tests[name]}", flush=True)
+                if not failed:
+                    print(done.stdout[-2000:], done.stderr[-2000:], flush=True)
+                yield name, failed
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", help="the mutations to try (default: all)")
+    parser.add_argument("--jobs", type=int, default=min(4, os.cpu_count() or 1))
+    parser.add_argument("--resume", metavar="COMMIT", help="leave out the faults caught at this commit or later")
+    options = parser.parse_args()
+    if unknown := sorted(set(options.names) - set(MUTATIONS)):
+        sys.exit(f"unknown mutations {unknown}; choose from {', '.join(MUTATIONS)}")
+    progress, names = Progress(ROOT, PROGRESS), set(options.names or MUTATIONS)
+    caught = names & progress.list_done(options.resume) if options.resume else set()
+    chosen = {name: mutation for name, mutation in MUTATIONS.items() if name in names - caught}
+    for name, is_caught in try_faults(chosen, options.jobs):
+        progress.add(name, "passed" if is_caught else "failed")
+        if is_caught:
+            caught.add(name)
+    print(f"{len(caught)} of {len(names)} faults were caught")
+    return 0 if caught == names else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

@@ -4,7 +4,6 @@ The CPU time includes the processes that the test started. That of a fixture whi
 because other tests share it. ``costs.py`` derives the tiers and shards from these records.
 """
 
-import json
 import os
 import time
 from contextlib import suppress
@@ -12,21 +11,19 @@ from pathlib import Path
 
 import psutil
 import pytest
-from changes import GitError, git
+from changes import GitError
+from progress import Progress, read_records
+from tiers import keep_only, name_module
 
 RESULTS = Path("build/test-results.jsonl")
-PASSED = pytest.StashKey[list]()
+DONE = pytest.StashKey[list]()
+# A skip counts only in a file of its own, since another run may have skipped a test for lack of a service.
+DONE_IN_OWN_FILE = ("passed", "skipped")
 
 
 def read_results(root):
     """Return the latest record of each test, by node ID."""
-    records = {}
-    with suppress(FileNotFoundError), (root / RESULTS).open() as file:
-        for line in file:
-            with suppress(json.JSONDecodeError):  # a killed run may leave half a line
-                record = json.loads(line)
-                records[record["test"]] = record
-    return records
+    return read_records(root / RESULTS)
 
 
 def _list_descendants(pid):
@@ -51,51 +48,58 @@ def read_cpu_seconds():
 
 def pytest_addoption(parser):
     parser.addoption("--resume", metavar="COMMIT", help="leave out the modules that passed at this commit or later")
+    parser.addoption("--progress", metavar="FILE", type=Path, help="also record outcomes here, and resume from here")
 
 
 def pytest_configure(config):
-    config.pluginmanager.register(Recorder(config.rootpath))
+    own = config.getoption("progress")
+    files = [Progress(config.rootpath, path) for path in (RESULTS, own) if path]
+    config.pluginmanager.register(Recorder(files))
+    since = config.getoption("resume")
     if hasattr(config, "workerinput"):  # xdist requires all workers to select the same tests
-        config.stash[PASSED] = config.workerinput["passed"]
+        config.stash[DONE] = config.workerinput["done"]
+    elif since is None:
+        config.stash[DONE] = []
     else:
-        config.stash[PASSED] = _list_passed(config.rootpath, config.getoption("resume"))
+        try:
+            config.stash[DONE] = list(files[-1].list_done(since, DONE_IN_OWN_FILE if own else ("passed",)))
+        except GitError as error:
+            raise pytest.UsageError(f"cannot resume from {since!r}: {error}. Name a commit, such as HEAD.") from None
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node):
-    node.workerinput["passed"] = node.config.stash[PASSED]
+    node.workerinput["done"] = node.config.stash[DONE]
 
 
-def _list_passed(root, since):
-    if since is None:
-        return []
-    try:
-        commits = {*git(root, "rev-list", "-1", since), *git(root, "rev-list", f"{since}..HEAD")}
-    except GitError as error:
-        raise pytest.UsageError(f"cannot resume from {since!r}: {error}. Name a commit, such as HEAD.") from None
-    recent = [record for record in read_results(root).values() if record["commit"] in commits]
-    return [record["test"] for record in recent if record["outcome"] == "passed"]
-
-
-@pytest.hookimpl(trylast=True)  # after the tier, -k and -m have been applied
+@pytest.hookimpl(trylast=True)  # after the tier, the sample, -k and -m have been applied
 def pytest_collection_modifyitems(config, items):
-    passed = set(config.stash[PASSED])
-    unfinished = {item.path for item in items if item.nodeid not in passed}
-    config.hook.pytest_deselected(items=[item for item in items if item.path not in unfinished])
-    items[:] = [item for item in items if item.path in unfinished]
+    if own := config.getoption("progress"):
+        selected = config.rootpath / own.with_suffix(".selected")
+        selected.parent.mkdir(parents=True, exist_ok=True)
+        selected.write_text("".join(f"{item.nodeid}\n" for item in items))
+    done = set(config.stash[DONE])
+    unfinished = {name_module(item) for item in items if item.nodeid not in done}
+    keep_only(config, items, [item for item in items if name_module(item) in unfinished])
+
+
+def list_unfinished(progress, since):
+    """Return the modules that a run with ``--progress`` has left, or None if it has not collected its tests yet."""
+    selected = progress.path.with_suffix(".selected")
+    if not selected.exists():
+        return None
+    left = set(selected.read_text().splitlines()) - progress.list_done(since, DONE_IN_OWN_FILE)
+    return sorted({test.partition("::")[0] for test in left})
 
 
 def pytest_sessionfinish(session):
-    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.config.stash[PASSED]:
+    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.config.stash[DONE]:
         session.exitstatus = pytest.ExitCode.OK
 
 
 class Recorder:
-    def __init__(self, root):
-        self.path, self.commit = root / RESULTS, None
-        with suppress(GitError, FileNotFoundError):  # a source archive has no history
-            [self.commit] = git(root, "rev-parse", "HEAD")
-        self.outcome, self.fixtures, self.cpu_seconds = "passed", {}, None
+    def __init__(self, files):
+        self.files, self.outcome, self.fixtures, self.cpu_seconds = files, "passed", {}, None
 
     @pytest.hookimpl(wrapper=True)
     def pytest_fixture_setup(self, fixturedef):
@@ -119,15 +123,11 @@ class Recorder:
         result = yield
         self.cpu_seconds = read_cpu_seconds()
         shared = [name for name, fixture in used.items() if fixture.scope != "function"]
-        record = {
-            "test": item.nodeid,
-            "commit": self.commit,
-            "outcome": self.outcome,
+        costs = {
             "seconds": round(time.monotonic() - started, 3),
             "cpu_seconds": round(max(0, self.cpu_seconds - before - sum(self.fixtures.values())), 3),
             "fixtures": {name: self.fixtures.get(name, 0) for name in shared},
         }
-        self.path.parent.mkdir(exist_ok=True)
-        with self.path.open("a") as file:
-            file.write(json.dumps(record) + "\n")
+        for file in self.files:
+            file.add(item.nodeid, self.outcome, **costs)
         return result

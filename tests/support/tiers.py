@@ -1,16 +1,20 @@
 """Pytest plugin that divides the suite into a quick, a middle and a slow tier.
 
 A test is slow if it is marked ``slow``. ``sample`` exempts a test of a slow module. With case ids, it exempts those
-cases of a sweep and makes all others slow. Of the remaining tests, ``MIDDLE`` lists the expensive ones (see
-``costs.py``), and the rest are quick. ``quick`` overrides all of this, for a test or for the named cases.
+cases of a sweep and makes all others slow. Of the remaining tests, those that are marked ``middle`` or listed in
+``NOT_QUICK`` (see ``costs.py``) form the middle tier, and the rest are quick. ``quick`` overrides all of this, for a
+test or for the named cases.
 """
 
+import os
 from pathlib import Path
 
 import pytest
 
-MIDDLE = Path("tests/costs/middle.txt")
+NOT_QUICK = Path("tests/costs/not_quick.txt")  # test functions, and whole modules
 TIERS = ("quick", "middle", "slow")
+
+LISTED = pytest.StashKey[set]()
 
 
 def pytest_addoption(parser):
@@ -21,6 +25,8 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "slow: an exhaustive sweep or a long run")
     config.addinivalue_line("markers", "sample(*ids): keep this test, or only these cases of it, out of the slow tier")
     config.addinivalue_line("markers", "quick(*ids): run this test, or these cases, in the quick tier despite the cost")
+    config.addinivalue_line("markers", "middle: needs a library or program that make test does not install")
+    config.stash[LISTED] = set(read_table(config.rootpath / NOT_QUICK))
 
 
 def read_table(path):
@@ -37,7 +43,15 @@ def is_marked(item, name):
     return not marker.args or item.callspec.id in marker.args
 
 
-def find_tier(item, middle=()):
+def name_module(item):
+    return item.nodeid.partition("::")[0]
+
+
+def name_function(item):
+    return item.nodeid.partition("[")[0]
+
+
+def find_tier(item, listed=()):
     if is_marked(item, "quick"):
         return "quick"
     if item.get_closest_marker("sample"):
@@ -45,9 +59,24 @@ def find_tier(item, middle=()):
             return "slow"
     elif item.get_closest_marker("slow"):
         return "slow"
-    if item.nodeid.partition("[")[0] in middle:
+    if item.get_closest_marker("middle") or name_module(item) in listed or name_function(item) in listed:
         return "middle"
     return "quick"
+
+
+def keep_only(config, items, kept):
+    kept = set(kept)
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import a module without quick tests for the quick tier. Its libraries may not be installed."""
+    if config.getoption("tier") != ["quick"]:
+        return None
+    if os.path.relpath(collection_path, config.rootpath) not in config.stash[LISTED]:
+        return None
+    return "mark.quick" not in collection_path.read_text() or None  # False would override --ignore
 
 
 @pytest.hookimpl(wrapper=True)
@@ -66,7 +95,4 @@ def pytest_pycollect_makeitem(collector, name):
 
 def pytest_collection_modifyitems(config, items):
     tiers = config.getoption("tier") or TIERS
-    middle = set(read_table(config.rootpath / MIDDLE))
-    selected = {item for item in items if find_tier(item, middle) in tiers}
-    config.hook.pytest_deselected(items=[item for item in items if item not in selected])
-    items[:] = [item for item in items if item in selected]
+    keep_only(config, items, [item for item in items if find_tier(item, config.stash[LISTED]) in tiers])

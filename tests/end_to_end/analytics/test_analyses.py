@@ -50,7 +50,6 @@ async def wait_until(condition):
         await asyncio.sleep(0.01)
 
 
-@pytest.mark.quick
 async def test_three_sites_equal_the_pooled_analysis(tmp_path):
     async with analysis_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
         results = await analyse_query(trial.local.operator(), make_query(LOGISTIC, LINEAR))

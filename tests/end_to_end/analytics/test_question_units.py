@@ -35,7 +35,6 @@ def write_weights(home: SiteHome, header: str, value: float) -> None:
     home.policy.write_text(policy + TABLE + entry)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("kind", ["skellam", "discrete-gaussian"])
 def test_flags_survive_the_noise_and_cost_nothing(kind: str) -> None:
     plain = asked(HISTOGRAM, noise={"kind": kind, "multiplier": 2}, records_per_person=100)

@@ -69,7 +69,7 @@ def test_fedprox_with_a_cluster_site_as_contributor_and_member(tmp_path):
     assert relative_error(change, reference(mu, (0, 2, 3))) > 0.02
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_three_strict_sites_run_with_dp_sgd_and_are_charged_once(tmp_path):
     steps, batch_size, noise_multiplier = 4, 16, 1.5
     with LocalFederation(tmp_path) as federation:
