@@ -89,9 +89,9 @@ def test_the_quick_tier_does_not_import_a_listed_module_unless_it_marks_a_quick_
 def test_a_sample_keeps_a_few_cases_of_slow_sweeps_but_all_that_guard_state_or_privacy(pytester):
     sweep = "@pytest.mark.parametrize('n', range(9))\ndef {}(n): pass\n"
     slow = "import pytest\npytestmark = pytest.mark.slow\n"
-    guard, marked = min(GUARDS), "@pytest.mark.exhaustive\n" + sweep.format("test_marked")
+    guard = min(GUARDS)
     pytester.makepyfile(
-        test_a=slow + "".join(map(sweep.format, ["test_one", "test_two", guard])) + marked + "def test_plain(): pass",
+        test_a=slow + "".join(map(sweep.format, ["test_one", "test_two", guard])) + "def test_plain(): pass",
         test_b="import pytest\n" + sweep.format("test_fast"),
         **{"tests/compatibility/test_c": slow + sweep.format("test_stored")},
     )
@@ -103,7 +103,7 @@ def test_a_sample_keeps_a_few_cases_of_slow_sweeps_but_all_that_guard_state_or_p
         return cases
 
     first = draw(0)
-    whole = dict.fromkeys([guard, "test_marked", "test_fast", "test_stored"], 9)
+    whole = dict.fromkeys([guard, "test_fast", "test_stored"], 9)
     assert {name: len(cases) for name, cases in first.items()} == whole | {
         "test_one": 2,
         "test_two": 2,

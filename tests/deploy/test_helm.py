@@ -17,6 +17,8 @@ from foedus.server.config import ServerConfig
 from foedus.simulations.local import FOEDUS
 from services import find_program, reserve_port
 
+pytestmark = pytest.mark.middle
+
 CHART = Path(__file__).resolve().parents[2] / "deploy" / "helm" / "foedus"
 REQUIRED = {
     "federation": "hospitals",

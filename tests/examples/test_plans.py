@@ -27,7 +27,7 @@ from foedus.privacy.analytics.steps import fit_to_sites
 from foedus.privacy.committee import limits
 from foedus.server.coordinators.analytics.descriptor import count_required_sites
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.middle  # the text demos import peft
 
 RULES = sorted({"robust", *list_rules()})
 TEMPLATE_FILES = [

@@ -19,9 +19,9 @@ WAITING_SECONDS = 0.5  # the same limit for the average case's elapsed time
 SERVICES = {"postgres", "seaweedfs"}  # fixtures
 # ``make test`` does not install these, so a module that imports one has no quick test.
 OTHER_LIBRARIES = re.compile(
-    r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|grimp|huggingface_hub|lifelines|lightning|'
-    r"matplotlib|mlflow|monai|nbclient|nbformat|obstore|onnx\w*|openpyxl|peft|PIL|playwright|psycopg|ray|statsmodels|"
-    r"tenseal|tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
+    r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|grimp|huggingface\w*|lifelines|lightning|'
+    r"matplotlib|mlflow|monai|nbclient|nbformat|obstore|onnx\w*|openpyxl|peft|PIL|playwright|ray|statsmodels|"
+    r"tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
     re.MULTILINE,
 )
 
@@ -113,6 +113,8 @@ def pytest_collection_finish(session):
     root, items = session.config.rootpath, session.items
     records, previous = read_results(root), {tier: read_costs(root, tier) for tier in ("middle", "slow")}
     listed = list(list_not_quick(items, records, session.config.stash[LISTED]))
+    skipped = previous["slow"].keys() - set(map(name_module, items))  # on import, for lack of a library
+    listed = sorted([*listed, *skipped])
     _write_table(root / NOT_QUICK, "Modules and functions outside the quick tier.", listed)
     rows = list_module_costs(items, records, set(listed), previous)
     _write_table(root / MODULE_COSTS, f"CPU seconds of each module: {', '.join(COLUMNS)}.", rows)

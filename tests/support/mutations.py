@@ -1498,9 +1498,10 @@ def _try_fault(copies, mutation, test):
     try:
         path, text = mutate(ROOT, mutation)
         target = copy / path.relative_to(ROOT)
+        original = target.read_text()
         target.write_text(text)
         failed, done = _run_tests(copy, ["--exitfirst", test])
-        shutil.copy2(path, target)
+        target.write_text(original)
     finally:
         copies.put(copy)
     return failed, done

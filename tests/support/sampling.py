@@ -10,9 +10,19 @@ CASES = 2
 # Stored state and privacy accounting: every case runs.
 NEVER_SAMPLED = (
     "tests/compatibility/",
+    "tests/client_sdk/cluster/state/",
+    "tests/client_sdk/dpsgd/test_sensitivity.py",
     "tests/client_sdk/ledger/",
+    "tests/client_sdk/policy/",
     "tests/client_sdk/storage/",
+    "tests/end_to_end/objects/",
+    "tests/end_to_end/site/test_site_state.py",
+    "tests/end_to_end/test_restored_runs.py",
+    "tests/models/",
     "tests/privacy/accounting/",
+    "tests/privacy/committee/mpc/test_mpc_formats.py",
+    "tests/privacy/committee/mpc/test_mpc_protocol_1.py",
+    "tests/privacy/mechanisms/",
     "tests/server/hosting/",
     "tests/server/storage/",
 )
@@ -22,12 +32,8 @@ def pytest_addoption(parser):
     parser.addoption("--sample", metavar="SEED", help=f"run {CASES} cases of each slow sweep, chosen by this text")
 
 
-def pytest_configure(config):
-    config.addinivalue_line("markers", "exhaustive: --sample keeps every case")
-
-
 def is_sampled(item):
-    if item.nodeid.startswith(NEVER_SAMPLED) or item.get_closest_marker("exhaustive"):
+    if item.nodeid.startswith(NEVER_SAMPLED):
         return False
     return find_tier(item) == "slow" and hasattr(item, "callspec") and item.originalname not in GUARDS
 
