@@ -15,7 +15,8 @@ from foedus.cli import root
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import Task, TrainingJob, job_seed
 from foedus.errors import ConfigError
-from foedus.examples.heart.attacker import ATTACKS
+from foedus.examples.heart import logistic
+from foedus.examples.heart.attacker import ATTACKS, flipping
 from foedus.examples.heart.attacker import task_for as attacker_for
 from foedus.examples.heart.baseline import evaluate_model, heart_plan
 from foedus.examples.heart.coordinated import switch_coordinator
@@ -44,6 +45,15 @@ def trained(task: Task, received: Model | None = None, site: str = "s") -> Any:
 
 def cosine(a_D: Any, b_D: Any) -> float:
     return float(a_D @ b_D / np.linalg.norm(a_D) / np.linalg.norm(b_D))
+
+
+def test_a_flipping_site_sends_its_honest_update_reversed_and_scaled() -> None:
+    patients = split_patients("hungary", 0)
+    received = logistic.logistic_task(*patients, SCALING).initial(0)
+    _, honest_D = trained(logistic.task_for(hospital="hungary", part=0), received)
+    _, sent_D = trained(flipping(hospital="hungary", part=0), received)
+    assert honest_D.any()
+    np.testing.assert_allclose(sent_D, -10 * honest_D, atol=1e-5)
 
 
 @pytest.mark.sample("alie", "ipm")

@@ -48,6 +48,69 @@ class Mutation:
 
 
 MUTATIONS = {
+    "groups-omit-sites": Mutation(
+        "groups.group_sizes", "test_sums_of_every_group", "size + (index < remainder)", "size"
+    ),
+    "groups-ignore-colluders": Mutation(
+        "_require_groups", "test_policy_assumes_worst_case_colluders_per_group", "policy.require_sum(group)", "pass"
+    ),
+    "groups-fail-together": Mutation(
+        "GroupServer.close",
+        "test_a_dealer_whose_shares_do_not_open_costs_its_group_and_is_named",
+        "self.lost[index] = to_rejection(error)",
+        "raise",
+    ),
+    "groups-mask-another-update-after-restart": Mutation(
+        "masking.mask",
+        "test_a_restarted_site_masks_only_the_same_update_for_its_group",
+        "digest != state.masked_digest",
+        "False",
+    ),
+    "sketch-sums-unselected-updates": Mutation(
+        "SharingServer._select",
+        "test_the_sum_of_the_selected_is_exact_and_everybody_is_judged",
+        "masked = weights if",
+        "masked = candidates.sites if",
+    ),
+    "sketch-sums-too-few": Mutation(
+        "share_phases._handle_selection",
+        "test_a_selection_that_does_not_hide_an_update_is_refused",
+        "require_effective_size(",
+        "(",
+    ),
+    "sketch-not-compared-with-sum": Mutation(
+        "unmask_selected",
+        "test_a_poisoned_update_behind_an_honest_sketch_is_found_out_and_the_round_lost",
+        "raise _mismatch_error(count)",
+        "pass",
+    ),
+    "sketch-lost-after-restart": Mutation(
+        "share_sketch",
+        "test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked",
+        "Step(state, sharing.deal)",
+        "Step(state)",
+    ),
+    "shares-ignore-weights": Mutation(
+        "stream_sum_share",
+        "test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_of_weights",
+        "weights[site]",
+        "1",
+    ),
+    "shares-reveal-a-second-sum": Mutation(
+        "share_phases._handle_key_list",
+        "test_site_refuses_retry_after_acknowledging_a_selection",
+        "require_single_unmasking(",
+        "(",
+    ),
+    "shares-without-norm-proof": Mutation(
+        "_check_dealers",
+        "test_two_colluders_that_wrap_around_are_refused_by_the_proof",
+        "if dealing.width:",
+        "if False:",
+    ),
+    "shares-change-after-restart": Mutation(
+        "require_same_deal", "test_what_cannot_be_made_again_as_it_was_signed_does_not_leave"
+    ),
     "expressions-without-consent": Mutation(
         "QueryPolicy._check_expressions",
         "test_exact_expressions_need_consent_and_allowed_inputs",

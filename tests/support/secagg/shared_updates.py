@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-from dense_reference import degree_answers, hidden_blocks, product_answers
-from foedus.privacy.secagg.frozen.sharing.dealer_checks import compute_mask_checks
+from dense_reference import degree_answers, hidden_blocks
 from foedus.privacy.secagg.frozen.sharing.field import Elements, Stream, from_integers
-from foedus.privacy.secagg.frozen.sharing.gram import pair_count
 from foedus.privacy.secagg.frozen.sharing.norm_proof import compute_norm_checks, decompose_bits, project_rows
 from foedus.privacy.secagg.frozen.sharing.packing import (
     Packing,
@@ -20,9 +18,7 @@ from foedus.privacy.secagg.frozen.sharing.packing import (
     deal,
     deal_degree_masks,
     deal_vanishing_masks,
-    deal_zero_sum_masks,
 )
-from foedus.privacy.secagg.frozen.sharing.sums import sum_shares
 from hypothesis import strategies as st
 
 
@@ -43,19 +39,16 @@ def packings(draw: st.DrawFn) -> Packing:
 
 @dataclass(slots=True)
 class Dealt:
-    """Everything dealt in a round, by dealer and holder: N dealers, as many holders, T + 1 + D dealers of masks."""
+    """Everything dealt in a round, by dealer and holder."""
 
     packing: Packing
     blocks: list[Elements]
     shares_NHL: Elements
     degree_NH: Elements
     vanishing_NH: Elements
-    masks_ZHA: Elements
-    hiding_ZH: Elements
     bits_NHB: Elements
     width: int = 0
     challenge: str = "challenge"
-    lies: dict[int, int] = field(default_factory=dict)  # by holder: added to every answer
 
     @property
     def dealers(self) -> int:
@@ -73,22 +66,9 @@ class Dealt:
             self.bits_NHB = np.zeros((self.dealers, self.packing.holders, bits_KB.shape[1]), np.uint64)
         self.bits_NHB[dealer] = deal(self.packing, append_random_rows(self.packing, bits_KB, os.urandom))
 
-    def products(self, holders: Iterable[int]) -> Elements:
-        return self._answers(
-            [product_answers(self.shares_NHL[:, j], self.masks_ZHA[:, j]) for j in holders], list(holders)
-        )
-
     def degrees(self, holders: Iterable[int]) -> Elements:
         columns = (self.shares_NHL, self.bits_NHB, self.degree_NH)
-        return self._answers(
-            [degree_answers(*(dealt[:, j] for dealt in columns), stream("rho")) for j in holders], list(holders)
-        )
-
-    def masks(self, holders: Iterable[int]) -> Elements:
-        return self._answers(
-            [compute_mask_checks(self.masks_ZHA[:, j], self.hiding_ZH[:, j], stream("rho")) for j in holders],
-            list(holders),
-        )
+        return np.array([degree_answers(*(dealt[:, j] for dealt in columns), stream("rho")) for j in holders])
 
     def shortness(self, holders: Iterable[int]) -> Elements:
         answers = []
@@ -97,29 +77,19 @@ class Dealt:
             answers.append(
                 compute_norm_checks(projected, self.bits_NHB[:, j], self.vanishing_NH[:, j], self.width, stream("rho"))
             )
-        return self._answers(answers, list(holders))
-
-    def sums(self, holders: Iterable[int], weights: Sequence[int]) -> Elements:
-        return self._answers([sum_shares(self.shares_NHL[:, j], np.array(weights)) for j in holders], list(holders))
-
-    def _answers(self, honest: list[Elements], holders: list[int]) -> Elements:
-        lies = np.array([self.lies.get(holder, 0) for holder in holders], np.uint64)
-        return (np.array(honest) + lies[:, None]) % np.uint64(2**61 - 1)
+        return np.array(answers)
 
 
 def dealt(packing: Packing, updates: np.ndarray | list[Elements]) -> Dealt:
-    """Every holder deals one update, of int64 or of field elements; the first T + 1 + D deal the masks."""
+    """Every holder deals one update, of int64 or of field elements."""
     vectors = [update if update.dtype == np.uint64 else from_integers(update) for update in updates]
-    n, pairs = len(vectors), pair_count(len(vectors))
+    n = len(vectors)
     blocks = [hidden_blocks(packing, vector, os.urandom) for vector in vectors]
-    makers = range(packing.colluders + 1 + packing.dropouts)
     return Dealt(
         packing,
         blocks,
         np.array([deal(packing, rows) for rows in blocks]),
         deal_degree_masks(packing, n, os.urandom).T.copy(),
         deal_vanishing_masks(packing, n, os.urandom).T.copy(),
-        np.array([deal_zero_sum_masks(packing, pairs, os.urandom) for _ in makers]),
-        deal_zero_sum_masks(packing, len(makers), os.urandom).T.copy(),
         np.zeros((n, packing.holders, 0), np.uint64),
     )

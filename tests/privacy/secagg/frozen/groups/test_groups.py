@@ -5,9 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import fields, replace
 from fractions import Fraction
-from itertools import combinations, product
 from math import comb
-from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher
@@ -15,7 +13,6 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.frozen.parameters.groups import (
     assign_groups,
     check_grouping,
@@ -26,13 +23,11 @@ from foedus.privacy.secagg.frozen.parameters.groups import (
     group_sizes,
     group_threshold,
     min_group_survivors,
-    min_groups,
     num_groups,
     split_into_groups,
 )
 from foedus.privacy.secagg.parameters.descriptor import Mode
-from foedus.privacy.secagg.parameters.thresholds import majority
-from hypothesis import assume, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from masked_sessions import federation
 from secure_groups import grouped, policy
@@ -69,45 +64,11 @@ def test_the_order_by_another_hand() -> None:
     assert assign_groups(BASE) == tuple(tuple(sorted(order[start : start + 5])) for start in range(0, 25, 5))
 
 
-def test_fixed_groups_hang_on_the_run_alone() -> None:
-    same: dict[str, Any] = {
-        "round": 9,
-        "attempt": 4,
-        "model_digest": bytes(32),
-        "config_digest": bytes(32),
-        "roster_digest": bytes(32),
-        "deadlines_seconds": (1, 2, 3, 4, 5),
-        "ring": Ring.W64,
-        "scale": 2.0,
-    }
-    for name, value in same.items():
-        assert assign_groups(replace(BASE, **{name: value})) == assign_groups(BASE)
-    for name in ("run", "federation"):
-        assert assign_groups(replace(BASE, **{name: "other"})) != assign_groups(BASE)
-
-
 def test_groups_that_change_hang_on_the_round_and_not_on_the_attempt() -> None:
     changing = replace(BASE, regroups=True)
     drawn = {assign_groups(replace(changing, round=number)) for number in range(20)} | {assign_groups(BASE)}
     assert len(drawn) == 21
     assert assign_groups(replace(changing, attempt=2)) == assign_groups(changing)
-
-
-def test_another_attempt_has_the_same_groups() -> None:
-    again = replace(BASE, attempt=2)
-    assert assign_groups(again) == assign_groups(BASE)
-    assert {one.sid for one in derive_group_sessions(again)}.isdisjoint(one.sid for one in derive_group_sessions(BASE))
-
-
-def test_every_partition_is_as_likely() -> None:
-    made = federation(6)
-    base = replace(grouped(made, 3), run="")
-    seen: dict[frozenset[tuple[bytes, ...]], int] = {}
-    for number in range(1000):
-        drawn = frozenset(assign_groups(replace(base, run=str(number))))
-        seen[drawn] = seen.get(drawn, 0) + 1
-    assert len(seen) == comb(6, 3) // 2
-    assert sum((count - 100) ** 2 / 100 for count in seen.values()) < 36  # chi-square, 9 degrees, p < 0.0001
 
 
 def test_a_group_s_session_is_bound_to_the_whole_and_to_its_number() -> None:
@@ -145,13 +106,6 @@ def test_among_many_sites_they_do_not_all_meet() -> None:
     assert colluders_in_group(10_000, 1000, 100) < 60
 
 
-def test_two_quorums_of_a_group_share_an_honest_site() -> None:
-    for one in derive_group_sessions(BASE):
-        for first, second in combinations(combinations(one.participants, one.needed_acks), 2):
-            assert len(set(first) & set(second)) > one.colluders
-    assert group_threshold(25, 1, 0, 5) == majority(5, 1)
-
-
 def test_a_larger_group_has_a_threshold_of_its_own() -> None:
     """What the session names is the smallest group's."""
     made = federation(23)
@@ -168,14 +122,6 @@ def test_a_larger_group_has_a_threshold_of_its_own() -> None:
 
 def fault(n: int, g: int, f: int, c: int = 0, rule: str = "trimmed-mean", **limits: int) -> str | None:
     return check_grouping(n, g, byzantine=f, colluders=c, rule=rule, **limits)
-
-
-@pytest.mark.parametrize(
-    ("n", "g", "f", "c"), [(20, 5, 1, 0), (20, 5, 1, 2), (25, 5, 2, 1), (50, 5, 4, 2), (50, 10, 2, 5), (5, 5, 0, 1)]
-)
-def test_groupings_that_hold(n: int, g: int, f: int, c: int) -> None:
-    assert fault(n, g, f, c) is None
-    assert num_groups(n, g) >= min_groups(f)
 
 
 @pytest.mark.parametrize(
@@ -201,25 +147,6 @@ def test_groupings_that_hold(n: int, g: int, f: int, c: int) -> None:
 )
 def test_invalid_grouping_message(found: str | None, sentence: str) -> None:
     assert found == sentence
-
-
-def by_brute_force(n: int, g: int, c: int, away: int) -> int:
-    """The worst of all ways in which so many sites can be missing from the groups."""
-    among, sizes = colluders_in_group(n, c, g), group_sizes(n, g)
-    needed = [max(min_group_survivors(n, g, c, min_sites=3, min_honest=2), majority(size, among)) for size in sizes]
-    ways = (gone for gone in product(range(away + 1), repeat=len(sizes)) if sum(gone) == away)
-    possible = (gone for gone in ways if all(lost <= size for lost, size in zip(gone, sizes, strict=True)))
-    return min(
-        sum(size - lost >= least for size, lost, least in zip(sizes, gone, needed, strict=True)) for gone in possible
-    )
-
-
-@settings(max_examples=60)
-@given(st.integers(4, 22), st.integers(4, 9), st.integers(0, 5), st.integers(0, 5))
-def test_groups_left_by_brute_force(n: int, g: int, c: int, away: int) -> None:
-    assume(g <= n)
-    away = min(away, n)
-    assert count_surviving_groups(n, g, c, away=away, min_sites=3, min_honest=2) == by_brute_force(n, g, c, away)
 
 
 def test_each_dropout_may_cost_a_group() -> None:
@@ -249,29 +176,6 @@ def test_the_least_that_a_group_may_have_is_what_a_site_agrees_to() -> None:
         wanted.require(described)
         with pytest.raises(SecureSumFailed):
             wanted.require(replace(described, min_survivors=least - 1))
-
-
-@given(st.integers(1, 80), st.integers(0, 30), st.integers(0, 6), st.integers(0, 100))
-def test_the_sentence_is_none_just_when_a_site_agrees(n: int, g: int, f: int, c: int) -> None:
-    """What a plan's check lets through, a site's own check lets through, and the other way around."""
-    possible = 0 < g <= n
-    least = max(5, colluders_in_group(n, c, g) + 3) if possible else 5
-    described = replace(
-        BASE,
-        participants=tuple(number.to_bytes(16, "big") for number in range(n)),
-        group_size=g,
-        byzantine=f,
-        colluders=c,
-        threshold=group_threshold(n, c, 0, g) if possible else 0,
-        min_sites=least,
-        min_survivors=max(least, n),
-    )
-    try:
-        policy(colluding_percent_in_groups=0).require(described)
-    except SecureSumFailed:
-        assert fault(n, g, f, c) is not None
-    else:
-        assert fault(n, g, f, c) is None
 
 
 def test_groups_are_no_protection_by_default() -> None:

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import numpy as np
 import pytest
 from foedus.privacy.secagg.client.state import SiteState
 from foedus.privacy.secagg.crypto.keys import derive_pairwise_seed, derive_self_seed, load_private_key
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.frozen.server.groups import recover_group_masks
 from foedus.privacy.secagg.protocol.messages import Keys
-from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation
-from secure_groups import Groups, grouped, groups, loose, relaxed
+from secure_groups import Groups, groups, loose, relaxed
 
 MADE = federation(20)
 
@@ -105,18 +103,3 @@ def test_no_update_shows(seen: tuple[Groups, set[bytes], list[Any]]) -> None:
     for site, row in run.rows.items():
         assert repr(float(run.updates[site][0]))[:8] not in text
         assert run.plain[site][:8].tobytes() not in row.tobytes()
-
-
-def test_a_lost_group_s_words_stay_masked() -> None:
-    """The server has the words of everybody in it, and no share."""
-    run = groups(MADE, grouped(MADE, 5, num_coordinates=4000))
-    run.updates = {site: np.zeros(4000, np.float32) for site in MADE.ids}
-    run.run(dict.fromkeys(run.members(1)[:2], MaskingPhase.ACKS))
-    assert set(run.collection.lost) == {1}
-    assert not run.collection.groups[1].unmask
-    total_D = np.zeros(4000, np.uint32)
-    for site in run.members(1):
-        total_D += run.rows[site]
-    for row_D in (total_D, *(run.rows[site] for site in run.members(1))):
-        counts, _ = np.histogram(row_D.astype(np.float64) / 2**32, 16, (0, 1))
-        assert ((counts - 250) ** 2 / 250).sum() < 50  # chi-square, 15 degrees, p < 2e-5

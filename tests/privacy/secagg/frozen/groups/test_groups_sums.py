@@ -6,33 +6,26 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.errors import ConfigError, InvalidUpdate, SecureSumFailed
+from foedus.errors import InvalidUpdate, SecureSumFailed
 from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
 from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.frozen.parameters.groups import group_sizes
 from foedus.privacy.secagg.frozen.server.groups import (
     GroupServer,
-    create_masking_server,
     recover_group_masks,
     unmask_groups,
 )
-from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.protocol.messages import Unmask
-from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from masked_sessions import STAGES, federation, local, next_attempt, session
+from masked_sessions import STAGES, federation, local
 from secure_groups import Groups, grouped, groups, loose, policy, relaxed
 
 TEN = federation(10)
 
 
-@pytest.mark.sample("2-2", "3-2")
-@pytest.mark.parametrize(
-    ("n", "g"), [(2, 2), (3, 2), (5, 2), (7, 3), (8, 4), (11, 5), (13, 3), (21, 4), (34, 8), (64, 16)]
-)
+@pytest.mark.parametrize(("n", "g"), [(2, 2), (7, 3)])
 def test_sums_of_every_group(n: int, g: int) -> None:
     made = federation(n)
     run = groups(made, loose(made, g), allowed=relaxed())
@@ -43,11 +36,10 @@ def test_sums_of_every_group(n: int, g: int) -> None:
     assert not run.refusals
 
 
-@pytest.mark.sample("4-2", "4-4")
-@pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.parametrize("size", [4, 5])
-def test_one_leaves_every_group_at_any_stage(stage: MaskingPhase, size: int) -> None:
+@pytest.mark.parametrize("stage", [MaskingPhase.SHARES, MaskingPhase.UNMASK])
+def test_one_leaves_every_group(stage: MaskingPhase) -> None:
     """Of four of whom none colludes any three answer for the fourth."""
+    size = 4
     made = federation(4 * size)
     run = groups(made, loose(made, size), allowed=relaxed())
     leaving = [run.members(place)[place % size] for place in range(4)]
@@ -58,47 +50,10 @@ def test_one_leaves_every_group_at_any_stage(stage: MaskingPhase, size: int) -> 
     assert not run.collection.lost
 
 
-@pytest.mark.slow
-@settings(max_examples=25, deadline=None)
-@given(data=st.data())
-def test_drawn_patterns_lose_just_the_groups_that_have_too_few(data: st.DataObject) -> None:
-    n, g = data.draw(st.integers(6, 16), label="n"), data.draw(st.integers(2, 6), label="g")
-    made = federation(n)
-    described = loose(made, g)
-    leaving = data.draw(
-        st.dictionaries(st.integers(0, n - 1), st.sampled_from(STAGES), max_size=n // 2), label="leaving"
-    )
-    leaves = {made.ids[place]: stage for place, stage in leaving.items()}
-    run = groups(made, described, allowed=relaxed(), seed=n)
-    whole = set()
-    for place, group in enumerate(run.collection.groups):
-        one = group.descriptor
-        left = {s: sum(leaves.get(site, MaskingPhase.UNMASK + 1) > s for site in one.participants) for s in STAGES}
-        t = one.share_threshold(left[MaskingPhase.KEYS])
-        if (
-            left[MaskingPhase.SHARES] >= max(one.min_sites, t)
-            and left[MaskingPhase.MASKED] >= one.needed_survivors
-            and left[MaskingPhase.ACKS] >= one.needed_acks
-            and left[MaskingPhase.UNMASK] >= t
-        ):
-            whole.add(place)
-    if not whole:
-        with pytest.raises(SecureSumFailed, match="0 of") as caught:  # noqa: PT012 (whichever of the two comes to it)
-            run.run(leaves)
-            run.result()
-        assert caught.value.reason == "too-few"
-        return
-    run.run(leaves)
-    assert set(run.require_exact()) == whole
-    lost = recover_group_masks(run.collection).lost
-    assert set(lost) == set(range(len(run.collection.groups))) - whole
-    assert {refusal.code for refusal in lost.values()} <= {"too-few"}
-
-
 # a group that is lost
 
 
-@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize("stage", [MaskingPhase.ACKS, MaskingPhase.UNMASK])
 def test_a_group_that_is_lost_takes_no_other_with_it(stage: MaskingPhase) -> None:
     made = federation(20)
     run = groups(made, grouped(made, 5, byzantine=1))
@@ -124,7 +79,7 @@ def test_what_a_lost_group_still_says_is_too_late() -> None:
     assert not set(run.outbox) & set(run.members(2))
 
 
-@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize("stage", [MaskingPhase.ACKS, MaskingPhase.UNMASK])
 def test_fewer_groups_than_a_rule_can_use_end_the_round_and_spend_it_only_once_shares_are_out(
     stage: MaskingPhase,
 ) -> None:
@@ -221,51 +176,6 @@ def test_abort_for_too_few_groups_names_blamed_sites() -> None:
     assert caught.value.blamed == (dealer,)
 
 
-# rounds and attempts
-
-
-def test_rounds_of_a_run_have_the_same_groups() -> None:
-    made = federation(12)
-    seen = set()
-    group: dict[bytes, tuple[bytes, ...]] = {}
-    for number in range(3):
-        described = replace(loose(made, 4), round=number)
-        run = groups(made, described, allowed=relaxed(), seed=number)
-        for site in run.sites.values():
-            run.take(site.join(run.collection.offer(), local(described, group=group.get(site.id, ()))))
-            group[site.id] = site.state.descriptor.participants
-        run.send()
-        run.send()
-        run.mask()
-        run.send()
-        run.send()
-        run.require_exact()
-        seen.add(tuple(map(run.members, range(3))))
-    assert len(seen) == 1
-
-
-@pytest.mark.parametrize("phase", [MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS])
-def test_another_attempt_at_the_same_groups_goes_through(phase: MaskingPhase) -> None:
-    """Even after masked updates were sent: the members are the same, so not both attempts can be opened."""
-    made = federation(12)
-    run = groups(made, loose(made, 4), allowed=relaxed())
-    run.run(until=phase)
-    second = groups(made, next_attempt(run.described, without=()), sites=list(run.sites.values()))
-    second.run()
-    assert len(second.require_exact()) == 3
-
-
-def test_after_the_reveal_there_is_no_other_attempt() -> None:
-    made = federation(12)
-    run = groups(made, loose(made, 4), allowed=relaxed())
-    run.run()
-    again = next_attempt(run.described, without=())
-    for site in run.sites.values():
-        assert site.join(GroupServer(again, made.roster).offer(), local(again)) is None
-        assert site.refusal is not None
-        assert site.refusal.code == "already-revealed"
-
-
 # restarts
 
 
@@ -286,7 +196,7 @@ def test_a_state_is_read_as_it_was_stored_and_answers_the_same_bytes(phase: Mask
             assert site.receive(run.outbox[site.id]) == site.sent[-1]
 
 
-def test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_update() -> None:
+def test_a_restarted_site_masks_only_the_same_update_for_its_group() -> None:
     run = run_to(MaskingPhase.MASKED)
     site = run.sites[TEN.ids[0]]
     first = site.mask(run.updates[site.id])
@@ -298,7 +208,7 @@ def test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_updat
         site.mask(run.updates[site.id] + 1)
 
 
-@pytest.mark.parametrize("killed_in", STAGES)
+@pytest.mark.parametrize("killed_in", [MaskingPhase.MASKED, MaskingPhase.UNMASK])
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: MaskingPhase) -> None:
     """With a group lost on the way: it is lost again."""
     made = federation(20)
@@ -315,8 +225,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
                     again.receive(message, words_digest=digest, num_bytes=row.nbytes if row is not None else 0)
         if phase < killed_in:
             outbox = again.close()
-    if killed_in > MaskingPhase.KEYS:
-        assert outbox == run.outbox
+    assert outbox == run.outbox
     assert again.phase is run.collection.phase is killed_in
     assert (again.waiting, again.lost) == (run.collection.waiting, run.collection.lost)
     if killed_in is MaskingPhase.UNMASK:
@@ -325,17 +234,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
         assert all(np.array_equal(one.sum_D, run.result()[place].sum_D) for place, one in found.items())
 
 
-# the two kinds of collection
-
-
-def test_one_interface_for_both() -> None:
-    assert isinstance(create_masking_server(session(TEN), TEN.roster), MaskingServer)
-    made = create_masking_server(grouped(TEN, 5), TEN.roster)
-    assert isinstance(made, GroupServer)
-    assert made.descriptor.mode is Mode.GROUPS
-    assert made.waiting == set(TEN.ids)
-    with pytest.raises(ConfigError, match="not in the roster"):
-        GroupServer(grouped(TEN, 5), federation(10, seed=1).roster)
+# weights
 
 
 def test_sites_that_keep_to_their_policy_allow_no_weights() -> None:

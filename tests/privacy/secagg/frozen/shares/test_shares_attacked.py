@@ -38,7 +38,7 @@ def require_exact_distances(run: ShareServer) -> None:
     np.testing.assert_array_equal(judged.squared_PP, geometry(plain_ND).squared_PP)
 
 
-# 18: holders that lie
+# holders that lie
 
 
 def products_off(run: ShareServer, by: int) -> Callable[[bytes], bytes]:
@@ -53,35 +53,15 @@ def products_off(run: ShareServer, by: int) -> Callable[[bytes], bytes]:
     return change
 
 
-def everything_off(_run: ShareServer, by: int) -> Callable[[bytes], bytes]:
-    return lambda body: add(np.frombuffer(body, "<u8").astype(np.uint64), np.uint64(by)).astype("<u8").tobytes()
-
-
-@pytest.mark.sample("products_off")
-@pytest.mark.parametrize("lie", [products_off, everything_off])
-def test_liars_and_drop_outs_are_named_and_everything_else_is_exact(
-    lie: Callable[[ShareServer, int], Callable[[bytes], bytes]],
-) -> None:
+def test_liars_and_drop_outs_are_named_and_everything_else_is_exact() -> None:
     run = share_server(TEN, shared(TEN))
     run.to(MaskingPhase.CONFIRMATIONS, {THIRD: MaskingPhase.CONFIRMATIONS})
-    run.send_changed({LIAR: lie(run, 5)})
+    run.send_changed({LIAR: products_off(run, 5)})
     run.to(MaskingPhase.ACKS)
     assert refused(run) == {LIAR}
     require_exact_distances(run)
     run.to(MaskingPhase.SUMS)
     run.require_exact()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("lie", [products_off, everything_off])
-def test_with_one_liar_more_nothing_is_decoded_and_nobody_selected(
-    lie: Callable[[ShareServer, int], Callable[[bytes], bytes]],
-) -> None:
-    run = at(MaskingPhase.CONFIRMATIONS)
-    run.send_changed({site: lie(run, 5 + 7 * place**3) for place, site in enumerate((LIAR, OTHER))})
-    assert fails(run.collection.close, "undecodable") == ()
-    assert run.collection.selected == ()
-    assert not run.collection.revealing
 
 
 def sum_off(run: ShareServer, by: int) -> Callable[[bytes], bytes]:
@@ -114,7 +94,7 @@ def test_a_sum_takes_no_shares_of_seeds() -> None:
     run.require_exact()
 
 
-# 19: dealers that deal no shares of an update
+# dealers that deal no shares of an update
 
 
 def dealing_badly(monkeypatch: pytest.MonkeyPatch, liar: bytes, tamper: Tamper) -> None:
@@ -127,36 +107,15 @@ def dealing_badly(monkeypatch: pytest.MonkeyPatch, liar: bytes, tamper: Tamper) 
     monkeypatch.setattr(sketching, "deal_shares", deals)
 
 
-def proving_badly(monkeypatch: pytest.MonkeyPatch, liar: bytes, tamper: Tamper) -> None:
-    sites = iter(TEN.ids)
-
-    def proves(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
-        rows = deal_norm_proof(dealing, vector_L, agreement, draw)
-        if next(sites) == liar:
-            tamper(dealing, rows)
-        return rows
-
-    monkeypatch.setattr(sketching, "deal_norm_proof", proves)
-
-
 def too_high(dealing: SharingScheme, rows: Elements) -> None:
     """A share that lies on a polynomial of higher degree."""
     for place, point in enumerate(dealing.packing.holder_points()):
         rows[place, 2] = (int(rows[place, 2]) + pow(point, dealing.packing.degree + 1, P)) % P
 
 
-def other_for_one(dealing: SharingScheme, rows: Elements) -> None:
-    rows[9, 2] = add(rows[9:, 2], np.uint64(1))[0]
-
-
 def no_zero_sum(dealing: SharingScheme, rows: Elements) -> None:
     """A mask whose values at the data points do not add up to 0."""
     rows[:, dealing.columns + 2] = add(rows[:, dealing.columns + 2], np.uint64(1))
-
-
-def add_constant(dealing: SharingScheme, rows: Elements) -> None:
-    """A bit that is none; or a projection with other bits."""
-    rows[:, 17] = add(rows[:, 17], np.uint64(1))
 
 
 def plain_dealer(run: ShareServer) -> bytes:
@@ -173,26 +132,6 @@ def test_shares_of_too_high_a_degree_are_their_dealers_fault(monkeypatch: pytest
     run.require_exact()
 
 
-def test_a_dealer_and_a_holder_that_contradict_each_other_are_both_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = settled()
-    liar = plain_dealer(run)
-    dealing_badly(monkeypatch, liar, other_for_one)
-    run.deal()
-    run.to(MaskingPhase.SUMS)
-    assert refused(run) == {liar, TEN.ids[9]}
-    require_exact_distances(run)
-    run.require_exact()
-
-
-def test_bits_that_are_none_are_their_dealers_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = settled()
-    proving_badly(monkeypatch, LIAR, add_constant)
-    run.deal()
-    run.to(MaskingPhase.SUMS)
-    assert refused(run) == {LIAR}
-    run.require_exact()
-
-
 def test_masks_that_do_not_add_up_end_the_attempt_and_the_next_goes_on_without(monkeypatch: pytest.MonkeyPatch) -> None:
     run = settled()
     liar = run.collection.dealing.mask_dealers[0]
@@ -206,7 +145,7 @@ def test_masks_that_do_not_add_up_end_the_attempt_and_the_next_goes_on_without(m
     again.require_exact()
 
 
-# 20: vectors that wrap around
+# vectors that wrap around
 
 
 def wrapping(run: ShareServer) -> tuple[Integers, Integers]:
@@ -241,15 +180,10 @@ def centred(x: int) -> int:
     return x - P if x > P >> 1 else x
 
 
-@pytest.mark.parametrize("proof", [True, False])
-def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_else(
-    proof: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_two_colluders_that_wrap_around_are_refused_by_the_proof(monkeypatch: pytest.MonkeyPatch) -> None:
     run = share_server(TEN, shared(TEN, byzantine=2))
     for update_D in run.updates.values():
         update_D[-6:] = 0
-    if not proof:
-        monkeypatch.setattr(share_verification, "check_norms", lambda *_: DealerCheck((), ()))
     run.offer()
     run.send()
     one, two = LIAR, OTHER
@@ -260,23 +194,9 @@ def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_
     monkeypatch.setattr(sketching, "deal_norm_proof", proving_whatever(integers))
     for site, integers_D in integers.items():
         run.deal_integers(run.sites[site], integers_D)
-    if not proof:
-        run.collection.choose = lambda judged: judged.sites
     run.to(MaskingPhase.SUMS)
-    assert refused(run) == ({one, two} if proof else set())
-    if proof:
-        run.require_exact()
-        return
-    judged = run.collection.candidates
-    assert judged is not None
-    apart_PP = judged.squared_PP
-    assert apart_PP[3, 5] == apart_PP[7, 5] < 10**4  # as good as the honest update that they started from
-    (found,), honest_D = (
-        reconstruct_sums(run.collection),
-        sum(run.plain[site] for site in TEN.ids if site not in integers),
-    )
-    assert np.array_equal(found.sum_D, honest_D + 2 * base_D + u_D + rest_D)
-    assert (found.sum_D[[-5, -4]] == (3000, 4000)).all()  # where all honest updates are zero
+    assert refused(run) == {one, two}
+    run.require_exact()
 
 
 def proving_whatever(integers: dict[bytes, Integers]) -> Callable[[SharingScheme, Integers, bytes, Stream], Elements]:

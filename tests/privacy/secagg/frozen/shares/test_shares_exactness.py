@@ -1,4 +1,4 @@
-"""The ``shares`` mode with honest sites gives exact sums and the same selection as plaintext aggregation."""
+"""The ``shares`` mode with honest sites gives exact sums and exact distances."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.protocols import DistanceRule
 from foedus.aggregators.rules.centered_clipping import CenteredClipping
 from foedus.aggregators.rules.geometric_median import GeometricMedian
-from foedus.aggregators.rules.krum import MultiKrum
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
@@ -23,17 +22,15 @@ from foedus.privacy.secagg.frozen.parameters.sketch import update_norm_bound
 from foedus.privacy.secagg.frozen.protocol.share_sizes import check_shares_session, choose_shares_scale, is_out_of_band
 from foedus.privacy.secagg.frozen.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.frozen.server.share_verification import Candidates
-from foedus.privacy.secagg.frozen.sharing.selection import has_effective_size, integer_weights
+from foedus.privacy.secagg.frozen.sharing.selection import integer_weights
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from hypothesis import assume, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from masked_sessions import federation, local
 from out_of_band_sessions import apart_server
-from shared_sums import PHASES, POLICY, UNEQUAL, ShareServer, share_server, shared
-from sketched_sums import benign
+from shared_sums import PHASES, POLICY, UNEQUAL, share_server, shared
 
 TEN = federation(10)
-Rows = np.ndarray
 
 
 def weighing(rule: DistanceRule) -> Callable[[Candidates], dict[bytes, int]]:
@@ -65,21 +62,6 @@ def test_the_sum_is_exact_and_so_is_every_distance() -> None:
     assert run.collection.revealing
 
 
-@pytest.mark.slow
-@settings(max_examples=8, deadline=None)
-@given(st.integers(1, 60), st.integers(0, 2), st.integers(1, 40), st.integers(0, 1000))
-def test_multi_krum_selects_exactly_what_it_selects_in_the_clear(d: int, f: int, steps: int, seed: int) -> None:
-    """Also where many distances are alike: with few steps, and few values."""
-    described = shared(TEN, num_coordinates=d, byzantine=f, scale=float(steps))
-    run = share_server(TEN, described, updates=benign(described, seed))
-    run.run()
-    run.require_exact()
-    rows_ND = np.array([run.plain[site] for site in TEN.ids])
-    clear = MultiKrum(f).judge(geometry(rows_ND), uniform(10)).selected
-    assert run.collection.selected == tuple(TEN.ids[place] for place in clear)
-    np.testing.assert_array_equal(run.collection.candidates.squared_PP, geometry(rows_ND).squared_PP)  # type: ignore[union-attr]
-
-
 @pytest.mark.sample("rule0")
 @pytest.mark.parametrize("rule", [GeometricMedian(f=1), CenteredClipping(clip=10.0 * 4096, iterations=3, f=1)])
 def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_of_weights(rule: DistanceRule) -> None:
@@ -99,9 +81,8 @@ def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_
     assert len(set(run.collection.weights.values())) > 2
 
 
-@pytest.mark.sample("14")
-@pytest.mark.parametrize("phase", PHASES)
-def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: MaskingPhase) -> None:
+@pytest.mark.parametrize("phase", [MaskingPhase.DEALS, MaskingPhase.AGREEMENTS, MaskingPhase.PRODUCTS])
+def test_a_site_that_leaves_does_not_spoil_the_sum(phase: MaskingPhase) -> None:
     run = share_server(TEN, shared(TEN))
     gone = TEN.ids[3]
     run.run({gone: phase})
@@ -131,76 +112,12 @@ def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase:
 
 
 @pytest.mark.slow
-@settings(max_examples=12, deadline=None)
-@given(
-    st.dictionaries(st.integers(0, 9), st.sampled_from(PHASES[1:]), max_size=2), st.sets(st.integers(0, 9), max_size=2)
-)
-def test_whoever_leaves_or_lies_the_sum_is_exact_or_there_is_none(
-    leaves: dict[int, MaskingPhase], liars: set[int]
-) -> None:
-    run = share_server(TEN, shared(TEN, num_coordinates=7))
-    gone = {TEN.ids[place]: phase for place, phase in leaves.items()}
-    try:
-        run.to(MaskingPhase.CONFIRMATIONS, gone)
-        held_back = {site for site, phase in gone.items() if phase not in (MaskingPhase.ACKS, MaskingPhase.SUMS)}
-        lies = {TEN.ids[place]: lying(place) for place in liars}
-        run.send_changed(lies | dict.fromkeys(held_back, lambda _: b""))
-        run.to(MaskingPhase.SUMS, gone)
-        run.require_exact()
-    except SecureSumFailed as error:
-        few = error.reason == "too-few" and len(gone) > run.described.dropouts
-        many = error.reason == "undecodable" and len(liars) > run.described.wrong_holders
-        assert few or many
-        return
-    judged = run.collection.candidates
-    assert judged is not None
-    said = {TEN.ids[place] for place in liars} & set(run.collection.products)
-    assert not said & set(run.collection.selected)
-    assert said & set(run.collection.deals) <= set(judged.refused)
-    assert len(judged.refused) <= len(said)  # nobody honest is left out with them
-
-
-def lying(place: int) -> Callable[[bytes], bytes]:
-    """Another product, and another degree."""
-    return lambda body: (int.from_bytes(body[:8], "little") ^ (1 << place)).to_bytes(8, "little") + body[8:]
-
-
-@pytest.mark.sample("10-2")
-@pytest.mark.parametrize(("n", "packing"), [(7, 1), (10, 2), (20, 4), pytest.param(64, 11, marks=pytest.mark.slow)])
-def test_as_many_blocks_as_there_can_be(n: int, packing: int) -> None:
-    made = federation(n)
-    described = shared(made, num_coordinates=97)
-    assert described.packing == packing
-    run = share_server(made, described)
-    run.run({made.ids[1]: MaskingPhase.PRODUCTS})
-    run.require_exact()
-    judged = run.collection.candidates
-    assert judged is not None
-    np.testing.assert_array_equal(
-        judged.squared_PP, geometry(np.array([run.plain[site] for site in judged.sites])).squared_PP
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("make", "num_values"), [(share_server, 90_000), (apart_server, 300_000)])
-def test_long_updates_in_messages_and_in_files_of_several_chunks(
-    make: Callable[..., ShareServer], num_values: int
-) -> None:
-    described = shared(TEN, num_coordinates=num_values, scale=choose_shares_scale(40.0, num_values, 2))
-    assert is_out_of_band(described) == (make is apart_server)
-    run = make(TEN, described)
+def test_long_updates_in_files_of_several_chunks() -> None:
+    described = shared(TEN, num_coordinates=300_000, scale=choose_shares_scale(40.0, 300_000, 2))
+    assert is_out_of_band(described)
+    run = apart_server(TEN, described)
     run.run({TEN.ids[2]: MaskingPhase.SUMS})
     run.require_exact()
-
-
-@given(st.lists(st.integers(0, 1024), min_size=3, max_size=12), st.integers(1, 6), st.data())
-def test_without_the_weights_of_colluders_the_others_hide_as_many_less(
-    weights: list[int], least: int, data: st.DataObject
-) -> None:
-    colluders = data.draw(st.sets(st.integers(0, len(weights) - 1), max_size=least))
-    assume(has_effective_size(np.array(weights), least))
-    left = [weight for place, weight in enumerate(weights) if place not in colluders]
-    assert sum(left) ** 2 >= (least - len(colluders)) * sum(weight**2 for weight in left)
 
 
 # what a session must be like

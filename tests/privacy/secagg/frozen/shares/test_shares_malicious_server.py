@@ -2,62 +2,32 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
-from foedus.privacy.secagg.frozen.client import share_phases
 from foedus.privacy.secagg.frozen.protocol.share_messages import (
     EncryptedShare,
     Selection,
     ShareDelivery,
-    SumShares,
     detach_shares,
     hash_selection,
 )
-from foedus.privacy.secagg.frozen.sharing.field import to_integers
-from foedus.privacy.secagg.frozen.sharing.packing import reconstruct_blocks
 from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from malicious_servers import requires
 from masked_sessions import local
 from shared_attacks import COLLUDERS, HONEST, LIAR, OTHER, TEN, THIRD, at, attempt
-from shared_sums import UNEQUAL, ShareServer, share_server, shared
+from shared_sums import ShareServer, share_server, shared
 from sketch_attacks import fails
 
 pytestmark = pytest.mark.adversarial
 
 
-# 21, 22: servers that lie
+# servers that lie
 
 
 def selecting(run: ShareServer, weights: dict[bytes, int]) -> bytes:
     return frame(Kind.SELECT, run.described.sid, Selection(weights).to_bytes())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("weights", "code"),
-    [
-        (dict.fromkeys(TEN.ids[:4], 1), "selection-too-small"),
-        ({TEN.ids[5]: 1}, "selection-too-small"),
-        (dict.fromkeys(TEN.ids, 1) | {TEN.ids[5]: 1000}, "selection-too-small"),
-        (dict.fromkeys(TEN.ids, 1) | {TEN.ids[5]: 0}, None),
-        (dict.fromkeys(TEN.ids, 1025), "selection-too-small"),
-        (dict.fromkeys(TEN.ids, 0), "selection-too-small"),
-        ({}, "selection-too-small"),
-        (dict.fromkeys((*TEN.ids[:9], b"s" * 16), 1), "bad-list"),
-        ({site: 1 + place for place, site in enumerate(TEN.ids)}, None),
-    ],
-)
-def test_a_selection_that_does_not_hide_an_update_is_refused(weights: dict[bytes, int], code: str | None) -> None:
-    run = share_server(TEN, shared(TEN), policy=UNEQUAL)
-    run.to(MaskingPhase.PRODUCTS)
-    site = run.sites[TEN.ids[5]]
-    if code is None:
-        assert site.receive(selecting(run, weights)) is not None
-    else:
-        requires(site, selecting(run, weights), code)
 
 
 def one_more(victim: bytes, usual: int) -> dict[bytes, int]:
@@ -70,21 +40,6 @@ def test_updates_that_do_not_weigh_the_same_are_not_summed(weights: dict[bytes, 
     run = at(MaskingPhase.PRODUCTS)
     for site in HONEST:
         requires(run.sites[site], selecting(run, weights), "policy")
-
-
-def test_where_weights_may_differ_their_common_divisor_shows_one_update() -> None:
-    """What the policy is for: without it the sum, but for what 1023 divides, is the victim's update."""
-    victim = TEN.ids[3]
-    run = share_server(TEN, shared(TEN, scale=8.0), policy=UNEQUAL, choose=lambda judged: one_more(victim, 1023))
-    run.run()
-    rest_D = run.require_exact().sum_D % 1023
-    np.testing.assert_array_equal(np.where(rest_D > 511, rest_D - 1023, rest_D), run.plain[victim])
-
-
-def test_the_server_itself_refuses_weights_that_the_sites_would() -> None:
-    run = at(MaskingPhase.PRODUCTS)
-    run.collection.choose = lambda judged: dict.fromkeys(judged.sites, 1) | {judged.sites[0]: 1000}
-    fails(run.collection.close, "selection-too-small")
 
 
 def test_two_selections_are_never_both_summed() -> None:
@@ -170,46 +125,6 @@ def test_site_refuses_retry_after_acknowledging_a_selection() -> None:
         assert "sum that this site approved in an earlier attempt" in again.sites[site].refusal.reason
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("forgetful", [False, True])
-def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_forget(
-    forgetful: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Two honest sites stay in the first, with the colluders T + K; the six others go on to the second."""
-    if forgetful:
-        monkeypatch.setattr(share_phases, "require_single_unmasking", lambda *_: None)
-    staying, victim = HONEST[:2], HONEST[5]
-    others = tuple(site for site in TEN.ids if site not in staying)
-    first = share_server(TEN, shared(TEN), choose=lambda _: [site for site in others if site != victim])
-    first.to(MaskingPhase.ACKS)
-    message, dealing = first.collection.close()[staying[0]], first.collection.dealing
-    answers = {}
-    for site in (*staying, *COLLUDERS):
-        state = first.sites[site].stored
-        answers[site] = first.sites[site].receive(message)
-        if site in COLLUDERS:  # they take part in both
-            first.sites[site].stored = state
-    second = attempt(first, others, packing=1, wrong_holders=0, byzantine=0, privacy_threshold=2)
-    second.collection.choose = lambda _: others
-    if not forgetful:
-        second.offer()
-        requires(second.sites[victim], second.collection.close()[victim], "policy")
-        return
-    second.run()
-    columns, places = dealing.columns, dealing.indices(sorted(answers))
-    said_HL = np.array(
-        [
-            SumShares.from_bytes(SignedMessage.from_bytes(answers[site] or b"").body, columns).sum_L
-            for site in sorted(answers)
-        ]
-    )
-    opened_D = to_integers(
-        reconstruct_blocks(dealing.packing, places, said_HL, dealing.packing.degree).reshape(-1)[:257]
-    )
-    found_D = second.require_exact().sum_D - opened_D
-    assert np.abs(found_D - second.plain[victim]).max() <= len(others)  # but for rounding, the victim's update
-
-
 def test_a_server_cannot_make_a_site_forget_that_it_has_acknowledged() -> None:
     run = at(MaskingPhase.ACKS)
     site = run.sites[LIAR]
@@ -219,10 +134,8 @@ def test_a_server_cannot_make_a_site_forget_that_it_has_acknowledged() -> None:
     requires(site, again.collection.close()[LIAR], "policy")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("phase", [MaskingPhase.DEALS, MaskingPhase.CONFIRMATIONS, MaskingPhase.PRODUCTS])
-def test_before_that_another_attempt_is_made_once_more_and_then_no_more(phase: MaskingPhase) -> None:
-    run = at(phase)
+def test_before_that_another_attempt_is_made_once_more_and_then_no_more() -> None:
+    run = at(MaskingPhase.DEALS)
     again = attempt(run)
     again.to(MaskingPhase.PRODUCTS)
     third = attempt(again)

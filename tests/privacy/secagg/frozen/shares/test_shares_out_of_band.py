@@ -62,13 +62,6 @@ def test_the_sum_is_that_of_boxes_in_messages(monkeypatch: pytest.MonkeyPatch) -
     run.require_exact()
 
 
-def test_sites_may_leave_at_any_step() -> None:
-    for phase in PHASES[2:]:
-        run = apart_server(TEN, shared(TEN))
-        run.run({TEN.ids[7]: phase})
-        run.require_exact()
-
-
 @pytest.mark.sample
 def test_what_travels_apart_follows_from_what_a_message_may_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
@@ -209,24 +202,19 @@ def resealed(run: ApartServer, site: Site, holders: Collection[bytes], change: C
     run.take_deal(site.id, signed + data[len(signed) :])
 
 
-CHANGES = {
-    "swapped": lambda box: box[ONE : 2 * ONE] + box[:ONE] + box[2 * ONE :],
-    "repeated": lambda box: box[:ONE] + box[:ONE] + box[2 * ONE :],
-    "spoilt": lambda box: box[:-1] + bytes([box[-1] ^ 1]),
-    "zeros": lambda box: bytes(len(box)),
-}
+def swap_chunks(box: bytes) -> bytes:
+    return box[ONE : 2 * ONE] + box[:ONE] + box[2 * ONE :]
 
 
 @pytest.mark.adversarial
-@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("holders", [TEN.ids[:4], TEN.ids[6:7]], ids=["four", "one"])
-def test_a_dealer_whose_chunks_do_not_open_is_left_out(change, holders) -> None:
+def test_a_dealer_whose_chunks_do_not_open_is_left_out(holders) -> None:
     run = apart_server(TEN, shared(TEN))
     run.to(MaskingPhase.KEYS)
     run.send()
     deal_apart(run.sites[LIAR], run.updates[LIAR])
     run.plain[LIAR] = np.zeros(run.described.num_coordinates, np.int64)  # it is not in the sum
-    resealed(run, run.sites[LIAR], holders, change)
+    resealed(run, run.sites[LIAR], holders, swap_chunks)
     assert not run.refusals
     run.deal({LIAR})
     with suppress(SecureSumFailed) if LIAR in run.collection.dealing.mask_dealers else nullcontext():

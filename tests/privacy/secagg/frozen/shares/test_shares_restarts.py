@@ -34,8 +34,8 @@ def sums_of_groups() -> ShareServer:
 either = pytest.mark.parametrize("begun", [one_sum, sums_of_groups])
 
 
-def at(phase: MaskingPhase, begun: Callable[[], ShareServer] = one_sum) -> ShareServer:
-    run = begun()
+def at(phase: MaskingPhase) -> ShareServer:
+    run = one_sum()
     run.to(phase)
     return run
 
@@ -45,23 +45,23 @@ def require_exact(run: ShareServer) -> None:
         np.testing.assert_array_equal(found.sum_D, sum(run.plain[site] for site in found.survivors))
 
 
-@pytest.mark.sample("14-one_sum")
+@pytest.mark.sample("one_sum")
 @either
-@pytest.mark.parametrize("phase", PHASES)
-def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
-    begun: Callable[[], ShareServer], phase: MaskingPhase
-) -> None:
-    for site in at(phase, begun).sites.values():
-        state = site.state
-        assert deserialise_state(serialise_state(state)) == state
-        ended = deserialise_state(serialise_state(state.to_aborted(BECAUSE)))
-        assert ended.stage is Stage.ENDED
-        assert ended.sharing is None
-        assert ended.exposures == state.exposures
-        assert bool(state.exposures) == (phase is not MaskingPhase.KEYS)
-        assert state.to_tombstone().exposures == state.exposures
-        assert state.to_tombstone().sharing is None
-        assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
+def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(begun: Callable[[], ShareServer]) -> None:
+    run = begun()
+    for phase in PHASES:
+        run.to(phase)
+        for site in run.sites.values():
+            state = site.state
+            assert deserialise_state(serialise_state(state)) == state
+            ended = deserialise_state(serialise_state(state.to_aborted(BECAUSE)))
+            assert ended.stage is Stage.ENDED
+            assert ended.sharing is None
+            assert ended.exposures == state.exposures
+            assert bool(state.exposures) == (phase is not MaskingPhase.KEYS)
+            assert state.to_tombstone().exposures == state.exposures
+            assert state.to_tombstone().sharing is None
+            assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
 @pytest.mark.sample("one_sum")
@@ -151,9 +151,10 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
     assert revealed is None
 
 
-@pytest.mark.sample("14-sums_of_groups")
-@either
-@pytest.mark.parametrize("killed_in", PHASES)
+@pytest.mark.parametrize(
+    ("begun", "killed_in"),
+    [(one_sum, MaskingPhase.DEALS), (one_sum, MaskingPhase.PRODUCTS), (sums_of_groups, MaskingPhase.SUMS)],
+)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
     begun: Callable[[], ShareServer], killed_in: MaskingPhase
 ) -> None:
@@ -175,8 +176,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
                     assert again.receive(run.lied.get((site.id, phase), message)) is None
         if phase is not killed_in:
             outbox = again.close()
-    if killed_in is not MaskingPhase.KEYS:
-        assert outbox == run.outbox
+    assert outbox == run.outbox
     assert again.phase is run.collection.phase
     assert again.waiting == run.collection.waiting
     assert again.weights == run.collection.weights

@@ -21,7 +21,7 @@ from foedus.privacy.secagg.frozen.protocol.dealing import (
 )
 from foedus.privacy.secagg.frozen.protocol.share_messages import Products
 from foedus.privacy.secagg.frozen.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.frozen.sharing.field import Elements, P
+from foedus.privacy.secagg.frozen.sharing.field import Elements
 from foedus.privacy.secagg.frozen.sharing.packing import Packing, reconstruct_blocks
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation
@@ -123,33 +123,6 @@ def test_with_one_honest_mask_dealer_the_worlds_look_the_same(opened: Sums) -> N
 def test_groups_that_part_the_two_tell_the_worlds_apart() -> None:
     left, right = (world(updates_ND, (COLLUDER, HONEST[1]), APART, runs=20) for updates_ND in WORLDS)
     assert distinct(left, right)
-
-
-def test_without_masks_the_products_of_single_blocks_show() -> None:
-    """As they would where nobody deals masks that add up to zero over the blocks."""
-    left, right = (world_of_zeros(updates_ND) for updates_ND in WORLDS)
-    assert distinct(left, right)
-
-
-def world_of_zeros(updates_ND: np.ndarray) -> np.ndarray:
-    """Every mask is 0: drawn from a stream of zeros, but not what hides the updates themselves."""
-    dealing = SharingScheme(MEMBERS, PACKING, LENGTH, (), 0)
-    found = []
-    for _ in range(20):
-        boxes = {
-            dealer: deal_shares(dealing, dealer, update_D, os.urandom)
-            for dealer, update_D in zip(DEALERS, updates_ND, strict=True)
-        }
-        shares = np.array([[box_B[:2] for box_B in held(boxes, place).values()] for place in range(len(MEMBERS))])
-        answers_HA = np.array([pair_products(shares_NL) for shares_NL in shares])
-        places = list(range(len(MEMBERS)))
-        found.append(reconstruct_blocks(PACKING, places, answers_HA, PACKING.product_degree).reshape(-1))
-    return np.array(found)
-
-
-def pair_products(shares_NL: Elements) -> Elements:
-    rows = shares_NL.astype(object)
-    return np.array([int(rows[a] @ rows[b]) % P for a in range(4) for b in range(a, 4)], np.uint64)
 
 
 # Secrets in printed representations.

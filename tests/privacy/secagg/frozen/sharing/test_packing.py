@@ -120,6 +120,13 @@ def test_too_few_holders_are_refused(n: int, K: int, T: int, D: int, E: int) -> 
     assert Packing(n + 1, K, T, D, E).answers_needed == n + 1 - D
 
 
+def test_too_few_answers_are_not_decoded() -> None:
+    packing = Packing(10, 2, 2, 1, 1)
+    packing.require_answers(9)
+    with pytest.raises(QuorumNotMet, match="8 of 10 sites sent their secret shares, expected at least 9"):
+        packing.require_answers(8)
+
+
 @pytest.mark.parametrize("numbers", [(0, 1, 1), (9, 0, 1), (9, 1, 0), (9, 1, 1, -1), (9, 1, 1, 0, -1)])
 def test_numbers_out_of_range_are_refused(numbers: tuple[int, ...]) -> None:
     with pytest.raises(ConfigError, match="expected at least"):

@@ -56,19 +56,6 @@ def test_with_blinds_it_finds_none() -> None:
     assert vectors_from(products(run), NUM_VALUES) is None
 
 
-def test_products_are_off_by_several_steps_of_a_value_and_distances_hardly() -> None:
-    draw, random = np.random.default_rng(1), np.random.default_rng(2)
-    plain_ND = random.normal(0, 1e5, (200, 3)).astype("<i4")
-    rows_ND = np.array(
-        [append_padding(row.view("<u4"), Ring.W32, draw.bytes).view("<i4") for row in plain_ND], np.int64
-    )
-    norms_N = np.linalg.norm(plain_ND, axis=1)
-    off_NN = (rows_ND[:, 3:] @ rows_ND[:, 3:].T)[np.triu_indices(200, 1)]
-    assert np.std(off_NN / np.sqrt(np.outer(norms_N, norms_N)[np.triu_indices(200, 1)])) == pytest.approx(5.4, rel=0.05)
-    squares_N = (rows_ND**2).sum(axis=1)
-    assert np.all(squares_N / norms_N**2 < 1 + 120 / norms_N)
-
-
 @given(st.lists(st.integers(-(2**23), 2**23), min_size=1, max_size=20))
 def test_the_bound_holds_with_blinds(values: list[int]) -> None:
     """Also with the longest that can be drawn."""

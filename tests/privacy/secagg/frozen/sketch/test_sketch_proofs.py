@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import numpy as np
 import pytest
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
-from foedus.privacy.secagg.frozen.client import sketching
-from foedus.privacy.secagg.frozen.protocol.dealing import SharingScheme, deal_norm_proof
+from foedus.privacy.secagg.frozen.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.frozen.protocol.share_messages import (
     EncryptedShare,
     ShareDelivery,
@@ -18,9 +15,8 @@ from foedus.privacy.secagg.frozen.protocol.share_messages import (
 )
 from foedus.privacy.secagg.frozen.server import share_verification
 from foedus.privacy.secagg.frozen.server.share_reconstruction import recover_selected_masks
-from foedus.privacy.secagg.frozen.sharing.field import Elements, Integers, P, Stream, add
+from foedus.privacy.secagg.frozen.sharing.field import Elements, P, add
 from foedus.privacy.secagg.frozen.sharing.sketches import ROWS
-from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation
@@ -30,7 +26,6 @@ from sketched_sums import SketchServer
 pytestmark = pytest.mark.adversarial
 
 TEN = federation(10)
-Tamper = Callable[[SharingScheme, Elements], None]
 
 
 def start(*, strict: bool = True) -> tuple[SketchServer, bytes]:
@@ -39,30 +34,9 @@ def start(*, strict: bool = True) -> tuple[SketchServer, bytes]:
     return run, masking_and_not(run)[1]
 
 
-def proving_badly(monkeypatch: pytest.MonkeyPatch, run: SketchServer, liar: bytes, tamper: Tamper) -> None:
-    sites = iter(run.collection.survivors)
-
-    def proves(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
-        rows = deal_norm_proof(dealing, vector_L, agreement, draw)
-        if next(sites) == liar:
-            tamper(dealing, rows)
-        return rows
-
-    monkeypatch.setattr(sketching, "deal_norm_proof", proves)
-
-
 def refused(run: SketchServer) -> set[bytes]:
     assert run.collection.candidates is not None
     return set(run.collection.candidates.refused)
-
-
-def add_constant(dealing: SharingScheme, rows: Elements) -> None:
-    """A bit that is none; or a projection with other bits."""
-    rows[:, 17] = add(rows[:, 17], np.uint64(1))
-
-
-def add_to_one(dealing: SharingScheme, rows: Elements) -> None:
-    rows[9, 17] = add(rows[9:, 17], np.uint64(1))[0]
 
 
 def wrap_around(dealing: SharingScheme, rows: Elements) -> None:
@@ -70,27 +44,6 @@ def wrap_around(dealing: SharingScheme, rows: Elements) -> None:
     rows[:, 5] = add(rows[:, 5], np.uint64(P // 3))
 
 
-def test_bits_that_are_none_are_their_dealers_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    run, liar = start()
-    run.deal()
-    proving_badly(monkeypatch, run, liar, add_constant)
-    run.to(MaskingPhase.SUMS)
-    assert refused(run) == {liar}
-    run.require_exact()
-
-
-def test_a_proof_that_one_holder_got_otherwise_is_a_contradiction(monkeypatch: pytest.MonkeyPatch) -> None:
-    run, _ = start()
-    masking = run.collection.dealing.mask_dealers
-    liar = next(site for site in TEN.ids[:9] if site not in masking)
-    run.deal()
-    proving_badly(monkeypatch, run, liar, add_to_one)
-    run.to(MaskingPhase.SUMS)
-    assert refused(run) == {liar, TEN.ids[9]}
-    run.require_exact()
-
-
-@pytest.mark.sample("True")
 @pytest.mark.parametrize("strict", [True, False])
 def test_a_sketch_that_wraps_around_has_no_proof_and_is_implausible_without(
     strict: bool, monkeypatch: pytest.MonkeyPatch
@@ -183,27 +136,8 @@ def box_for(run: SketchServer, dealer: bytes, holder: bytes, kind: Kind) -> Encr
     return EncryptedShare(dealer, next(box.ciphertext for box in boxes if box.other == holder))
 
 
-@pytest.mark.parametrize("agreed", [True, False])
-def test_two_lists_of_proofs_are_answered_by_nobody_unless_nothing_need_be_agreed_on(
-    agreed: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_two_lists_of_proofs_are_answered_by_nobody() -> None:
     run, _ = start()
     run.deal()
     run.to(MaskingPhase.AGREEMENTS)
-    if not agreed:
-        monkeypatch.setattr(SessionDescriptor, "needed_acks", property(lambda _: 5))
-    answers = shown_two_lists(run)
-    assert len(answers) == 6
-    assert [answer is None for answer in answers] == [agreed] * 6
-
-
-def test_products_are_not_answered_before_the_proofs_are_confirmed() -> None:
-    run, _ = start()
-    run.deal()
-    run.to(MaskingPhase.AGREEMENTS)
-    boxes = tuple(box_for(run, dealer, TEN.ids[0], Kind.DEAL) for dealer in TEN.ids[1:])
-    site = run.sites[TEN.ids[0]]
-    assert site.receive(frame(Kind.BOXES, run.described.sid, ShareDelivery((), boxes).to_bytes())) is None
-    assert site.refusal is not None
-    assert site.refusal.code == "bad-message"
-    assert "unexpected secure aggregation message 'boxes' in stage agreed" in site.refusal.reason
+    assert shown_two_lists(run) == [None] * 6

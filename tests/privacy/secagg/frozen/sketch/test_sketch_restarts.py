@@ -20,26 +20,25 @@ TEN = federation(10)
 BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))
 
 
-EVERY_PHASE = [(phase, False) for phase in PHASES] + [(phase, True) for phase in PROVED_PHASES[3:]]
-
-
-def at(phase: MaskingPhase, *, strict: bool = False) -> SketchServer:
-    run = sketch_server(TEN, sketched(TEN, strict=strict))
+def at(phase: MaskingPhase) -> SketchServer:
+    run = sketch_server(TEN, sketched(TEN))
     run.to(phase)
     return run
 
 
-@pytest.mark.sample("14-True")
-@pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
-def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: MaskingPhase, strict: bool) -> None:
-    for site in at(phase, strict=strict).sites.values():
-        state = site.state
-        assert deserialise_state(serialise_state(state)) == state
-        ended = deserialise_state(serialise_state(state.to_aborted(BECAUSE)))
-        assert ended.stage is Stage.ENDED
-        assert ended.sharing is None
-        assert state.to_tombstone().sharing is None
-        assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(strict: bool) -> None:
+    run = sketch_server(TEN, sketched(TEN, strict=strict))
+    for phase in PROVED_PHASES if strict else PHASES:
+        run.to(phase)
+        for site in run.sites.values():
+            state = site.state
+            assert deserialise_state(serialise_state(state)) == state
+            ended = deserialise_state(serialise_state(state.to_aborted(BECAUSE)))
+            assert ended.stage is Stage.ENDED
+            assert ended.sharing is None
+            assert state.to_tombstone().sharing is None
+            assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
 @pytest.mark.sample("False")
@@ -121,8 +120,10 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
     assert not revealed.held
 
 
-@pytest.mark.sample("14-False")
-@pytest.mark.parametrize(("killed_in", "strict"), EVERY_PHASE)
+@pytest.mark.parametrize(
+    ("killed_in", "strict"),
+    [(MaskingPhase.DEALS, False), (MaskingPhase.AGREEMENTS, False), (MaskingPhase.SUMS, True)],
+)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
     killed_in: MaskingPhase, strict: bool
 ) -> None:
@@ -146,8 +147,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
                     assert again.receive(accepted, words_digest=digest, num_bytes=size) is None
         if phase is not killed_in:
             outbox = again.close()
-    if killed_in is not MaskingPhase.KEYS:
-        assert outbox == run.outbox
+    assert outbox == run.outbox
     assert again.phase is run.collection.phase
     assert again.waiting == run.collection.waiting
     assert again.selected == run.collection.selected

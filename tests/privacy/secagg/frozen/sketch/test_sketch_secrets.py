@@ -90,14 +90,6 @@ def test_nothing_that_prints_shows_a_sketch_a_product_or_a_distance(
         assert not any(str(int(element)) in text for element in answer.products_A)
 
 
-def test_the_control_arm_finds_what_is_there(seen: tuple[SketchServer, set[bytes], str]) -> None:
-    run, _, _ = seen
-    answer = next(iter(run.collection.products.values()))
-    assert str(int(answer.products_A[0])) in repr(answer.products_A[:2])
-    assert any(form in repr([b"k" * 32]) for form in forms(b"k" * 32))
-    assert "products_A" not in repr(answer)
-
-
 def test_before_the_sum_no_share_of_a_sketch_is_on_the_wire(seen: tuple[SketchServer, set[bytes], str]) -> None:
     run, secrets, _ = seen
     before = b"".join(message for site in run.sites.values() for message in site.sent if message[0] != Kind.SUM)

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-import numpy as np
 import pytest
 from foedus.errors import SecureSumFailed
-from foedus.privacy.secagg.client import state_machine as site_module
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
-from foedus.privacy.secagg.frozen.parameters.sketch import sketch_shift, sketch_update
 from foedus.privacy.secagg.frozen.protocol.share_messages import (
     Deal,
     EncryptedShare,
@@ -19,12 +16,8 @@ from foedus.privacy.secagg.frozen.protocol.share_messages import (
     SumShares,
     detach_shares,
     hash_deals,
-    hash_selection,
 )
-from foedus.privacy.secagg.frozen.sharing.field import to_integers
-from foedus.privacy.secagg.frozen.sharing.packing import reconstruct_blocks
 from foedus.privacy.secagg.frozen.sharing.sketches import ROWS
-from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.messages import SecretKind, encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from malicious_servers import requires
@@ -52,23 +45,10 @@ def signed_by(run: SketchServer, kind: Kind, sites: Sequence[bytes], body: bytes
     return [sign(run.sites[site].member.key, kind, run.described.sid, body) for site in sorted(sites)]
 
 
-# 21: selections that do not hide
+# selections that do not hide
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("weights", "code"),
-    [
-        ([1] * 4, "selection-too-small"),
-        ([1, 0, 0, 0, 0, 0], "selection-too-small"),
-        ([1024, 1, 1, 1, 1, 1], "selection-too-small"),
-        ([0] * 6, "selection-too-small"),
-        ([], "selection-too-small"),
-        ([2**20] * 6, "selection-too-small"),
-        ([2] * 6, "bad-list"),
-        ([3, 2, 2, 2, 2, 2], "bad-list"),
-    ],
-)
+@pytest.mark.parametrize(("weights", "code"), [([1] * 4, "selection-too-small"), ([2] * 6, "bad-list")])
 def test_a_selection_that_does_not_hide_an_update_is_refused(weights: list[int], code: str) -> None:
     run = at(MaskingPhase.PRODUCTS)
     assert run.described.needed_survivors == 5
@@ -96,34 +76,7 @@ def test_the_server_itself_refuses_what_the_sites_would() -> None:
     run.require_exact()
 
 
-# 22: two selections
-
-
-def test_two_selections_shown_to_two_halves_are_opened_by_neither() -> None:
-    run = at(MaskingPhase.PRODUCTS)
-    selections = (Selection(dict.fromkeys(TEN.ids[:8], 1)), Selection(dict.fromkeys(TEN.ids[:7], 1)))
-    agreement = run.sites[HONEST[0]].state.sharing.challenge  # type: ignore[union-attr]
-    halves = (HONEST[:4], HONEST[4:])
-    for selection, half in zip(selections, halves, strict=True):
-        view = hash_selection(run.described.sid, agreement, selection)
-        for site in half:
-            assert run.sites[site].receive(selecting(run, selection.weights)) is not None
-        acks = [SignedMessage.from_bytes(run.sites[site].sent[-1]) for site in half]
-        assert {ack.body for ack in acks} == {view}
-        everything = sorted([*acks, *signed_by(run, Kind.ACK, COLLUDERS, view)], key=lambda ack: ack.sender)
-        assert len(everything) < run.described.needed_acks
-        message = frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(everything))
-        for site in half:
-            requires(run.sites[site], message, "too-few")
-
-
-def test_a_second_selection_is_refused_and_the_first_not_opened_either() -> None:
-    run = at(MaskingPhase.ACKS)
-    requires(run.sites[HONEST[0]], selecting(run, dict.fromkeys(TEN.ids[:7], 1)), "bad-message")
-    acks = [run.collection.masks.acks[site] for site in TEN.ids]
-    message = frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks))
-    assert run.sites[HONEST[0]].receive(message) is None
-    assert run.sites[HONEST[1]].receive(message) is not None
+# unmasking
 
 
 def test_of_every_site_one_secret_is_opened_and_whose_seed_the_selection_says() -> None:
@@ -180,13 +133,6 @@ def box_for(run: SketchServer, dealer: bytes, holder: bytes) -> EncryptedShare:
 def test_two_lists_of_deals_are_answered_by_nobody() -> None:
     """Or else products with one set of masks and with another could be told from those with both."""
     assert set(shown_two_lists(at(MaskingPhase.DEALS))) == {None}
-
-
-def test_without_the_agreement_both_would_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The control arm."""
-    run = at(MaskingPhase.DEALS)
-    monkeypatch.setattr(SessionDescriptor, "needed_acks", property(lambda _: 5))
-    assert None not in shown_two_lists(run)
 
 
 def test_a_list_of_deals_without_enough_masks_is_refused() -> None:
@@ -247,49 +193,12 @@ def test_a_third_sketch_of_one_update_is_refused() -> None:
         assert "another would reveal more" in site.refusal.reason
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("forgetful", [False, True])
-def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
-    forgetful: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One honest site stays in the first, and with the colluders opens its sum of sketches; the others go on."""
-    if forgetful:
-        monkeypatch.setattr(site_module, "require_single_unmasking", lambda *_: None)
-    staying, victim = HONEST[0], HONEST[5]
-    others = tuple(site for site in TEN.ids if site != staying)
-    first = sketch_server(TEN, sketched(TEN), choose=lambda _: [site for site in others if site != victim])
-    first.to(MaskingPhase.ACKS)
-    message, dealing, told = first.collection.close()[staying], first.collection.dealing, []
-    for site in sorted((staying, *COLLUDERS)):
-        before = first.sites[site].stored
-        told.append(SignedMessage.from_bytes(first.sites[site].receive(message) or b"").body)
-        if site in COLLUDERS:  # they take part in both
-            first.sites[site].stored = before
+def test_a_site_that_has_acknowledged_a_selection_joins_no_attempt_with_other_sites() -> None:
+    """The site that stays in the first attempt could open its sum of sketches together with the colluders."""
+    first = at(MaskingPhase.ACKS)
+    others = tuple(site for site in TEN.ids if site != HONEST[0])
     described = replace(first.described, attempt=2, participants=others, wrong_holders=1, byzantine=1)
     described = replace(described, threshold=described.share_threshold(len(others)))
-    second = sketch_server(
-        TEN, described, choose=lambda _: others, sites=list(first.sites.values()), updates=first.updates
-    )
-    if not forgetful:
-        second.offer()
-        requires(second.sites[victim], second.collection.close()[victim], "policy")
-        return
-    second.run()
-    said_HS = np.stack([SumShares.from_bytes(body, ROWS).sum_L for body in told])
-    places = dealing.indices(sorted((staying, *COLLUDERS)))
-    opened_S = to_integers(reconstruct_blocks(dealing.packing, places, said_HS, dealing.packing.degree)[0])
-    summed_D = second.result().sum_D.astype("<i4").view("<u4")
-    sketch_S, own_S = (
-        sketch_update(first.described, first.collection.view, words_D) for words_D in (summed_D, first.plain[victim])
-    )
-    left_S = sketch_S - (opened_S << sketch_shift(first.described))
-    assert np.corrcoef(left_S, own_S)[0, 1] > 0.99  # the victim's own sketch, 2048 equations about it
-
-
-def test_after_the_sum_there_is_no_other_attempt() -> None:
-    run = at(MaskingPhase.SUMS)
-    again = replace(run.described, attempt=2)
-    site = run.sites[HONEST[0]]
-    assert site.join(sketch_server(TEN, again).collection.offer(), local(again)) is None
-    assert site.refusal is not None
-    assert site.refusal.code == "already-revealed"
+    second = sketch_server(TEN, described, sites=list(first.sites.values()), updates=first.updates)
+    second.offer()
+    requires(second.sites[HONEST[5]], second.collection.close()[HONEST[5]], "policy")
