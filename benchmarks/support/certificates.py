@@ -35,7 +35,3 @@ class Certificates:
     def for_server(self) -> grpc.ServerCredentials:
         """Return the server's credentials, which require a client certificate."""
         return grpc.ssl_server_credentials([self.server], self.authority, require_client_auth=True)
-
-    def for_site(self) -> grpc.ChannelCredentials:
-        """Return the site's credentials."""
-        return grpc.ssl_channel_credentials(self.authority, *self.site)

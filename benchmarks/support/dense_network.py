@@ -27,7 +27,7 @@ def write_shards(folder: Path, data: str, sites: int) -> list[Path]:
     return paths
 
 
-def make_task(data: str, hidden: int = HIDDEN) -> ArrayTask:
+def make_task(data: str) -> ArrayTask:
     """Create the task for a ``.npz`` file with ``pixels``, ``labels``, ``test_pixels`` and ``test_labels``."""
     with np.load(data) as file:
         arrays = dict(file)
@@ -35,7 +35,7 @@ def make_task(data: str, hidden: int = HIDDEN) -> ArrayTask:
 
     def initial(seed: int) -> dict[str, Any]:
         rng, model = np.random.default_rng(seed), {}
-        for layer, shape in (("1", (num_pixels, hidden)), ("2", (hidden, CLASSES))):
+        for layer, shape in (("1", (num_pixels, HIDDEN)), ("2", (HIDDEN, CLASSES))):
             for name, size in (("w", shape), ("b", shape[1])):
                 model[name + layer] = (rng.uniform(-1, 1, size) / shape[0] ** 0.5).astype(np.float32)
         return model

@@ -16,27 +16,15 @@ import torch.multiprocessing
 TIMEOUT = timedelta(seconds=120)
 
 
-def run_on_ranks(
-    work: Callable[..., Any], num_ranks: int, *arguments: Any, connect: Callable[[int], str] | None = None
-) -> list[Any]:
-    """Call ``work(*arguments)`` on each rank of a new gloo process group and return the results.
-
-    ``connect`` is called with the rank and returns its network interface. The default is loopback.
-    """
+def run_on_ranks(work: Callable[..., Any], num_ranks: int, *arguments: Any) -> list[Any]:
+    """Call ``work(*arguments)`` on each rank of a new gloo process group on loopback, and return the results."""
     with tempfile.TemporaryDirectory() as folder:
-        torch.multiprocessing.spawn(_rank, (num_ranks, folder, work, arguments, connect), nprocs=num_ranks)
+        torch.multiprocessing.spawn(_rank, (num_ranks, folder, work, arguments), nprocs=num_ranks)
         return [torch.load(Path(folder) / f"{rank}.pt") for rank in range(num_ranks)]
 
 
-def _rank(
-    rank: int,
-    num_ranks: int,
-    folder: str,
-    work: Callable[..., Any],
-    arguments: tuple[Any, ...],
-    connect: Callable[[int], str] | None,
-) -> None:
-    os.environ["GLOO_SOCKET_IFNAME"] = connect(rank) if connect else "lo"
+def _rank(rank: int, num_ranks: int, folder: str, work: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     store = dist.FileStore(f"{folder}/store", num_ranks)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=num_ranks, timeout=TIMEOUT)

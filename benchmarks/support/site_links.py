@@ -9,10 +9,22 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from .delay_proxy import QUEUE_SECONDS, SharedLink
-
 SERVER = "server"
+QUEUE_SECONDS = 0.05  # a link accepts data this far ahead of sending it
 _BLOCK_BYTES = 128 << 10
+
+
+class SharedLink:
+    """One direction of a link whose bandwidth all connections share."""
+
+    def __init__(self, bits_per_second: float) -> None:
+        self._free_at = 0.0
+        self._seconds_per_byte = 8 / bits_per_second
+
+    def send(self, num_bytes: int, now: float) -> float:
+        """Queue a block, and return the time at which it has left."""
+        self._free_at = max(self._free_at, now) + num_bytes * self._seconds_per_byte
+        return self._free_at
 
 
 class SiteLinks:

@@ -8,10 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import huggingface
 import pytest
-from browser import find_chromium
-from services import find_program
 
 pytestmark = pytest.mark.slow
 
@@ -44,16 +41,6 @@ def test_rules_are_measured() -> None:
     assert measured["nnm + trimmed-mean"]["peer"] is None
 
 
-def test_attestation_is_measured() -> None:
-    find_program("swtpm")
-    measured = rows("attestation", "--repeats", "2")
-    assert measured["endorsement key"]["bytes"] > measured["attestation key"]["bytes"] > 1000
-
-
-def test_large_batches_are_measured() -> None:
-    assert list(rows("large_batches", "--sizes", "16", "--repeats", "1")) == ["linear, 16", "CNN, 16"]
-
-
 def test_private_steps_are_compared_with_opacus() -> None:
     row = rows("private_steps", "--only", "ordinal")["ordinal"]
     assert row["path"] == "vmap"
@@ -81,63 +68,11 @@ def test_verdicts_are_counted() -> None:
     assert "| true | 1 | 0 | 0 |" in made.stdout
 
 
-def test_identifying_records_is_measured() -> None:
-    made = ran("record_keys", "--records", "200")
-    assert made.returncode == 0, made.stderr
-    assert "| Find copies |" in made.stdout
-
-
-def test_default_private_metrics_are_measured() -> None:
-    made = ran("default_metrics", "--draws", "1")
-    assert made.returncode == 0, made.stderr
-    assert "| 8 | 6 | median |" in made.stdout
-
-
-def test_class_weights_are_measured() -> None:
-    (row,) = rows("class_weights", "--seeds", "1", "--tasks", "synthetic, 5%").values()
-    _, (weighted_recall, _), (unweighted_recall, _) = row["scores"]
-    assert weighted_recall > unweighted_recall + 0.5
-
-
 def test_an_ordinary_program_is_compared_with_its_reference(tmp_path: Path) -> None:
     options = ("--programs", "second-output", "--reference-steps", "20", "--cache", str(tmp_path / "cache.json"))
     (row,) = rows("ordinary_models", *options).values()
     assert min(row["score"], row["reference"]) > row["constant"] + 0.3
     assert json.loads((tmp_path / "cache.json").read_text())["second-output"]["test"] == row["reference"]
-
-
-def test_boosted_trees_are_compared_with_xgboost() -> None:
-    federated, *_, pooled = rows("boosted_trees", "--data", "heart", "--folds", "3")["heart"]["aucs"]
-    assert federated == pytest.approx(pooled, abs=0.01)
-    assert federated > 0.8
-
-
-def test_the_encoder_cache_is_measured(tmp_path: Path) -> None:
-    huggingface.build_base("bert", 3, hidden_size=128, intermediate_size=256).bert.save_pretrained(tmp_path)
-    measured = rows("encoder_cache", "--model", str(tmp_path), "--examples", "4", "--tokens", "16", "--rounds", "2")
-    # The head needs one pooled vector, and LoRA one for each token. A tensor's Python objects count as 1 KiB.
-    assert measured["head only"]["kb_per_example"] == pytest.approx((128 * 4 + 1024) / 1000)
-    assert measured["LoRA in the last two blocks"]["kb_per_example"] > 16 * 128 * 4 / 1000
-
-
-def test_replicas_are_measured_to_divide_the_noise() -> None:
-    measured = rows("noise", "--values", "8000000", "--replicas", "1", "4", "--repeats", "1")
-    assert [row["copied_mb"] for row in measured.values()] == pytest.approx([64, 16], rel=1e-3)
-
-
-def test_adaptation_is_measured_on_a_delayed_link() -> None:
-    if subprocess.run(["sh", "-c", "unshare --map-root-user --net ip link add type veth"]).returncode:
-        pytest.skip("needs user namespaces and iproute2")
-    options = ("--only", "dp 2", "--width", "32", "--mbits", "5", "--steps", "6", "--every-steps", "1")
-    (row,) = rows("interconnect", *options).values()
-    assert row["ratio_to_limit"] > 0
-    assert row["update_error"] < 0.1
-
-
-def test_a_takeover_is_measured() -> None:
-    find_program("weed"), find_program("initdb")
-    row = rows("failover", "--sites", "2", "--megabytes", "0.01", "--repeats", "1", "--faults", "kill")["kill"]
-    assert min(row["seconds"], row["connected_seconds"]) > 0
 
 
 def test_files_are_measured_against_memory() -> None:
@@ -167,20 +102,6 @@ def test_compressed_runs_are_counted_on_the_wire() -> None:
     assert measured["masks, random-k, int8 down"]["up_mb"] < measured["masks"]["up_mb"] / 2
 
 
-def test_a_congested_link_is_measured() -> None:
-    sizes = ("--data", "digits", "--sites", "2", "--rounds", "4", "--hidden", "4000")
-    (row,) = rows("congested_link", "--cases", "plain-auto", *sizes).values()
-    assert any("uploads of site-1 use" in notice for notice in row["notices"])
-    assert row["accuracy"] > 0.8
-
-
-def test_transfers_are_measured_over_a_long_link() -> None:
-    measured = rows("long_link", "--mb", "12", "--round-trip", "30", "--mbits", "1000", "--rounds", "2")
-    assert list(measured) == ["upload, 1000 Mbit/s", "download, 1000 Mbit/s"]
-    for row in measured.values():  # neither system can beat the link
-        assert min(row["seconds"], row["limit_seconds"]) > 12 * 8 / 1000
-
-
 def test_server_load_is_measured() -> None:
     row = rows("load", "--sites", "12", "--rounds", "5")["12 sites"]
     assert row["open_files"] > 12
@@ -193,23 +114,6 @@ def test_rounds_survive_reconnection_storms_and_floods() -> None:
     assert list(measured) == ["rounds", "reconnection", "messages", "calls", "downloads", "uploads", "reconnects"]
     assert all(row["rounds"] and row["limit_seconds"] == idle["seconds"] for row in measured.values())
     assert all(row["flood_per_second"] > 0 for row in list(measured.values())[2:])
-
-
-def test_table_readers_agree_and_are_measured() -> None:
-    measured = rows("tables", "--rows", "6000", "--runs", "1")
-    assert list(measured) == ["clean", "floats", "messy"]
-    assert all(row["peak_mb"] > 0 and row["ratio_to_limit"] > 0 for row in measured.values())
-
-
-def test_every_statistical_method_is_measured() -> None:
-    measured = rows("analyses", "--rows", "500", "1000", "--repeats", "1")
-    assert len(measured) == 16
-    assert measured["cox, 1000"]["limit_seconds"] == measured["cox, 500"]["seconds"]
-    assert measured["cox, 1000"]["sums"] > measured["crosstab, 1000"]["sums"] == 1
-
-
-def test_the_next_model_is_measured() -> None:
-    assert len(rows("next_model", "--updates", "3", "--parameters", "2000")) == 3
 
 
 def test_a_rule_learns_where_the_mean_is_led_astray(tmp_path: Path) -> None:
@@ -319,23 +223,6 @@ def test_gossip_is_compared_too() -> None:
     assert united["accuracy_of_own"] < 0.3 <= own["accuracy_of_own"]
     assert 0 < united["virtual_seconds"] < own["virtual_seconds"]
     assert 0 < united["num_bytes"] < own["num_bytes"]
-
-
-def test_every_dashboard_view_is_loaded() -> None:
-    find_chromium()
-    measured = rows("dashboard", "--rounds", "20", "--sites", "5", "--repeats", "1")
-    assert {"runs", "overview", "updates", "audit"} <= measured.keys()
-    assert all(row["seconds"] > 0 for row in measured.values())
-
-
-def test_private_lora_rounds_are_measured(tmp_path: Path) -> None:
-    import huggingface
-
-    huggingface.build_base("bert", num_labels=20, max_position_embeddings=512).save_pretrained(tmp_path)
-    measured = rows("frozen_base", "--model", str(tmp_path), "--rounds", "1", "--dp")
-    trained, later = measured["submission and first round"]["trained_bytes"], measured["later round"]
-    assert trained == later["up"] <= later["down"] <= trained + 1000
-    assert measured["site"]["peak_mb"] > measured["server"]["peak_mb"] > 0
 
 
 def test_a_masked_round_with_dropouts_gives_the_mean_of_the_survivors() -> None:

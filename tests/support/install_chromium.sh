@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the browser that the dashboard's tests and benchmark drive. An existing installation is left alone.
+# Install the browser that the dashboard's tests drive. An existing installation is left alone.
 set -euo pipefail
 
 has() { command -v "$1" >/dev/null; }
