@@ -43,6 +43,8 @@ def train(arrays, job):
     if job.round == 2 and (HOME / "outage").exists():
         while (HOME / "hold").exists():
             time.sleep(0.01)
+        with (HOME / "failed").open("a") as file:
+            file.write(".")
         raise OSError("the share is not mounted")
     step = 0
     while (HOME / f"stall-in-round-{job.round}").exists():
@@ -250,7 +252,10 @@ async def test_dp_sgd_retries_that_are_charged_pause_the_run(tmp_path, monkeypat
         await retried(trial, run, 5)  # these failures come before the charge
         assert count_charges(anna) == 1
         (anna.path / "unlisted").unlink()
+        (anna.path / "failed").touch()
         await resume(trial, run)
+        await trial.until(lambda: len((anna.path / "failed").read_text()) >= 2, "training has failed twice")
+        assert count_charges(anna) >= 1 + 2
         shown = await trial.local.ended(run)
         assert shown.state == "paused"
         assert "4 failed attempts have cost privacy budget, the last at site-0" in shown.reason
