@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-RELEASES = {"0.3.0": "97678bea", "0.4.0": "0b34b6ae", "0.5.0": "966a7a26"}
+RELEASES = {"0.3.0": "97678bea", "0.4.0": "0b34b6ae", "0.5.0": "966a7a26", "0.6.0": "b1126e35"}
 ROOT = Path(__file__).resolve().parents[2]
 # The releases have the same C sources as the checkout, and would fall back to NumPy without its extensions.
 EXTENSIONS = ("aggregators/compute/*.so", "privacy/committee/mpc/*.so")

@@ -17,6 +17,7 @@ VERSIONS_BY_REFUSAL = {
     "this server runs foedus 0.1.0": "0.2.0",  # release 0.2.0 says so too
     "this server runs foedus 0.3.0": "0.4.0",
     "this server runs foedus 0.4.0": "0.5.0",
+    "this server runs foedus 0.5.0": "0.6.0",
 }
 
 
