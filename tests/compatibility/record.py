@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from public_names import read_listed, read_released, select_public, strip_member
-from release import RELEASES, V0_1, V0_2, V0_3, V0_4
+from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5
 
 HERE = Path(__file__).resolve().parent
 BUNDLED_TASKS = (
@@ -72,6 +72,11 @@ def record_automatic(release, code, folder):
         code.python(HERE / "write_automatic.py", release.recorded / "automatic.tar.xz", cwd=folder, env=USER)
 
 
+def record_scaled(release, code, folder):
+    if release not in (V0_1, V0_2, V0_3, V0_4, V0_5):
+        code.python(HERE / "write_scaled.py", release.recorded / "scaled.tar.xz", cwd=folder, env=USER)
+
+
 def write_metadata(release, code):
     """Shadow the installed distribution, whose version would otherwise appear in the ledgers."""
     folder = code.path / f"foedus-{release.name}.dist-info"
@@ -89,6 +94,7 @@ PARTS = {
     "studies": record_studies,
     "splits": record_splits,
     "automatic": record_automatic,
+    "scaled": record_scaled,
 }
 
 if __name__ == "__main__":

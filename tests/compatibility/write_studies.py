@@ -63,9 +63,9 @@ def checkpoint_database(folder):
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
-def interrupt(federation, run, command):
-    """Kill all processes in mid-round, and copy the homes. ``command`` shows the earlier study."""
-    reported = {"run": run, "command": command, "output": federation.json(*command)}
+def interrupt(federation, run, command=()):
+    """Kill all processes in mid-round, and copy the homes. ``command`` shows the earlier study, if any."""
+    reported = {"run": run, "command": command, "output": command and federation.json(*command)}
     (federation.folder / "order").write_text(run)
     federation.approve_everywhere()
     assert federation.processes["server"].wait(600) == -signal.SIGKILL

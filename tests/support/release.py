@@ -95,5 +95,6 @@ V0_2 = Release("0.2.0", "3ba2e36", 21)  # its ``__version__`` is "0.1.0" too
 V0_3 = Release("0.3.0", "97678bea", 32)
 V0_4 = Release("0.4.0", "0b34b6ae", 39)
 V0_5 = Release("0.5.0", "966a7a26", 41)
-RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5)}
+V0_6 = Release("0.6.0", "b1126e35", 42)
+RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6)}
 each_release = pytest.mark.parametrize("release", RELEASES.values(), ids=RELEASES)

@@ -77,8 +77,11 @@ def list_uses(entries, purpose):
     return [use for use in uses if use["purpose"] == purpose]
 
 
-def finish_study(federation, server=CURRENT, first_site=CURRENT, rounds=3):
-    """Finish the interrupted run, and check that it needed no new approval and charged each round once."""
+def finish_study(federation, server=CURRENT, first_site=CURRENT, rounds=3, killed_in=None):
+    """Finish the interrupted run, and check that it needed no new approval and charged each round once.
+
+    By default, the run was killed in the round before its last.
+    """
     reported = read_reported(federation)
     run = reported["run"]
     federation.environment = server.environment
@@ -97,7 +100,7 @@ def finish_study(federation, server=CURRENT, first_site=CURRENT, rounds=3):
 
     for index, before in zip(federation.sites, reported["sites"], strict=True):
         after = federation.describe_site(index)
-        assert list_charged_rounds(before) == list(range(1, rounds))
+        assert list_charged_rounds(before) == list(range(1, (killed_in or rounds - 1) + 1))
         assert list_charged_rounds(after) == list(range(1, rounds + 1))
         assert_includes(after["ledger export"][: len(before["ledger export"])], before["ledger export"])
         study = find_study(after)

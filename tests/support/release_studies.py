@@ -11,6 +11,7 @@ from scraping import wait_for
 
 PRIVATE_TASK = Path(__file__).with_name("release_private_task.py")
 AUTOMATIC_TASK = Path(__file__).with_name("release_automatic_task.py")
+SCALED_TASK = Path(__file__).with_name("release_scaled_task.py")
 AUTOMATIC = 'protection = "auto"\naggregator.name = "robust"\nprivacy.target_epsilon = 8.0'
 PURPOSE = 'purpose = "A test"\napproval_reference = "1"'
 ANALYSIS = f"""
@@ -58,6 +59,10 @@ class StudyFederation(Federation):
 
     def submit_study(self, settings, task, *, seed):
         self.json("task", "init", f"{task}:task_for", self.folder / "initial", "--with", "index=0", "--seed", seed)
+        return self.submit_initial(settings)
+
+    def submit_initial(self, settings):
+        """Submit a study that starts from the model in the file ``initial``."""
         cohort = f"cohort = {{ minimum = {len(self.sites)}, quorum = {len(self.sites)} }}"
         plan = self.folder / "plan.toml"
         plan.write_text(f'name = "toy"\ntask = "toy"\nmodel = "initial"\n{PURPOSE}\n{cohort}\n{settings}')
@@ -85,6 +90,13 @@ class StudyFederation(Federation):
     def describe_site(self, index):
         commands = ("site studies", "ledger show", "ledger export", "ledger verify")
         return {command: self.json(*command.split(), "--home", self.home(index)) for command in commands}
+
+    def describe_round(self, shown, number):
+        """Return the weights of a finished run after one of its rounds, and each site's ε for each dataset."""
+        model = ModelFile.open(self.home(0) / "models" / shown.rounds[number - 1].model_sha256).read()
+        ledgers = [self.json("ledger", "show", "--home", self.home(index)) for index in self.sites]
+        epsilons = [{row["dataset"]: row["price"]["epsilon"] for row in ledger} for ledger in ledgers]
+        return {"weights": model.trainable_D.tolist(), "epsilons": epsilons}
 
     def describe_tuned_run(self, shown):
         """Return the model and the settings from which a finished run began its last round, and each site's ε."""
