@@ -228,6 +228,14 @@ def run_attestation_command(federation):
     config.write_text(original)
 
 
+def start_new_dataset(federation):
+    """The task keeps its records, which are declared to be other patients. That fills the list of unchecked gaps."""
+    federation.json("site", "approve", "heart", "--equal-rows", "patients", "--yes", "--home", "site-5")
+    with Path("site-5/policy.toml").open("a") as policy:
+        policy.write("\n[datasets.heart]\nmax_epsilon = 8.0\n")
+    federation.json("ledger", "new-dataset", "heart", "heart-2", "--yes", "--home", "site-5")
+
+
 def run_administration_commands(federation):
     for command in ("site status", "site doctor", "ledger show", "ledger export", "ledger verify"):
         for home in ("site-0", "site-5"):
@@ -254,6 +262,7 @@ if __name__ == "__main__":
     is_from_0_3 = sys.argv[1] not in ("0.1.0", "0.2.0")
     is_from_0_4 = sys.argv[1] not in ("0.1.0", "0.2.0", "0.3.0")
     is_from_0_5 = sys.argv[1] not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
+    is_from_0_6 = sys.argv[1] not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0")
     with RecordingFederation(Path.cwd()) as federation:
         federation.start_server()
         for index in range(5):
@@ -276,6 +285,8 @@ if __name__ == "__main__":
             federation.json("task", "check", HEART, "--plan", "dp.toml", "--with", "hospital=cleveland")
         if is_from_0_2:
             federation.json("task", "export", HEART, "heart", "exported", "--with", "hospital=cleveland")
+        if is_from_0_6:
+            start_new_dataset(federation)
         run_administration_commands(federation)
     failed = subprocess.run([sys.executable, "-m", "foedus", "run", "ls", "--json"], capture_output=True)
     add_keys("error $", json.loads(failed.stdout))

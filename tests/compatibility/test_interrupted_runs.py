@@ -13,11 +13,11 @@ import pytest
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
 from hosted_homes import extract_released_homes
-from release import V0_2, V0_3, V0_4, V0_5
+from release import V0_2, V0_3, V0_4, V0_5, V0_6
 from release_federation import INTERRUPTED, Federation, invoke, reference_committee, reference_model, reference_scaffold
 from release_state import assert_includes, assert_migration_keeps_rows, read_reported, set_clock_after_kill
 
-pytestmark = pytest.mark.parametrize("release", [V0_2, V0_3, V0_4, V0_5], ids=lambda release: release.name)
+pytestmark = pytest.mark.parametrize("release", [V0_2, V0_3, V0_4, V0_5, V0_6], ids=lambda release: release.name)
 
 SITES = range(5)
 NAMES = [f"site-{index}" for index in SITES]

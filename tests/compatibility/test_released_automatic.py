@@ -1,4 +1,4 @@
-"""The current code finishes the quickstart's run of release 0.5.0, and opens its adapted model.
+"""The current code finishes the quickstart's run of a release, and opens its adapted model.
 
 See ``write_automatic.py`` for the recording.
 """
@@ -12,19 +12,21 @@ from foedus.errors import ConfigError
 from foedus.server.api.card import build_card
 from foedus.server.config import ServerHome
 from hosted_homes import extract_released_homes
-from release import V0_5
+from release import V0_5, V0_6
 from release_state import assert_includes, assert_migration_keeps_rows, finish_study, read_reported
 from release_studies import AUTOMATIC, StudyFederation
 
+pytestmark = pytest.mark.parametrize("release", [V0_5, V0_6], ids=lambda release: release.name)
+
 
 @pytest.fixture
-def federation(tmp_path):
+def federation(tmp_path, release):
     with ExitStack() as stack:  # stops the processes; entering the federation would create a new server home
-        yield stack.push(StudyFederation(extract_released_homes(tmp_path, V0_5, "automatic", "automatic")))
+        yield stack.push(StudyFederation(extract_released_homes(tmp_path, release, "automatic", "automatic")))
 
 
-def test_migration_keeps_the_automatic_run(federation):
-    assert_migration_keeps_rows(ServerHome(federation.folder / "server"), V0_5)
+def test_migration_keeps_the_automatic_run(federation, release):
+    assert_migration_keeps_rows(ServerHome(federation.folder / "server"), release)
 
 
 def test_card_explains_epsilon_only_if_every_site_has_reported_it(federation):

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from foedus.server.config import ServerHome
 from hosted_homes import extract_released_homes
-from release import V0_3, V0_4, V0_5
+from release import V0_3, V0_4, V0_5, V0_6
 from release_federation import reference_model
 from release_state import (
     assert_includes,
@@ -22,7 +22,7 @@ from release_state import (
 )
 from release_studies import ANALYSIS, StudyFederation
 
-pytestmark = pytest.mark.parametrize("release", [V0_3, V0_4, V0_5], ids=lambda release: release.name)
+pytestmark = pytest.mark.parametrize("release", [V0_3, V0_4, V0_5, V0_6], ids=lambda release: release.name)
 
 each_federation = pytest.mark.parametrize("name", ["homomorphic", "tuned"])
 each_delay = pytest.mark.parametrize("delay", ["minutes", "years"])
