@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 import torch
 from foedus.client_sdk.ledger.entries import Charge, parse_entry
-from release import CURRENT, V0_3, V0_4
+from release import CURRENT, V0_3, V0_4, V0_5, V0_6
 from release_federation import Federation
 from safetensors.torch import load_file
 
@@ -15,19 +15,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 SITES = [f"site-{index}" for index in range(4)]
 # The job and the round in which each party is upgraded. The server is upgraded after its round.
+# The first round is for a study of 6 rounds, and the second for one of 31, as since release 0.5.0.
 SERVER_FIRST = {
-    "server": ("", 1),
-    "site-0": ("evaluation", 2),
-    "site-1": ("evaluation", 3),
-    "site-2": ("training", 5),
-    "site-3": ("training", 6),
+    "server": ("", 1, 1),
+    "site-0": ("evaluation", 2, 11),
+    "site-1": ("evaluation", 3, 22),
+    "site-2": ("training", 5, 25),
+    "site-3": ("training", 6, 31),
 }
 SITES_FIRST = {
-    "site-0": ("training", 1),
-    "site-1": ("training", 2),
-    "site-2": ("evaluation", 3),
-    "site-3": ("evaluation", 4),
-    "server": ("", 5),
+    "site-0": ("training", 1, 1),
+    "site-1": ("training", 2, 2),
+    "site-2": ("evaluation", 3, 11),
+    "site-3": ("evaluation", 4, 22),
+    "server": ("", 5, 23),
 }
 # Each process notes its release and its records. It stalls in the job that the site's file "stall" names.
 PROBES = """
@@ -39,7 +40,7 @@ import time
 
 import foedus
 
-load_unrecorded, compute_at_once, home = load_data, compute_losses, None
+load_unrecorded, compute_at_once, home = load_data, LOSS, None
 
 
 def load_data(site, split):
@@ -60,7 +61,7 @@ def must_stall():
         return False
 
 
-def compute_losses(model, batch):
+def LOSS(model, batch):
     while home and must_stall():
         (home / "stalled").touch()
         time.sleep(0.1)
@@ -76,14 +77,15 @@ privacy = { bounds = { accuracy = [0, 1] }, target_epsilon = 8.0 }
 
 
 def write_study(folder, release):
-    """Write the quickstart's files of 0.4.0. That of 0.3.0 was not private, so the same study is ported to it."""
-    template = V0_4.export().path / "foedus/examples/templates/torch"
+    """Write the release's quickstart. That of 0.3.0 was not private, so that of 0.4.0 is ported to it."""
+    template = (V0_4 if release is V0_3 else release).export().path / "foedus/examples/templates/torch"
     task = (template / "task.py").read_text().replace("{{name}}", "study")
     plan = (template / "plan.toml").read_text().replace("{{name}}", "study")
     if release is V0_3:
         task = task.replace(", split_records", "").replace("split_records", "torch.utils.data.random_split")
         plan += PLAN_OF_0_3
-    (folder / "task.py").write_text(task + PROBES.replace("FOLDER", repr(str(folder))))
+    loss = "compute_losses" if "compute_losses" in task else "compute_loss"
+    (folder / "task.py").write_text(task + PROBES.replace("LOSS", loss).replace("FOLDER", repr(str(folder))))
     (folder / "plan.toml").write_text(plan)
 
 
@@ -153,8 +155,10 @@ def measure_accuracy(folder):
 
 
 @pytest.mark.parametrize("steps", [SERVER_FIRST, SITES_FIRST], ids=["server-first", "sites-first"])
-@pytest.mark.parametrize("release", [V0_3, V0_4], ids=lambda release: release.name)
+@pytest.mark.parametrize("release", [V0_3, V0_4, V0_5, V0_6], ids=lambda release: release.name)
 def test_the_study_finishes_with_every_site(tmp_path, release, steps):
+    last_round = 6 if release in (V0_3, V0_4) else 31
+    steps = {party: (purpose, of_6 if last_round == 6 else of_31) for party, (purpose, of_6, of_31) in steps.items()}
     with Federation(tmp_path) as federation:
         run = start_study(federation, release, steps)
         for party, (purpose, number) in steps.items():
@@ -177,8 +181,8 @@ def test_the_study_finishes_with_every_site(tmp_path, release, steps):
         charges = list_charges(tmp_path / name)
         counts = Counter((charge.use.purpose, charge.use.round) for charge in charges)
         assert set(counts.values()) == {1}, (name, counts)
-        assert [number for purpose, number in counts if purpose == "training"] == [1, 2, 3, 4, 5, 6], name
-        assert ("evaluation", 6) in counts, name
+        assert [number for purpose, number in counts if purpose == "training"] == [*range(1, last_round + 1)], name
+        assert ("evaluation", last_round) in counts, name
         assert 7.5 < max(charge.epsilon for charge in charges) <= 8
 
     loads = [tuple(line.split()) for line in (tmp_path / "splits").read_text().splitlines()]
