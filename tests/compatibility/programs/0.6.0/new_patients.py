@@ -6,6 +6,7 @@ import clinic
 import foedus
 import torch
 from administrator import run_command
+from foedus.models.modelfile import ModelFile
 from torch.utils.data import TensorDataset
 
 YEAR = Path(__file__).with_name("year")
@@ -35,9 +36,10 @@ def task():
 
 
 def train(client, start, path, layers):
-    run = client.wait(client.submit({"rounds": 4, "privacy": {"target_epsilon": 8, "layers": layers}}, start))
+    plan = {"name": layers, "task": "risk", "rounds": 4, "privacy": {"target_epsilon": 8, "layers": layers}}
+    run = client.wait(client.submit(plan, start))
     assert run.state == "finished", run.reason
-    return task().load_module(client.fetch(run, "last", path).read())
+    return task().load_module(ModelFile.open(client.fetch(run, "last", path).path).read())
 
 
 if __name__ == "__main__":
