@@ -6,7 +6,7 @@ import math
 import os
 import shlex
 import tomllib
-from collections.abc import Callable, Collection, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -178,17 +178,24 @@ def allow_task(home: SiteHome, task: str, code_sha256: str, dataset: str) -> Pol
     return _edit_policy(home, edit, pin=(task, code_sha256))
 
 
-def move_task(home: SiteHome, task: str, dataset: str) -> Policy:
-    """Give a task a new dataset with the limits of its current one. A policy may not list a dataset that is unused."""
+def move_tasks(home: SiteHome, tasks: Sequence[str], dataset: str) -> Policy:
+    """Move tasks of one dataset, and the default for later ones, to another. A new one gets the same limits."""
 
     def edit(document: Document, policy: Policy) -> None:
-        current = policy.dataset_of(task)
-        _get_table(document, "datasets", dataset).update(policy.limits_of(current).model_dump(exclude_defaults=True))
-        _get_table(document, "tasks", task).update(dataset=dataset)
-        used = {policy.default_dataset, policy.analytics.dataset, *map(policy.dataset_of, policy.tasks.keys() - {task})}
+        current = policy.dataset_of(tasks[0])
+        if dataset not in policy.datasets:
+            limits = policy.limits_of(current).model_dump(exclude_defaults=True)
+            _get_table(document, "datasets", dataset).update(limits)
+        datasets = {task: dataset if task in tasks else policy.dataset_of(task) for task in policy.tasks}
+        for task in policy.tasks:
+            if policy.dataset_of(task) == current and not policy.trains_on_tables(task):
+                _get_table(document, "tasks", task).update(dataset=datasets[task])
+        if policy.default_dataset == current:
+            document["default_dataset"] = dataset
+        used = {policy.analytics.dataset, *datasets.values()}
         if "data" in policy.model_fields_set:
             used.add(policy.data.dataset)
-        if current not in used:
+        if current not in used:  # a policy may not list a dataset that is unused
             del _get_table(document, "datasets")[current]
 
     return _edit_policy(home, edit)

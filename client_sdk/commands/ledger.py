@@ -170,8 +170,9 @@ def recover(
 def new_dataset(task: str, name: str, yes: bool, home: Path, as_json: bool) -> None:
     """Start a new privacy budget for a task's new patients.
 
-    Reads the data of TASK, and refuses if an earlier budget has paid for any of it. The dataset NAME gets the limits
-    of the task's current one.
+    Reads the data of TASK, and refuses if another budget has paid for any of it. The dataset NAME gets the limits
+    of the task's current one. The other tasks of that dataset move too, unless they still read earlier patients.
+    If this command has already created NAME, the tasks join it.
     """
     from ..home import SiteHome
     from ..review.new_dataset import check_new_dataset, start_dataset
@@ -182,10 +183,10 @@ def new_dataset(task: str, name: str, yes: bool, home: Path, as_json: bool) -> N
     for gap in checked.unchecked:
         echo(f"cannot check: {gap}", err=True)
     if checked.unchecked and not yes:
-        click.confirm("Are all of the task's patients new to this site's studies?", abort=True, err=True)
+        click.confirm("Are all of these patients new to this site's studies?", abort=True, err=True)
     limit = start_dataset(site_home, opened, checked).limits_of(name).max_epsilon
     text = f"{task} now spends the budget of dataset {name}; {checked.num_compared:,} record keys were compared"
-    emit(asdict(checked) | {"max_epsilon": limit}, text, as_json=as_json)
+    emit(asdict(checked) | {"max_epsilon": limit}, "\n".join([text, *checked.describe()]), as_json=as_json)
 
 
 def _open_ledger(home: Path) -> Ledger:

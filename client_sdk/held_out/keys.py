@@ -11,18 +11,27 @@ Keys: TypeAlias = npt.NDArray[np.uint64]
 
 
 class SplitDigest(str):
-    """The result of ``fingerprint_split``, with the keys of both sets, so that records can come and go."""
+    """The result of ``fingerprint_split``, with the keys of both sets, so that records can come and go.
 
-    __slots__ = ("held_out", "training")
+    Attributes:
+        records: One key for each record of both sets, the same for equal rows. None stands for the two sets' keys.
+        names_people: Whether the keys are those of people's IDs.
+    """
+
+    __slots__ = ("held_out", "names_people", "records", "training")
 
     training: Keys
     held_out: Keys
+    records: Keys | None
+    names_people: bool
 
     @classmethod
-    def of(cls, digest: str, training: Keys, held_out: Keys) -> Self:
+    def of(
+        cls, digest: str, training: Keys, held_out: Keys, records: Keys | None = None, *, names_people: bool = False
+    ) -> Self:
         """Attach the keys to the digest of a held-out set."""
         made = cls(digest)
-        made.training, made.held_out = training, held_out
+        made.training, made.held_out, made.records, made.names_people = training, held_out, records, names_people
         return made
 
 

@@ -19,9 +19,8 @@ from zipfile import BadZipFile
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from ...core.files import atomic_write, private_folder, storage_errors, write_private
+from ...core.files import atomic_write, private_folder, storage_errors
 from ...core.recency import mark_newest, sort_oldest_first
-from ...errors import BudgetExhausted
 from ..held_out.keys import Keys, SplitDigest
 from .record_key import open_record_key
 
@@ -71,12 +70,11 @@ def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: C
 
     Raises:
         Corrupt, StoreError: The members cannot be recorded.
-        BudgetExhausted: A dataset that ``exclude_datasets`` has named has some of the records.
     """
-    _require_new(ledger_folder, dataset, split)
-    key = open_record_key(ledger_folder).hash_key
-    training, held_out = _hash_keys(key, split.training), _hash_keys(key, split.held_out)
-    folder = _open_folder(ledger_folder, dataset)
+    key = open_record_key(ledger_folder).hash_key  # first, as a new key's split mode depends on whether members exist
+    training, held_out = np.unique(hash_keys(key, split.training)), np.unique(hash_keys(key, split.held_out))
+    private_folder(ledger_folder / "members")
+    folder = private_folder(locate_members(ledger_folder, dataset))
     with storage_errors(f"updating {folder}"), _lock(folder):
         paths = sort_oldest_first(folder.glob("*.npz"))
         for path in reversed(paths):
@@ -98,63 +96,29 @@ def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: C
         return members.name
 
 
-def count_known(ledger_folder: Path, dataset: str, split: SplitDigest) -> int:
-    """Return how many records of ``split`` have been in either set of a dataset."""
-    keys = _hash_keys(open_record_key(ledger_folder).hash_key, np.concatenate([split.training, split.held_out]))
-    is_known = np.zeros(len(keys), bool)
-    for members in _read_all(ledger_folder, dataset):
-        is_known |= np.isin(keys, members.training) | np.isin(keys, members.held_out)
-    return int(is_known.sum())
+def read_members(ledger_folder: Path, dataset: str, splits: Collection[str]) -> tuple[Keys, tuple[str, ...]]:
+    """Return the stored members of a dataset's ``splits``, and the names of those splits that have all of theirs."""
+    folder, keys, complete = locate_members(ledger_folder, dataset), [np.empty(0, np.uint64)], []
+    for name in splits:
+        path = folder / f"{name.partition('+')[0]}.npz"
+        with storage_errors(f"reading {path}"), suppress(FileNotFoundError):
+            if members := _read(path):
+                keys += [members.training, members.held_out]
+                complete += [name] * members.knows([name])
+    return np.unique(np.concatenate(keys)), tuple(complete)
 
 
-def knows_members(ledger_folder: Path, dataset: str, charged: Collection[str]) -> bool:
-    """Return whether all members of a dataset's ``charged`` splits are stored."""
-    origins = {members.origin for members in _read_all(ledger_folder, dataset) if members.knows(charged)}
-    return all("+" in name and name.partition("+")[0] in origins for name in charged)
-
-
-def exclude_datasets(ledger_folder: Path, dataset: str, earlier: Collection[str], *, has_keys: bool) -> None:
-    """Record that a dataset must have no member of the ``earlier`` ones."""
-    write_private(_open_folder(ledger_folder, dataset) / "excluded", "\n".join(earlier))
-    if earlier and has_keys:
-        write_private(_open_folder(ledger_folder, dataset) / "compared", "")
-
-
-def require_no_comparison(ledger_folder: Path, dataset: str) -> None:
-    """Refuse data without record keys if the dataset's budget was granted after a comparison of keys."""
-    if (_locate_folder(ledger_folder, dataset) / "compared").exists():
-        raise BudgetExhausted(
-            f"the records of dataset {dataset} can no longer be compared with those of earlier budgets: the site must "
-            "make its training and held-out sets readable and disjoint"
-        )
-
-
-def _require_new(ledger_folder: Path, dataset: str, split: SplitDigest) -> None:
-    path = _open_folder(ledger_folder, dataset) / "excluded"
-    with storage_errors(f"reading {path}"):
-        excluded = path.read_text().splitlines() if path.exists() else []
-    for earlier in excluded:
-        if count_known(ledger_folder, earlier, split):
-            raise BudgetExhausted(
-                f"dataset {dataset} has records for which the budget of dataset {earlier} has already paid: the site "
-                "must remove them from the task's data"
-            )
-
-
-def _open_folder(ledger_folder: Path, dataset: str) -> Path:
-    open_record_key(ledger_folder)  # first, because a new key's split mode depends on whether this folder exists
-    private_folder(ledger_folder / "members")
-    return private_folder(_locate_folder(ledger_folder, dataset))
-
-
-def _locate_folder(ledger_folder: Path, dataset: str) -> Path:
+def locate_members(ledger_folder: Path, dataset: str) -> Path:
+    """Return the folder of a dataset's splits."""
     return ledger_folder / "members" / hashlib.sha256(dataset.encode()).hexdigest()
 
 
-def _read_all(ledger_folder: Path, dataset: str) -> list[Members]:
-    folder = _open_folder(ledger_folder, dataset)
-    with storage_errors(f"reading {folder}"), _lock(folder):
-        return list(filter(None, map(_read, folder.glob("*.npz"))))
+def hash_keys(key: bytes, keys: Keys) -> Keys:
+    """Return the keyed hash of each key. AES of a single block is a pseudorandom function."""
+    blocks = np.zeros((len(keys), 2), "<u8")
+    blocks[:, 0] = keys
+    encryptor = Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305
+    return np.frombuffer(encryptor.update(blocks.tobytes()), "<u8")[::2]
 
 
 def _choose_origin(digest: str, paths: Collection[Path], charged: Collection[str]) -> str:
@@ -171,14 +135,6 @@ def _count_additions(origin: str, charged: Collection[str]) -> int:
 
 def _count_common(first: Keys, second: Keys) -> int:
     return len(np.intersect1d(first, second, assume_unique=True))
-
-
-def _hash_keys(key: bytes, keys: Keys) -> Keys:
-    """Return the distinct keyed hashes in order. AES of a single block is a pseudorandom function."""
-    blocks = np.zeros((len(keys), 2), "<u8")
-    blocks[:, 0] = keys
-    encryptor = Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305
-    return np.unique(np.frombuffer(encryptor.update(blocks.tobytes()), "<u8")[::2])
 
 
 def _read(path: Path) -> Members | None:

@@ -40,12 +40,16 @@ def fingerprint_records(training: Any, held_out: Any, check: Callable[[], None],
     digest = hashlib.sha256(np.unique(contents).tobytes()).hexdigest()
     if not len(contents):
         return digest
-    keys = shorten(_drop_unknown(hash_examples(training, check))), shorten(contents)
+    trained = hash_examples(training, check)
+    keys = shorten(_drop_unknown(trained)), shorten(contents)
+    if rule == "patients":  # a proven copy is no second patient
+        trained = trained[np.unique(find_originals(training, check))]
+    records = shorten(np.concatenate([_drop_unknown(trained), contents]))
     if rule not in ("copies", "assumed") and np.isin(*keys).any():
         keys = _number_equal_rows(training, held_out, check, rule) or keys
     if np.isin(*keys).any():
         return ""
-    return SplitDigest.of(digest, *keys)
+    return SplitDigest.of(digest, *keys, records)
 
 
 def fingerprint_held_out(training: People, held_out: People, contents: Digests) -> str:
@@ -63,7 +67,7 @@ def fingerprint_held_out(training: People, held_out: People, contents: Digests) 
         return ""
     ids = repr(sorted(map(repr, held_out.ids))).encode()
     digest = hashlib.sha256(ids + np.sort(_drop_unknown(contents)).tobytes()).hexdigest()
-    return SplitDigest.of(digest, hash_ids(training.ids), hash_ids(held_out.ids))
+    return SplitDigest.of(digest, hash_ids(training.ids), hash_ids(held_out.ids), names_people=True)
 
 
 def _drop_unknown(digests: Digests) -> Digests:

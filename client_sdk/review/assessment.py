@@ -258,8 +258,10 @@ class Assessor:
         plan = request.plan
         is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
         if budget.is_limited and (is_private or budget.limits.forbids_exact_metrics):
-            use = self.budgets.attach_split(replace(work.use, split=""), task, control, plan.training)
+            use = self.budgets.attach_split(replace(work.use, split=""), task, control, plan.training, pays=False)
             work = replace(work, use=use)
+        else:
+            self.budgets.check_records(work.use, task, control, plan.training, pays=False)
         if plan.example_privacy is not None:
             return plan_training(task, work, self.site, control)
         if budget.is_limited and plan.trains:

@@ -8,19 +8,26 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 
+from ...core.configuration import load
+from ...core.files import private_folder
 from ...core.inputs import read_text
 from ...core.logs import log_event
 from ...errors import ConfigError
 from ...plan import LocalTraining
 from ...planning.tabular import TASK_NAME
 from ..approval import load_policy
+from ..config import SiteConfig
 from ..data_rules import DataNotes
 from ..home import SiteHome
 from ..isolation.call import NO_CONTROL, Call, Control, Interrupted
 from ..isolation.pool import WorkerPool
 from ..isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name, refresh_task
 from ..isolation.task_spec import LoadTask, SiteFile, SurveyData
+from ..ledger.entries import Charge
+from ..ledger.ledger import Ledger, open_ledger
+from ..ledger.paid_records import Records, read_records, write_records
 from ..policy import Policy, check_code, check_hours
+from ..rounds.task_calls import FingerprintSplit
 from ..surveys import SurveyStore, needs_survey
 from ..task_source import code_sha256
 
@@ -49,11 +56,21 @@ def survey_again(home: SiteHome, name: str, trial: Call[str]) -> DataNotes:
 
 
 def try_again(home: SiteHome, name: str, trial: Call[str]) -> None:
-    """Replace only the warning of ``trial``, if the site's own code for a task may run."""
+    """Replace only the warning of ``trial`` and the keys of the records, if the site's own code for a task may run."""
     policy = load_policy(home)
     with suppress(ConfigError), open_task(home, policy, name) as task:
         if task is not None:
             _try_examples(home, policy, task, trial)
+            _note_keys(home, policy, task, NO_CONTROL)
+
+
+def read_keys(home: SiteHome, policy: Policy, task: SiteTask, control: Control = NO_CONTROL) -> Records | None:
+    """Return the keys of the records that a task reads without a plan's parameters, if it gives any."""
+    task = replace(task, rules=SurveyStore(home).read_rules(policy, get_name(task)))
+    with home.open_scratch_file() as output:
+        folder = _open_ledger(home).chain.path.parent.absolute()
+        call_task(task, FingerprintSplit(None, folder, output=output.absolute()), control)
+        return read_records(output)
 
 
 @contextmanager
@@ -87,6 +104,29 @@ def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[st
     store.save_warning(name, task.code_sha256, warning)
 
 
+def _note_keys(home: SiteHome, policy: Policy, task: SiteTask, control: Control) -> None:
+    """Store a task's keys for the approval page, if the site has other datasets to compare them with."""
+    name, records = get_name(task), None
+    path = SurveyStore(home).locate_keys(name)
+    try:
+        charged = (one.use.dataset for one in _open_ledger(home).chain.entries() if isinstance(one, Charge))
+        if policy.approve_studies and len({*charged, *map(policy.dataset_of, policy.tasks)}) > 1:
+            records = read_keys(home, policy, task, control)
+        if records is None:
+            path.unlink(missing_ok=True)
+        else:
+            private_folder(path.parent)
+            write_records(path, records)
+    except Interrupted:
+        raise
+    except Exception as error:  # noqa: BLE001  (the data may need a plan's parameters)
+        log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
+
+
+def _open_ledger(home: SiteHome) -> Ledger:
+    return open_ledger(home, load(SiteConfig, home.config).ledger)
+
+
 def _may_survey(policy: Policy, task: SiteTask) -> bool:
     name = get_name(task)
     if name == TASK_NAME and policy.data.tables:  # the built-in task has no data of its own
@@ -111,4 +151,6 @@ def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, tr
         num_equal = max(earlier.num_equal, survey.num_equal)
         survey = replace(earlier, num_equal=num_equal, has_likely_copies=survey.has_likely_copies)
     store.save(name, task.code_sha256, survey)
+    if training is None:
+        _note_keys(home, policy, task, control)
     return True

@@ -1,62 +1,22 @@
-"""Give a task a new dataset and privacy budget, after checking that no earlier budget has paid for its records."""
+"""Give a dataset's tasks a new privacy budget, after checking that no other budget has paid for their records."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 
-from ...errors import ConfigError
-from ...privacy.guarantee import Coverage
-from ..analytics.consent import move_task
+from ...errors import ConfigError, FoedusError
+from ..analytics.consent import move_tasks
 from ..approval import load_policy
-from ..held_out.keys import SplitDigest
 from ..home import SiteHome
-from ..isolation.call import NO_CONTROL, Call, Control
-from ..isolation.site_tasks import call_task
-from ..ledger.balance import list_uses
-from ..ledger.entries import Charge
+from ..ledger.entries import Charge, Use
 from ..ledger.ledger import Ledger
-from ..ledger.members import count_known, exclude_datasets, knows_members
+from ..ledger.new_budgets import Comparison, NewBudget, NewBudgets
+from ..ledger.paid_records import Records, list_paid
 from ..policy import Policy
-from ..rounds.evaluation import SplitTask
-from ..surveys import SurveyStore
-from ..task import Task, get_layout, get_privacy_unit
-from ..tasks.placement import find_torch_task
-from .data_survey import open_task
-
-
-@dataclass(frozen=True, slots=True)
-class Comparison:
-    """A task's records among those of earlier datasets.
-
-    Attributes:
-        num_records: The number of records or people with a key.
-        num_known: How many of them each dataset has.
-        has_twins: The task declares that different patients have equal rows.
-    """
-
-    unit: Coverage
-    num_records: int
-    num_known: dict[str, int]
-    has_twins: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class CompareRecords(Call[Comparison]):
-    """Compare the task's records with the stored members of ``datasets``, in the site's ``ledger`` folder."""
-
-    ledger: Path
-    datasets: tuple[str, ...]
-
-    def perform(self, task: Task, control: Control) -> Comparison:
-        get_layout(task, None)  # as in training, the model function is the first that may draw a split
-        unit = get_privacy_unit(task)
-        split = task.fingerprint_split(control.check) if isinstance(task, SplitTask) else ""
-        if not isinstance(split, SplitDigest):
-            return Comparison(unit, 0, {})
-        known = {dataset: count_known(self.ledger, dataset, split) for dataset in self.datasets}
-        has_twins = getattr(find_torch_task(task), "equal_rows", None) == "patients"
-        return Comparison(unit, len({*split.training, *split.held_out}), known, has_twins)
+from ..studies.decisions import find_user
+from .data_survey import open_task, read_keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +24,11 @@ class NewDataset:
     """A checked request.
 
     Attributes:
-        num_compared: The number of records or people that were compared.
+        num_compared: The number of the task's records or people that were compared.
         excluded: The datasets whose records the site goes on refusing under the new budget.
         unchecked: A sentence for each gap in the comparison.
+        moved: The tasks that get the dataset.
+        compared: By dataset and task, the ``Comparison`` that was made. A moved task may have none.
     """
 
     task: str
@@ -74,64 +36,136 @@ class NewDataset:
     num_compared: int
     excluded: tuple[str, ...]
     unchecked: tuple[str, ...]
+    moved: tuple[str, ...]
+    compared: dict[str, dict[str, int]]
+
+    def describe(self) -> Iterator[str]:
+        """Say what has become of the other tasks."""
+        for task in self.moved[1:]:
+            yield f"{task} has moved with it"
+            if task not in self.compared[self.dataset]:
+                yield f"{task} could not be compared: run 'foedus ledger new-dataset {task} {self.dataset}' too"
+        for dataset in self.compared.keys() - {self.dataset}:
+            yield from (
+                f"{task} reads earlier patients, and keeps dataset {dataset}" for task in self.compared[dataset]
+            )
 
 
 def check_new_dataset(home: SiteHome, ledger: Ledger, task: str, dataset: str) -> NewDataset:
-    """Read the task's data, and compare it with every charged dataset.
+    """Compare the data of the tasks that share a dataset with the records that other budgets have paid for.
 
     Raises:
-        ConfigError: The request is invalid, or an earlier budget has paid for some of the records.
+        ConfigError: The request is invalid, or another budget has paid for some of the records.
     """
-    policy, entries, folder = load_policy(home), ledger.chain.entries(), ledger.chain.path.parent.absolute()
-    charged = tuple(sorted({entry.use.dataset for entry in entries if isinstance(entry, Charge)}))
-    _require_valid(policy, ledger, task, dataset, charged)
-    with open_task(home, policy, task) as opened:
-        if opened is None:
-            raise ConfigError(f"the code of task {task} has changed", hint=f"run 'foedus site approve {task}' first")
-        opened = replace(opened, rules=SurveyStore(home).read_rules(policy, task))
-        found = call_task(opened, CompareRecords(folder, charged), NO_CONTROL)
-    if not found.num_records:
-        reason = "The task gives no record keys: they need two readable sets that it can show to be disjoint."
-        return NewDataset(task, dataset, 0, charged, (reason,))
-    unchecked, excluded, noun = [], charged, "people"
-    if found.unit != "person":
-        noun = "records"
-        unchecked.append("The task names no person, so an earlier patient with a new or edited record is not found.")
-        if found.has_twins or policy.tasks[task].equal_rows == "patients":
-            excluded = ()
-    for name in charged:
-        known = f"{found.num_known[name]:,} of the task's {found.num_records:,} {noun}"
-        if found.num_known[name] and excluded:
-            hint = "remove them from the task's data, and repeat this command"
-            raise ConfigError(f"the budget of dataset {name} has already paid for {known}", hint=hint)
-        if found.num_known[name]:
-            unchecked.append(f"Dataset {name} has {known}, but equal rows are declared to be different patients.")
-        uses = [use for use in list_uses(entries, name) if use.purpose != "sum"]
-        if not knows_members(folder, name, {use.split for use in uses}):
-            unchecked.append(f"The site lacks the keys of some records that dataset {name} has paid for.")
-        elif any(use.unit != found.unit for use in uses):
-            unchecked.append(f"Dataset {name} was charged in another privacy unit, so its keys may not be comparable.")
-    return NewDataset(task, dataset, found.num_records, excluded, tuple(unchecked))
+    policy, entries, budgets = load_policy(home), ledger.chain.entries(), NewBudgets(ledger.chain.path.parent)
+    uses = [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.purpose != "sum"]
+    _require_valid(policy, ledger, task, dataset)
+    current, is_exclusive = policy.dataset_of(task), dataset not in policy.datasets or budgets.is_exclusive(dataset)
+
+    def excludes(other: str) -> bool:
+        return other != dataset and (is_exclusive or budgets.is_exclusive(other))
+
+    paid = [one for one in list_paid(budgets.folder, entries) if excludes(one.dataset)]
+    uses = [use for use in uses if excludes(use.dataset)]
+    records = _read_task(home, policy, task)
+    if records is not None:
+        _require_unpaid(records, paid)
+    moved, compared = [task], {dataset: {task: int(Comparison.of(records))}}
+    unchecked = [*_list_gaps(task, records, paid, uses)]
+    for other in _list_sharing(policy, task) if dataset != current else ():
+        own = None
+        with suppress(FoedusError):  # it moves, and cannot be charged until it has been compared
+            own = _read_task(home, policy, other)
+        stays = own is not None and any(map(own.overlaps, paid))
+        moved += [other] * (not stays)
+        if own is None:
+            continue
+        if stays and records is not None and own.overlaps(records):
+            hint = f"remove the earlier patients from the data of {other}, and repeat this command"
+            raise ConfigError(f"task {other} reads both earlier patients and the new ones of {task}", hint=hint)
+        compared.setdefault(current if stays else dataset, {})[other] = int(Comparison.of(own))
+        unchecked += _list_gaps(other, own, paid, uses)
+    if dataset != current and _has_tables(policy, current):
+        unchecked.append(f"Tables and queries keep dataset {current}, and must not hold the new patients.")
+    excluded, num_compared = tuple(sorted({use.dataset for use in uses})), len(records.keys) if records else 0
+    return NewDataset(task, dataset, num_compared, excluded, tuple(dict.fromkeys(unchecked)), tuple(moved), compared)
 
 
 def start_dataset(home: SiteHome, ledger: Ledger, checked: NewDataset) -> Policy:
-    """Move the task to the new dataset, and return the policy."""
-    exclude_datasets(ledger.chain.path.parent, checked.dataset, checked.excluded, has_keys=checked.num_compared > 0)
-    return move_task(home, checked.task, checked.dataset)
+    """Record the request with its gaps, move the tasks, and return the policy."""
+    budget = NewBudget(
+        dataset=checked.dataset,
+        is_new=checked.dataset not in load_policy(home).datasets,
+        compared=checked.compared,
+        unchecked=checked.unchecked,
+        user=find_user(),
+        unix_seconds=ledger.clock.now(),
+    )
+    with ledger.chain.held():
+        NewBudgets(ledger.chain.path.parent).append(budget)
+    return move_tasks(home, checked.moved, checked.dataset)
 
 
-def _require_valid(policy: Policy, ledger: Ledger, task: str, dataset: str, charged: tuple[str, ...]) -> None:
+def _read_task(home: SiteHome, policy: Policy, task: str) -> Records | None:
+    with open_task(home, policy, task) as opened:
+        if opened is None:
+            raise ConfigError(f"the code of task {task} has changed", hint=f"run 'foedus site approve {task}' first")
+        return read_keys(home, policy, opened)
+
+
+def _list_sharing(policy: Policy, task: str) -> list[str]:
+    sharing = (name for name in policy.tasks if policy.dataset_of(name) == policy.dataset_of(task))
+    return [name for name in sharing if name != task and not policy.trains_on_tables(name)]
+
+
+def _has_tables(policy: Policy, dataset: str) -> bool:
+    return policy.analytics.dataset == dataset or (bool(policy.data.tables) and policy.data.dataset == dataset)
+
+
+def _require_unpaid(records: Records, paid: Sequence[Records]) -> None:
+    for name in (one.dataset for one in paid if records.overlaps(one)):
+        num_known = records.count_known(one for one in paid if one.dataset == name)
+        known = f"{num_known:,} of the task's {len(records.keys):,} {'people' if records.names_people else 'records'}"
+        hint = "remove them from the task's data, and repeat this command"
+        if records.has_twins:
+            known += ", which is more than chance explains among different patients"
+            hint += "; if they are all new, name the task's person"
+        raise ConfigError(f"the budget of dataset {name} has already paid for {known}", hint=hint)
+
+
+def _list_gaps(task: str, records: Records | None, paid: Sequence[Records], uses: Sequence[Use]) -> Iterator[str]:
+    if records is None:
+        yield f"Task {task} gives no record keys: they need two readable sets that it can show to be disjoint."
+        return
+    if not records.names_people:
+        yield f"Task {task} names no person, so an earlier patient with a new or edited record is not found."
+    known = {(one.dataset, one.federation, one.run, split) for one in paid for split in one.splits}
+    for name in sorted({use.dataset for use in uses}):
+        earlier = [one for one in paid if one.dataset == name]
+        if records.has_twins and (count := records.count_known(earlier)):
+            yield f"Dataset {name} has {count:,} rows of task {task}, which may be those of different patients."
+        if any((name, use.federation, use.run, use.split) not in known for use in uses if use.dataset == name):
+            yield f"The site lacks the keys of some records that dataset {name} has paid for."
+        elif any(one.names_people != records.names_people for one in earlier):
+            yield f"Dataset {name} was charged in another privacy unit, so its keys may not be comparable."
+
+
+def _require_valid(policy: Policy, ledger: Ledger, task: str, dataset: str) -> None:
     if policy.trains_on_tables(task):
         raise ConfigError("registered tables have no record keys", hint="their budget is data.dataset in policy.toml")
     if task not in policy.tasks:
         raise ConfigError(f"the policy has no task {task!r}", hint=f"its tasks: {', '.join(policy.tasks) or 'none'}")
-    current = policy.dataset_of(task)
+    current, entries, budgets = policy.dataset_of(task), ledger.chain.entries(), NewBudgets(ledger.chain.path.parent)
     if not policy.limits_of(current).limited:
         raise ConfigError(f"task {task} has no privacy budget", hint=f"set datasets.{current}.max_epsilon first")
-    taken = {*charged, *policy.datasets, *policy.tasks, *map(policy.dataset_of, policy.tasks)}
-    if dataset in {*taken, policy.analytics.dataset, policy.data.dataset}:
+    if dataset == current and (budgets.is_exclusive(dataset) or budgets.find_needed(dataset, task) != Comparison.NONE):
+        return  # the task is only compared again
+    taken = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
+    taken |= {*policy.datasets, *policy.tasks, *map(policy.dataset_of, policy.tasks)}
+    can_join = budgets.is_exclusive(dataset) and policy.limits_of(dataset).limited
+    if dataset in {*taken, policy.analytics.dataset, policy.data.dataset} and not can_join:
         raise ConfigError(f"the name {dataset} is in use", hint="choose another, such as one with the year")
     for held in ledger.list_reservations():
-        if any(use.dataset == current for use in held.list_outstanding(ledger.chain.entries())):
+        if any(use.dataset == current for use in held.list_outstanding(entries)):
             hint = "wait until it has ended, or use 'foedus site studies withdraw'"
             raise ConfigError(f"run {held.run} is still using dataset {current}", hint=hint)

@@ -40,7 +40,8 @@ from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.forecast import choose_metrics_epsilon
 from ..ledger.ledger import Ledger
 from ..ledger.ledger import open_ledger as open_ledger
-from ..ledger.members import require_no_comparison
+from ..ledger.new_budgets import NewBudgets
+from ..ledger.paid_records import Records, add_paid, keep_paid, read_records
 from ..ledger.settings import DatasetSettings
 from ..ledger.split_mode import read_current_key, require_mode
 from ..ledger.units import convert_uses, find_unit
@@ -58,6 +59,7 @@ from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDp
 log = logging.getLogger(__name__)
 
 _Planned = tuple[tuple[Event, ...], Coverage]
+_MAX_CACHED_SPLITS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,9 @@ class PrivacyBudgets:
     home: SiteHome
     federation: str
     ledger: Ledger
-    _splits: dict[tuple[str, ...], tuple[str, str]] = field(default_factory=dict, init=False, compare=False)
+    _splits: dict[tuple[str, ...], tuple[str, str, Records | None]] = field(
+        default_factory=dict, init=False, compare=False
+    )
     studies: StudyGate = field(init=False, compare=False)
     faults: dict[str, str] = field(default_factory=dict, init=False, compare=False)
 
@@ -175,27 +179,62 @@ class PrivacyBudgets:
             return reservation.metrics_epsilon  # None if the training needs all that is left
         return choose_metrics_epsilon(assignment.privacy, limits)
 
-    def attach_split(self, use: Use, task: SiteTask, control: Control, training: LocalTraining) -> Use:
+    def attach_split(
+        self, use: Use, task: SiteTask, control: Control, training: LocalTraining, *, pays: bool = True
+    ) -> Use:
         """Return the use with the name of the task's split, if its held-out set is disjoint from its training set.
 
         The data may change between rounds, so the examples are compared for each job. A task that offers a digest of
         a sample is spared this while that digest, the run, the code and ``training.parameters`` stay the same.
 
+        Args:
+            pays: The use is about to be charged, so its records count as paid for from now on.
+
         Raises:
+            BudgetExhausted: another budget has paid for some of the records; see ``NewBudgets``.
             ConfigError: the use is a private evaluation per person, which invalid IDs would fail after its charge.
             TaskFailed: the sets were compared before, but cannot be read now.
         """
-        key = (use.run, get_name(task), task.code_sha256, repr(training.parameters))
         if self.policy.limits_of(use.dataset).split != "check":
+            self.check_records(use, task, control, training, pays=pays)
             return use
+        split, records = self._fingerprint(use, task, control, training)
+        use = replace(use, split=split)
+        self._require_one_budget(use, get_name(task), records, pays=pays)
+        return use
+
+    def check_records(
+        self, use: Use, task: SiteTask, control: Control, training: LocalTraining, *, pays: bool = True
+    ) -> None:
+        """Like ``attach_split``, for a use that needs no split. Only a site with a new dataset reads the records."""
+        if self.policy.limits_of(use.dataset).limited and NewBudgets(self.ledger.chain.path.parent).exist():
+            _, records = self._fingerprint(use, task, control, training)
+            self._require_one_budget(use, get_name(task), records, pays=pays)
+
+    def _require_one_budget(self, use: Use, task: str, records: Records | None, *, pays: bool) -> None:
+        budgets = NewBudgets(self.ledger.chain.path.parent)
+        if not self.policy.trains_on_tables(task):  # only the policy can give a table such a dataset
+            budgets.require_comparable(use.dataset, task, records)
+        if records is None:
+            return
+        with self.ledger.chain.held() as entries:  # of two jobs with the same patients, only the first passes
+            budgets.require_unshared(entries, use.dataset, records)
+            if pays:
+                add_paid(budgets.folder, use, records)
+
+    def _fingerprint(
+        self, use: Use, task: SiteTask, control: Control, training: LocalTraining
+    ) -> tuple[str, Records | None]:
+        """Return the name of the task's split, and the keys of its records if it has any."""
+        key = (use.run, use.dataset, get_name(task), task.code_sha256, repr(training.parameters))
         sample, known = "", self._splits.get(key)
         try:
             sample = call_task(task, FingerprintSample(training), control)
-            if not sample or known is None or known[0] != sample:
-                charged = {one.split for one in list_uses(self.ledger.chain.entries(), use.dataset)}
-                call = FingerprintSplit(training, self.ledger.chain.path.parent, use.dataset, tuple(sorted(charged)))
-                self._splits[key] = sample, call_task(task, call, control)
-        except (Interrupted, StoreError, BudgetExhausted):
+            if sample and known is not None and known[0] == sample:
+                _, split, records = known
+            else:
+                split, records = self._read_split(use, task, control, training)
+        except (Interrupted, StoreError):
             raise
         except Exception as error:
             is_invalid = use.unit == "person" and isinstance(error, ConfigError)
@@ -210,15 +249,27 @@ class PrivacyBudgets:
             if known is None or known[1]:
                 log_event(log, "split_not_checked", logging.WARNING, error, dataset=use.dataset)
             if is_invalid:  # the evaluation must find this too, so nothing is cached
-                return replace(use, split="")
-            self._splits[key] = sample, ""
-        split = self._splits[key][1]
+                return "", None
+            split, records = "", None
+        self._splits.pop(key, None)
         if split == NO_RECORDS and use.run in self._list_compared(use, task):
-            del self._splits[key]
             raise report_fault(task, "the site's held-out set cannot be read", RESTORE)
-        if split in ("", NO_RECORDS):
-            require_no_comparison(self.ledger.chain.path.parent, use.dataset)
-        return replace(use, split=split)
+        self._splits[key] = sample, split, records
+        for oldest in list(self._splits)[:-_MAX_CACHED_SPLITS]:
+            self._splits.pop(oldest, None)
+        return split, records
+
+    def _read_split(
+        self, use: Use, task: SiteTask, control: Control, training: LocalTraining
+    ) -> tuple[str, Records | None]:
+        folder, entries = self.ledger.chain.path.parent, self.ledger.chain.entries()
+        if entries:
+            with self.ledger.chain.held() as held:
+                keep_paid(folder, held)
+        charged = tuple(sorted({one.split for one in list_uses(entries, use.dataset)}))
+        with self.home.open_scratch_file() as output:
+            split = call_task(task, FingerprintSplit(training, folder, use.dataset, charged, output), control)
+            return split, read_records(output)
 
     def _list_compared(self, use: Use, task: SiteTask) -> set[str]:
         """Return the runs for which this code has found held-out records that are not trained on."""

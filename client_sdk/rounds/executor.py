@@ -222,7 +222,7 @@ class JobExecutor:
             health.require_data(held_out=not trains)
             health.require_device(evaluates=not trains, builds=is_thorough)
             if failed is not None:
-                self.accounts.attach_split(failed, self.task, control, assignment.training)
+                self.accounts.attach_split(failed, self.task, control, assignment.training, pays=False)
             if failed is not None and trains:
                 with health.guard("the site's rehearsal fails"):
                     call_task(self.task, PlanDpSgd(JobSettings.from_job(self.training)), control)
@@ -263,11 +263,11 @@ class JobExecutor:
 
     async def _attach_split(self, use: Use) -> Use:
         assignment = self.job.assignment
-        if assignment.privacy is None and self._evaluation.privacy is None:
+        arguments = use, self.task, self._control_pass(), assignment.training
+        if assignment.privacy is None and self._evaluation.privacy is None:  # as with distributed DP
+            await run_task_code(self.accounts.check_records, *arguments)
             return use
-        return await run_task_code(
-            self.accounts.attach_split, use, self.task, self._control_pass(), assignment.training
-        )
+        return await run_task_code(self.accounts.attach_split, *arguments)
 
     def _control_pass(self) -> Control:
         """Return the control of a pass over the data. Progress counts seconds, since the example count is private."""

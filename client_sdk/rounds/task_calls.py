@@ -8,6 +8,8 @@ from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
 
+import numpy as np
+
 from ...algorithms.compression.uploads import UpdateCompressor
 from ...algorithms.extras import encode_extras
 from ...algorithms.tuning.run_structure import require_right_guess
@@ -27,6 +29,8 @@ from ..held_out.keys import SplitDigest
 from ..held_out.overlap import keep_history
 from ..isolation.call import Call, Control, Interrupted
 from ..ledger.members import name_split
+from ..ledger.paid_records import hash_records, write_records
+from ..people.copies import choose_row_rule
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
@@ -314,21 +318,31 @@ class FingerprintSplit(Call[str]):
     """Return the name of the task's split, or "" unless its two sets are known to be disjoint.
 
     With the ``ledger`` folder of a site, the name continues one of the ``charged`` splits of ``dataset`` if it can.
+    The keys of the records, if there are any, are then written to ``output``. Without a dataset, no split is recorded.
     """
 
-    training: LocalTraining
+    training: LocalTraining | None
     ledger: Path | None = None
     dataset: str = ""
     charged: tuple[str, ...] = ()
+    output: Path | None = None
 
     def perform(self, task: Task, control: Control) -> str:
         if not isinstance(task, SplitTask):
             return ""
-        with use_parameters(self.training.parameters):  # they may select the data
+        if self.training is None:
+            get_layout(task, None)  # as in training, the model function is the first that may draw a split
+        with use_parameters(self.training.parameters if self.training else {}):  # they may select the data
             split = task.fingerprint_split(control.check)
-        if self.ledger is not None and isinstance(split, SplitDigest):
-            return name_split(self.ledger, self.dataset, split, self.charged)
-        return str(split)
+        if self.ledger is None or not isinstance(split, SplitDigest):
+            return str(split)
+        keys = np.concatenate([split.training, split.held_out]) if split.records is None else split.records
+        if self.output is not None and len(keys):
+            rule = choose_row_rule(getattr(find_torch_task(task), "equal_rows", None))
+            has_twins = rule == "patients" and not split.names_people
+            records = hash_records(self.ledger, keys, names_people=split.names_people, has_twins=has_twins)
+            write_records(self.output, records)
+        return name_split(self.ledger, self.dataset, split, self.charged) if self.dataset else str(split)
 
 
 @dataclass(frozen=True, slots=True)

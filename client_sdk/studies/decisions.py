@@ -110,7 +110,7 @@ def _decide(
             unix_seconds=time.time(),
             epsilon=epsilon,
             reason=printable(reason),
-            user=_find_user(),
+            user=find_user(),
             exposures=exposures,
         )
         record.append(decision)
@@ -124,7 +124,8 @@ def _make_changed_error(id: str, sha256: str) -> ConfigError:
     )
 
 
-def _find_user() -> str:
+def find_user() -> str:
+    """Return the name of the account that decides."""
     try:
         return getpass.getuser()
     except (OSError, KeyError):  # a container's user may have no name

@@ -46,6 +46,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         ("warning", study.deviation and f"the server asked for {study.deviation}, which its plan does not state"),
         *(("warning", caution) for caution in study.cautions),
         ("data", format_data(study)),
+        *(("earlier studies", text) for text in study.earlier_studies),
         *(("records", fact) for fact in study.records),
         *(("subgroup", subgroup) for subgroup in study.subgroups),
         *(("derived column", column) for column in study.derived_columns),

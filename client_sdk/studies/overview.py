@@ -41,6 +41,7 @@ from .description import (
     list_outputs,
     list_properties,
 )
+from .earlier_studies import describe_earlier
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
@@ -102,6 +103,7 @@ class Study:
         unix_seconds: When the site first heard of it.
         messages: What has left besides the results in ``disclosures``.
         remainder: What an open study would leave of the budget, in words.
+        earlier_studies: The other studies that have used an open study's records, in words.
         epsilon_meaning: The most that an attacker can achieve at the ε that it may spend, or has spent.
         assumption: What its ε assumes about the task's code.
         suspect_lines: The source lines of an open study that may break that assumption, each with a remedy.
@@ -158,6 +160,7 @@ class Study:
     disclosures: tuple[Disclosure, ...]
     messages: tuple[SentMessages, ...] = ()
     remainder: str = ""
+    earlier_studies: tuple[str, ...] = ()
     epsilon_meaning: tuple[str, ...] = ()
     assumption: str = ""
     suspect_lines: tuple[str, ...] = ()
@@ -233,6 +236,9 @@ def list_studies(home: SiteHome) -> list[Study]:
         study = _summarise(history, by_study[id], files)
         if study.sha256 and awaits_consent(history, unique.values()):
             study = replace(study, state="waiting", outcome="", waiting_reason=history.waiting_reason)
+        if study.state in ("waiting", "running"):
+            earlier = describe_earlier(files, histories, id, study.dataset, study.task)
+            study = replace(study, earlier_studies=tuple(earlier))
         studies.append(study)
     return sorted(studies, key=lambda study: study.unix_seconds)
 

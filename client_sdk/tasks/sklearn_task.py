@@ -272,10 +272,11 @@ class _LinearAdapter:
                 label = target if self.classes is None else (*self.classes, target).index(target)
                 yield hashlib.sha256(np.append(features, label).astype(np.float32).tobytes()).digest()
 
-        digests = np.unique(np.frombuffer(b"".join(hash_rows(held_out)), "V32"))
+        rows = np.frombuffer(b"".join(hash_rows(held_out)), "V32")
+        digests = np.unique(rows)
         if self.person is not None:
             return fingerprint_held_out(self.find_people(training), self.find_people(held_out), digests)
-        keys = shorten(np.frombuffer(b"".join(hash_rows(training)), "V32")), shorten(digests)
+        keys = shorten(np.frombuffer(b"".join(hash_rows(training)), "V32")), shorten(rows)
         if np.isin(*keys).any():
             return ""
         return SplitDigest.of(hashlib.sha256(digests.tobytes()).hexdigest(), *keys)

@@ -972,7 +972,7 @@ MUTATIONS = {
         "health.is_mostly_unreadable", "test_no_outcome_proves_that_one_record_is_unreadable", " + noise", ""
     ),
     "missing-data-is-charged": Mutation("HealthCheck.require_data", "test_a_set_that_is_mostly_unreadable_fails"),
-    "new-budget-for-earlier-patients": Mutation("members._require_new", "test_only_new_people_get_a_new_budget"),
+    "new-budget-for-earlier-patients": Mutation("NewBudgets.require_unshared", "test_only_new_people_get_a_new_budget"),
     "unlimited-repeats": Mutation(
         "Ledger._append_charge",
         "test_a_charge_covers_three_more_starts_of_an_interrupted_training",
