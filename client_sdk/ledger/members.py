@@ -98,7 +98,9 @@ def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: C
 
 def read_members(ledger_folder: Path, dataset: str, splits: Collection[str]) -> tuple[Keys, tuple[str, ...]]:
     """Return the stored members of a dataset's ``splits``, and the names of those splits that have all of theirs."""
-    folder, keys, complete = locate_members(ledger_folder, dataset), [np.empty(0, np.uint64)], []
+    folder = locate_members(ledger_folder, dataset)
+    keys: list[Keys] = [np.empty(0, np.uint64)]
+    complete: list[str] = []
     for name in splits:
         path = folder / f"{name.partition('+')[0]}.npz"
         with storage_errors(f"reading {path}"), suppress(FileNotFoundError):

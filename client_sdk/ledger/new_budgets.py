@@ -19,7 +19,9 @@ from .record_key import open_record_key
 class Comparison(IntEnum):
     """How well the site can recognise a task's patients."""
 
-    NONE, RECORDS, PEOPLE = range(3)
+    NONE = 0
+    RECORDS = 1
+    PEOPLE = 2
 
     @classmethod
     def of(cls, records: Records | None) -> Comparison:

@@ -106,7 +106,8 @@ def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[st
 
 def _note_keys(home: SiteHome, policy: Policy, task: SiteTask, control: Control) -> None:
     """Store a task's keys for the approval page, if the site has other datasets to compare them with."""
-    name, records = get_name(task), None
+    name = get_name(task)
+    records: Records | None = None
     path = SurveyStore(home).locate_keys(name)
     try:
         charged = (one.use.dataset for one in _open_ledger(home).chain.entries() if isinstance(one, Charge))

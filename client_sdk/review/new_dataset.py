@@ -73,7 +73,7 @@ def check_new_dataset(home: SiteHome, ledger: Ledger, task: str, dataset: str) -
     moved, compared = [task], {dataset: {task: int(Comparison.of(records))}}
     unchecked = [*_list_gaps(task, records, paid, uses)]
     for other in _list_sharing(policy, task) if dataset != current else ():
-        own = None
+        own: Records | None = None
         with suppress(FoedusError):  # it moves, and cannot be charged until it has been compared
             own = _read_task(home, policy, other)
         stays = own is not None and any(map(own.overlaps, paid))

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from ...core.output import format_time
 from ...errors import FoedusError
 from ..ledger.entries import Charge
-from ..ledger.new_budgets import NewBudgets
+from ..ledger.new_budgets import NewBudget, NewBudgets
 from ..ledger.paid_records import list_paid, read_records
 from ..surveys import SurveyStore
 from .conflicts import SiteFiles
@@ -20,7 +20,8 @@ def describe_earlier(
     """Name the studies of the same dataset, and those of others that have paid for some of the task's records."""
     folder = files.home.path / files.ledger.folder
     runs = {(one.use.dataset, one.use.run): None for one in files.entries if isinstance(one, Charge)}
-    shared, budgets = set(), []
+    shared: set[tuple[str, str]] = set()
+    budgets: list[NewBudget] = []
     try:
         budgets = NewBudgets(folder).read()
         if task and (records := read_records(SurveyStore(files.home).locate_keys(task))):
