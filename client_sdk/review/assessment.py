@@ -131,19 +131,22 @@ class Assessor:
             numbering, conflicts = review_classes(self.budgets.home, task, request, message.best_numbering, control)
             objections += conflicts + review_base(task, plan, message.base_state, control)
             LabelStore(self.budgets.home).save_base_state(run, message.base_state)
+        approved = request
         if any(one.scope == "study" for one in objections):
             review = self._estimate(policy, request, objections, traits)
         else:
+            request, approved = self._hold_to_approval(request)
             review = self._accept(task, policy, request, objections, traits, control)
         failure = "; ".join(one.reason for one in review.objections if one.rule == TASK_CRASHED)
         save_notes(self.budgets.home, run, replace(read_notes(self.budgets.home, run), failure=failure))
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
         answer = replace(answer, code=describe_code(task.code_sha256))
         if review.accepts:
-            changes = replace(changes, warnings=read_doubts(task, request, self.site, control) + changes.warnings)
-            answer = replace(answer, structure=self._describe(observe_model, "", task, request, control))
-            answer = replace(answer, layers=self._report_layers(task, policy, request, control))
-            answer = replace(answer, training_seconds=self._describe(time_training, 0, task, request, control))
+            changes = replace(changes, warnings=read_doubts(task, approved, self.site, control) + changes.warnings)
+            answer = replace(answer, structure=self._describe(observe_model, "", task, approved, control))
+            answer = replace(answer, layers=self._report_layers(task, policy, approved, control))
+            seconds = self._describe(partial(time_training, self.budgets.home), 0, task, approved, control)
+            answer = replace(answer, training_seconds=seconds)
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:
@@ -153,6 +156,22 @@ class Assessor:
         use = Use(dataset=dataset, purpose="training", federation=self.budgets.federation, run=run, round=0, events=())
         share = self.budgets.studies.find_share(use)
         return consent, share.epsilon if share else None
+
+    def _hold_to_approval(self, request: RunRequest) -> tuple[RunRequest, RunRequest]:
+        """Return the request with a noise that its jobs may have, and the request as the administrator approved it.
+
+        The server can change some arguments without an approval, and could search them for the site's size.
+        """
+        found = self.budgets.studies.find_approved_run(request.run)
+        if found is None:
+            return request, request
+        plan, num_sites, first_rounds = found
+        rounds = request.calibrated_rounds or request.plan.rounds
+        if not first_rounds <= rounds <= max(first_rounds, request.plan.rounds):
+            request = replace(request, calibrated_rounds=first_rounds)
+        if request.plan.trains_only_head and not plan.trains_only_head:
+            plan = plan.with_only_head()
+        return request, replace(request, plan=plan, num_sites=num_sites, calibrated_rounds=first_rounds)
 
     def _estimate(
         self, policy: Policy, request: RunRequest, objections: Sequence[Objection], traits: TaskTraits

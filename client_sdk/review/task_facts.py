@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import math
 from dataclasses import dataclass, replace
 
@@ -15,10 +16,13 @@ from ...privacy.guarantee import Coverage
 from ...privacy.secagg.client.dp_events import make_example_event
 from ...protos.messages import LayerReport
 from ..algorithm.structure import read_structure
+from ..home import SiteHome
 from ..isolation.call import Call, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, read_layout
+from ..ledger.record_key import derive_secret
 from ..ledger.reservations import PlannedUse
 from ..rounds.evaluation import SplitTask
+from ..rounds.health import draw_noise
 from ..rounds.private_metrics import find_default_obstacle
 from ..rounds.task_calls import DescribeEvaluation, JobSettings, ListDoubts, PlanDpSgd
 from ..studies.cost import RunWork, plan_rounds
@@ -74,17 +78,24 @@ class EstimateSeconds(Call[float]):
     """Return the result of ``estimate_seconds``."""
 
     job: JobSettings
+    noise: float
 
     def perform(self, task: Task, control: Control) -> float:
-        return estimate_seconds(task, self.job.to_job(control))
+        return estimate_seconds(task, self.job.to_job(control), self.noise)
 
 
-def time_training(task: SiteTask, request: RunRequest, site: str, control: Control) -> int:
-    """Return the seconds for the training of a new run, as a power of two because they grow with the site's size."""
+def time_training(home: SiteHome, task: SiteTask, request: RunRequest, site: str, control: Control) -> int:
+    """Return the seconds for the training of a new run, as a power of two because they grow with the site's size.
+
+    They also grow with the shapes that are timed, so they are 0 unless most examples share those. That test has noise,
+    which follows from the site's key and so stays the same however often it is asked.
+    """
     plan = request.plan
     if plan.example_privacy is None or not plan.trains or request.rounds_done or request.rounds_trained:
         return 0
-    seconds = call_task(task, EstimateSeconds(_describe_job(plan, request.run, plan.rounds, site, 1)), control)
+    noise = draw_noise(int.from_bytes(hmac.digest(derive_secret(home.key), b"foedus/shape-check", "sha256")))
+    job = _describe_job(plan, request.run, plan.rounds, site, 1)
+    seconds = call_task(task, EstimateSeconds(job, noise), control)
     if not seconds:
         return 0
     return 1 << min(max(round(math.log2(seconds)), _FEWEST_DOUBLINGS), _MOST_DOUBLINGS)

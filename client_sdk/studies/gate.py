@@ -309,6 +309,20 @@ class StudyGate:
             history = histories.by_run.get(run) or History(run)
             return history.find_latest(run), history.get_consent(needs_approval=policy.approve_studies)
 
+    def find_approved_run(self, run: str) -> tuple[Plan, int, int] | None:
+        """Return the plan, the number of sites and the first rounds that the administrator has approved for a run.
+
+        The server can revise a version without a new approval, so only its first proposal counts.
+        """
+        policy = self.policy.read()
+        with self._record.read() as histories:
+            history = histories.by_run.get(run) or History(run)
+            if not policy.approve_studies or (approved := history.find_approved(run)) is None:
+                return None
+            first = next(one for one in history.proposals if (one.run, one.version) == (run, approved.version))
+            plan = read_terms(first).plan
+            return None if plan is None else (plan, first.num_sites, find_first_rounds(history, run))
+
     def find_share(self, use: Use) -> Share | None:
         """Return the lower of the limits that the approval and the policy set on the ε of a use's study."""
         cap = self.policy.read().limits_of(use.dataset).max_epsilon_per_study

@@ -44,6 +44,7 @@ from ..training.trainer import (
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
 from .torch_rehearsal import take_step
+from .typical import put_typical_first
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +101,8 @@ class TaskDpSgd:
         data, layout = replace(data, device=self.task.checked_device), self.task.layout()
         module = self.task.fresh().to(data.device)
         runner, losses = AutocastRunner(module, self.task.precision, data.device), self.task.private_losses
-        observe = cache(partial(observe_structure, runner, losses, data, job, layout, self.task.head))
+        typical = put_typical_first(data)
+        observe = cache(partial(observe_structure, runner, losses, typical, job, layout, self.task.head))
         batched = infer_example_losses(losses, lambda: module)
         at_once = self.task.examples_at_once or self.task.micro_batch_size
         search = BatchSearch(runner, batched, data, job, at_once, self.task.encoder_cache_bytes)
@@ -115,7 +117,7 @@ class TaskDpSgd:
 
         state = ModelState(module, parameters=False)  # the model function may return the same module every time
         try:
-            result = rehearse(runner, losses, data, job, self.task.privacy_unit, step, search=search)
+            result = rehearse(runner, losses, typical, job, self.task.privacy_unit, step, search=search)
             self.task.note_structure(job, observe())
             return result
         finally:

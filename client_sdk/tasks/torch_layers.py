@@ -19,6 +19,7 @@ from ..task import TrainingJob
 from ..training.loading import Batches
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
+from .typical import put_typical_first, round_size
 
 # A shallow network still learns under noise, as a linear model does. A narrow head has too few random features.
 LEAST_DEPTH = 10
@@ -43,9 +44,9 @@ def inspect_model(
     """Like ``inspect_layers``, for a model that is built. On a cluster, the call is collective."""
     people = task.find_units(data.examples, data.check)
     method = select_private_training(job)
-    terms = method.calibrate(len(data.examples if people is None else people), job.round)
+    terms = method.calibrate(round_size(len(data.examples if people is None else people)), job.round)
     module = runner.model
-    head = find_only_output(runner, task.private_losses, data, layout, task.head)
+    head = find_only_output(runner, task.private_losses, put_typical_first(data), layout, task.head)
     linear = None if head is None else module.get_submodule(head.path)
     body = _list_dense_parameters(module, linear)
     size = sum(parameter.numel() for parameter in body)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import Subset
 
 from ...algorithms.private_training.selection import select_private_training
 from ...models.layout import Role
@@ -27,6 +28,7 @@ from ..training.trainer import module_mode
 from .recipe import apply_settings
 from .torch_dp_sgd import TaskDpSgd
 from .torch_interface import TaskInterface
+from .typical import find_typical, is_common, round_size
 
 _FEWEST_COPIES, _MOST_COPIES = 4, 256
 _TIMED_SECONDS = 1.0  # the aim for the step with the most copies
@@ -42,14 +44,21 @@ class _Speed:
     forward: float
 
 
-def estimate_training_seconds(task: TaskInterface, job: TrainingJob) -> float:
+def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: float | None) -> float:
     """Return the time for all rounds of a job's run without loading data, or 0 if no synthetic values suit the task."""
     data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
-    speed = _measure_speed(task, job, data)
+    index, num_alike = find_typical(data)
+    if noise is not None and not is_common(num_alike, noise):
+        return 0.0
+    typical = replace(data, examples=Subset(data.examples, [index])) if num_alike else data  # type: ignore[arg-type]
+    speed = _measure_speed(task, job, typical)
     if speed is None:
         return 0.0
     people = task.find_units(data.examples, data.check)
-    num_units = len(data.examples if people is None else people)
+    num_units = num_examples = round_size(len(data.examples if people is None else people))
+    if people is not None:  # one person's many examples must not show
+        counts = np.array([len(examples) for examples in people.examples])
+        num_examples = round_size(int(np.minimum(counts, np.quantile(counts, 0.9, method="lower")).sum()))
     method = select_private_training(job)
     num_steps = 0
     num_epochs = 0.0
@@ -57,12 +66,12 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob) -> float:
         events = method.calibrate(num_units, rounds[0]).events
         num_steps += len(rounds) * sum(event.steps for event in events)
         num_epochs += len(rounds) * sum(event.sampling_probability * event.steps for event in events)
-    seconds = num_steps * speed.step + num_epochs * len(data.examples) * speed.example
+    seconds = num_steps * speed.step + num_epochs * num_examples * speed.example
     if not task.layout().of(Role.FROZEN):
         return seconds + job.rounds * speed.setup
     # The model stays loaded. The copies have skipped its frozen layers, which run once for each distinct example.
-    num_passes = num_epochs if is_augmented(data) else 1.0
-    return seconds + speed.setup + num_passes * len(data.examples) * speed.forward
+    num_passes = num_epochs if is_augmented(typical) else 1.0
+    return seconds + speed.setup + num_passes * num_examples * speed.forward
 
 
 def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches) -> _Speed | None:

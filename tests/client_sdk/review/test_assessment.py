@@ -7,10 +7,12 @@ import shutil
 import time
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import torch
 from class_folders import NAMES, ImageFolder, build_task
+from foedus.algorithms.private_training.interface import PrivateTraining
 from foedus.client_sdk.analytics.consent import declare_equal_rows
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
@@ -21,6 +23,7 @@ from foedus.client_sdk.ledger.ledger import Ledger
 from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.ledger.witness import Link
 from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.review import task_facts
 from foedus.client_sdk.review.assessment import Assessor
 from foedus.client_sdk.review.older_servers import find_obstacle_at_0_3
 from foedus.client_sdk.review.reviewer import Reviewer
@@ -33,6 +36,8 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.review_notes import remove_notes
 from foedus.client_sdk.surveys import SurveyStore, read_site_rules
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.tasks import torch_layers, torch_timing
+from foedus.client_sdk.tasks.typical import is_common
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters
 from foedus.errors import BudgetExhausted, Corrupt
@@ -41,10 +46,10 @@ from foedus.planning.resolver import resolve
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
-from foedus.protos.messages import Phase, ReviewRequest, StudyProposal
+from foedus.protos.messages import LayerReport, Phase, ReviewRequest, StudyProposal
 from reviewed_sites import list_charges, list_reserving, make_rows, make_task, write_policy
 from scipy.optimize import brentq
-from scipy.stats import norm
+from scipy.stats import laplace, norm
 
 CODE, MODEL = "ab" * 32, "cd" * 32
 FULL_BATCH = {"steps": 1, "batch_size": 1000}
@@ -80,8 +85,9 @@ class Site:
         write_policy(self.home, {"approve_studies": approves, "datasets": {"risk": limits or {"max_epsilon": 8.0}}})
         self.assessor = Assessor("anna", {"risk": self.task}, self.budgets, self.outbox)
 
-    def review(self, plan, run="r1", **fields):
-        proposal = StudyProposal(run, plan.model_dump_json(), False, 4, asks_review=True, model_sha256=MODEL, **fields)
+    def review(self, plan, run="r1", num_sites=4, **fields):
+        fields |= {"asks_review": True, "model_sha256": MODEL}
+        proposal = StudyProposal(run, plan.model_dump_json(), False, num_sites, **fields)
         self.budgets.studies.receive(proposal, lambda _: CODE)
         return self.assessor.review_proposal(proposal, NO_CONTROL)
 
@@ -628,3 +634,140 @@ def test_only_a_new_linear_model_with_shared_noise_waits_for_a_newer_server(site
     plan = make_plan(privacy=privacy, training={}, protection="masks")
     proposal = StudyProposal("r1", plan.model_dump_json(), False, 4)
     assert bool(find_obstacle_at_0_3(site.assessor, proposal, NO_CONTROL)) == (case == "linear")
+
+
+class Stays(torch.nn.Module):
+    """A stay of one measurement takes a path that leaves the head unused."""
+
+    def __init__(self):
+        super().__init__()
+        self.body, self.head = torch.nn.Linear(8, 2), torch.nn.Linear(2, 2)
+
+    def forward(self, series):
+        hidden = self.body(series).mean(1)
+        return hidden if series.shape[1] == 1 else self.head(hidden)
+
+
+def make_stays(lengths, people=None):
+    stays = [
+        (torch.ones(length, 8), index % 2, people[index] if people else index) for index, length in enumerate(lengths)
+    ]
+    return make_task(model=Stays, train_data=lambda: stays, test_data=lambda: None, example_losses=None)
+
+
+@pytest.fixture
+def timed(monkeypatch):
+    """Replace the clock: an example takes as many seconds as it has measurements."""
+
+    def time_steps(_task, _job, _runner, copies):
+        return torch_timing._Speed(0, 0, copies.examples[0][0].shape[1], 0)
+
+    monkeypatch.setattr(torch_timing, "_time_steps", time_steps)
+
+
+def describe(site, task, run):
+    site.configure(task, max_epsilon=1000.0)
+    review = site.review(make_plan(evaluation={"every": 0}), run)
+    assert review.accepts
+    return review.training_seconds, review.warnings
+
+
+@pytest.mark.parametrize("first", [1, 4000])
+def test_a_review_does_not_show_the_first_record(site, timed, first):
+    assert describe(site, make_stays([first] + [10] * 99), "r1") == (4096, ())  # 4 epochs of 100 stays
+
+
+def test_a_review_does_not_show_one_person_s_number_of_records(site, timed):
+    assert describe(site, make_stays([10] * 1099, [*range(100), *[0] * 999]), "r1") == (4096, ())
+
+
+def test_records_of_varying_length_are_not_timed(site, timed):
+    assert describe(site, make_stays(range(1, 101)), "r1") == (0, ())
+
+
+def test_no_count_of_equal_shapes_decides_whether_a_time_is_sent(site, monkeypatch):
+    request, draws = Mock(plan=make_plan(), rounds_done=0, rounds_trained=0), []
+    monkeypatch.setattr(task_facts, "call_task", lambda _task, call, _control: draws.append(call.noise))
+    for number in (0, *range(400)):
+        site.home.key.write_text(str(number))
+        task_facts.time_training(site.home, site.task, request, "anna", NO_CONTROL)
+    assert draws[0] == draws[1]
+    assert not is_common(16, -100)
+    for count in (21, 22, 23):
+        assert sum(is_common(count, one) for one in draws) / 401 == pytest.approx(laplace.cdf(count - 22), abs=0.07)
+
+
+def test_the_structure_is_that_of_a_typical_record(site):
+    task = make_stays([1] + [10] * 99)
+    site.configure(task)
+    plan = make_tuned_plan(task)
+    assert site.review(plan).structure == "head=2,first=0"
+
+
+def test_the_head_is_that_of_a_typical_record():
+    task, plan = make_stays([1] + [10] * 99), make_plan()
+    privacy = plan.example_privacy.model_copy(update={"layers": "head"})
+    job = TrainingJob(run="r", round=1, site="a", seed=0, rounds=4, training=plan.training, privacy=privacy)
+    assert torch_layers.inspect_layers(task, job, 4).head == "head"
+
+
+def test_metrics_are_tried_on_the_shapes_of_a_typical_record(site):
+    lengths, stays = set(), make_stays([4000] + [10] * 99).train_data()
+
+    def measure(_model, batches):
+        series = torch.cat([batch[0] for batch in batches])
+        lengths.add(series.shape[1])
+        return {"level": float(series.mean())}
+
+    site.configure(make_task(model=Stays, test_data=lambda: stays, metrics=measure))
+    task_facts.read_traits(site.task, make_plan(evaluation={"metric": "level"}), NO_CONTROL, probe=True)
+    assert lengths == {10}
+
+
+def make_tuned_plan(task):
+    keys = {"name": "p", "task": "risk", "privacy": {"target_epsilon": 8.0}, "evaluation": {"every": 0}}
+    return resolve(Plan.model_validate(keys), 4, task.layout()).plan
+
+
+def test_an_approved_run_is_described_for_its_approved_arguments_alone(site, monkeypatch):
+    asked = []
+    for name in ("read_doubts", "observe_model", "read_layers", "time_training"):
+        result = {"read_doubts": (), "read_layers": LayerReport()}.get(name, 0)
+        record = lambda *args, result=result: asked.append(args[-3]) or result  # noqa: E731
+        monkeypatch.setattr(f"foedus.client_sdk.review.assessment.{name}", record)
+    site.configure(approves=True)
+    site.review(make_plan())
+    (study,) = list_studies(site.home)
+    approve_study(site.home, study.id, study.sha256)
+    assert site.review(make_plan(), num_sites=45).accepts
+    assert site.review(make_plan(rounds=3), num_sites=46).accepts
+    assert [(one.plan.rounds, one.num_sites) for one in asked] == [(4, 4)] * 8
+
+
+def test_the_server_cannot_try_other_noise_against_the_budget(site):
+    site.configure(approves=True)
+    site.review(make_plan())
+    (study,) = list_studies(site.home)
+    approve_study(site.home, study.id, study.sha256)
+    planned = set()
+    for rounds in (1, 4, 40):
+        assert not site.review(make_plan(), calibrated_rounds=rounds).objections
+        planned.add(site.budgets.ledger.find_reservation("f", "r1").planned)
+    assert len(planned) == 1
+
+
+def test_sites_of_nearly_the_same_size_give_the_same_answers(monkeypatch, timed):
+    noise, seconds = [], []
+    monkeypatch.setattr(torch_layers, "LEAST_BODY_VALUES", 0)
+    monkeypatch.setattr(torch_layers, "LEAST_DEPTH", 0)
+    monkeypatch.setattr(PrivateTraining, "compare_noise", lambda _self, terms, *_: noise.append(terms) or 0)
+    plan = make_plan()
+    job = TrainingJob(
+        run="r", round=1, site="a", seed=0, rounds=4, training=plan.training, privacy=plan.example_privacy
+    )
+    for size in (101, 110, 111):
+        task = make_stays([10] * size)
+        torch_layers.inspect_layers(task, job, 4)
+        seconds.append(torch_timing.estimate_training_seconds(task, job, None))
+    assert [terms.batch_size for terms in noise] == [110, 110, 120]
+    assert seconds == [4400, 4400, 4800]
