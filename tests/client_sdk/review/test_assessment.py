@@ -20,6 +20,7 @@ from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.ledger.balance import compute_spent
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.ledger.ledger import Ledger
+from foedus.client_sdk.ledger.paid_records import list_paid
 from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.ledger.witness import Link
 from foedus.client_sdk.loading import InstalledTask
@@ -634,6 +635,14 @@ def test_only_a_new_linear_model_with_shared_noise_waits_for_a_newer_server(site
     plan = make_plan(privacy=privacy, training={}, protection="masks")
     proposal = StudyProposal("r1", plan.model_dump_json(), False, 4)
     assert bool(find_obstacle_at_0_3(site.assessor, proposal, NO_CONTROL)) == (case == "linear")
+
+
+def test_only_a_job_pays_for_records(site):
+    folder = site.budgets.ledger.chain.path.parent
+    assert site.review(make_plan()).accepts
+    assert not list_paid(folder, ())
+    site.train(make_plan(), [1])
+    assert [(one.run, len(one.keys)) for one in list_paid(folder, ())] == [("r1", 60)]
 
 
 class Stays(torch.nn.Module):
