@@ -973,6 +973,105 @@ MUTATIONS = {
     ),
     "missing-data-is-charged": Mutation("HealthCheck.require_data", "test_a_set_that_is_mostly_unreadable_fails"),
     "new-budget-for-earlier-patients": Mutation("NewBudgets.require_unshared", "test_only_new_people_get_a_new_budget"),
+    "whole-table-passes-for-twins": Mutation(
+        "Records.overlaps", "test_a_whole_table_is_no_set_of_twins", "< CHANCE", "< 0"
+    ),
+    "identical-coarse-table-passes": Mutation(
+        "Records.overlaps",
+        "test_chance_explains_the_equal_rows_of_new_patients",
+        "np.array_equal(self.counts, earlier.counts)",
+        "False",
+    ),
+    "copies-pass-for-twins": Mutation(
+        "disjoint.fingerprint_records", "test_oversampling_does_not_pass_for_twins", "rule == 'patients'", "False"
+    ),
+    "one-task-moves-alone": Mutation(
+        "new_dataset._list_sharing",
+        "test_the_tasks_of_a_dataset_and_later_ones_share_its_new_budget",
+        "name != task",
+        "False",
+    ),
+    "default-dataset-stays": Mutation(
+        "consent.move_tasks",
+        "test_the_tasks_of_a_dataset_and_later_ones_share_its_new_budget",
+        "policy.default_dataset == current",
+        "False",
+    ),
+    "exclusion-in-one-direction": Mutation(
+        "NewBudgets.require_unshared",
+        "test_the_first_of_two_budgets_to_pay_for_a_patient_excludes_the_other",
+        "self.is_exclusive(paid.dataset)",
+        "False",
+    ),
+    "exclusion-needs-split-check": Mutation(
+        "PrivacyBudgets.check_records", "test_the_first_of_two_budgets_to_pay_for_a_patient_excludes_the_other"
+    ),
+    "exclusion-needs-dp-sgd": Mutation(
+        "JobExecutor._attach_split",
+        "test_a_job_without_dp_sgd_is_compared_too",
+        "await run_task_code(self.accounts.check_records, *arguments)",
+        "pass",
+    ),
+    "paid-records-forgotten": Mutation(
+        "paid_records.add_paid", "test_the_first_of_two_budgets_to_pay_for_a_patient_excludes_the_other"
+    ),
+    "released-records-forgotten": Mutation(
+        "paid_records.keep_paid", "test_patients_are_remembered_after_their_split_is_deleted"
+    ),
+    "released-exclusion-ignored": Mutation(
+        "NewBudgets.is_exclusive", "test_a_new_dataset_of_release_0_6_excludes_in_both_directions", "is_marked or ", ""
+    ),
+    "unconfirmed-task-gets-new-budget": Mutation(
+        "NewBudgets.require_comparable", "test_a_task_that_cannot_recognise_people_needs_its_own_confirmation"
+    ),
+    "earlier-studies-unnamed": Mutation(
+        "data_survey._note_keys", "test_the_approval_page_names_earlier_studies_of_the_same_records"
+    ),
+    "review-times-first-record": Mutation(
+        "torch_timing.estimate_training_seconds", "test_a_review_does_not_show_the_first_record", "[index]", "[0]"
+    ),
+    "review-times-rare-shapes": Mutation(
+        "torch_timing.estimate_training_seconds",
+        "test_records_of_varying_length_are_not_timed",
+        "noise is not None",
+        "False",
+    ),
+    "review-times-one-person": Mutation(
+        "torch_timing.estimate_training_seconds",
+        "test_a_review_does_not_show_one_person_s_number_of_records",
+        "0.9",
+        "1.0",
+    ),
+    "shape-check-without-noise": Mutation(
+        "typical.is_common", "test_no_count_of_equal_shapes_decides_whether_a_time_is_sent", " + noise", ""
+    ),
+    "rehearsal-imitates-first-record": Mutation(
+        "TaskDpSgd._rehearse", "test_a_review_does_not_show_the_first_record", "put_typical_first(data)", "data"
+    ),
+    "head-from-first-record": Mutation(
+        "torch_layers.inspect_model", "test_the_head_is_that_of_a_typical_record", "put_typical_first(data)", "data"
+    ),
+    "metrics-tried-on-first-record": Mutation(
+        "typical.put_typical_first", "test_metrics_are_tried_on_the_shapes_of_a_typical_record", "not typical", "True"
+    ),
+    "review-uses-exact-size": Mutation(
+        "typical.round_size", "test_sites_of_nearly_the_same_size_give_the_same_answers", "round_up(size)", "size"
+    ),
+    "review-for-any-arguments": Mutation(
+        "Assessor._hold_to_approval",
+        "test_an_approved_run_is_described_for_its_approved_arguments_alone",
+        "num_sites=num_sites",
+        "num_sites=request.num_sites",
+    ),
+    "review-for-any-noise": Mutation(
+        "Assessor._hold_to_approval",
+        "test_the_server_cannot_try_other_noise_against_the_budget",
+        "request = replace(request, calibrated_rounds=first_rounds)",
+        "pass",
+    ),
+    "review-pays-for-records": Mutation(
+        "Assessor._read_work", "test_only_a_job_pays_for_records", "pays=False", "pays=True"
+    ),
     "unlimited-repeats": Mutation(
         "Ledger._append_charge",
         "test_a_charge_covers_three_more_starts_of_an_interrupted_training",
