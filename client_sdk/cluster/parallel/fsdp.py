@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -13,6 +14,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError
+from ...training.standardize import list_layers
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
 from .compression import CastingReduceScatter
@@ -36,16 +38,22 @@ def apply_fsdp(
         units: Submodules whose weights are each gathered in one all-gather, such as transformer blocks.
         wire: Gradient reduction dtype. None means float32 if ``half`` is set, and otherwise the gradients' dtype.
         half: Dtype for gathered weights and all computation. Autocast alone would retain its unsharded weight copies
-            until the backward pass.
+            until the backward pass. Raw inputs keep their dtype up to the first layer with weights: in bfloat16, the
+            years 2017 and 2019 are equal.
         frozen: Shards for the frozen parameters to take over; see ``materialize``.
     """
     reduce = wire if wire is not None or half is None else torch.float32
-    policy = MixedPrecisionPolicy(param_dtype=half, reduce_dtype=reduce)
+    units = list(units)
     users = Counter(p for owner in module.modules() for p in owner.parameters(recurse=False))
+    casting: set[nn.Module] = set()  # the modules within the units that cast their inputs
 
     def shard(unit: nn.Module) -> None:
         for part in _find_other_dtypes(unit, users):
             shard(part)
+        may_get_raw_inputs = unit in units[:1] or bool(list_layers(unit))
+        if not may_get_raw_inputs:
+            casting.update(unit.modules())
+        policy = MixedPrecisionPolicy(half, reduce, cast_forward_inputs=not may_get_raw_inputs)
         with hooks_outside_vmap(unit):
             unit.register_forward_hook(_clone_views)
             fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
@@ -57,10 +65,18 @@ def apply_fsdp(
     for part in _find_other_dtypes(module, users):
         shard(part)
     # Return float32 to the loss or the next stage, to match training with autocast alone.
-    policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32)
+    policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32, cast_forward_inputs=False)
     with hooks_outside_vmap(module):
         fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
+    for layer in module.modules() if half else ():
+        if layer not in casting and not list(layer.children()) and list(layer.parameters()):
+            layer.register_forward_pre_hook(partial(_cast_inputs, half), with_kwargs=True)
     materialize(module, torch.device(mesh.devices.device_type), frozen)
+
+
+def _cast_inputs(dtype: torch.dtype | None, _layer: nn.Module, args: Any, kwargs: Any) -> Any:
+    """Give a layer its inputs in the dtype of its gathered weights, since autocast does not cover every operation."""
+    return tree_map_only(Tensor, lambda one: one.to(dtype) if one.is_floating_point() else one, (args, kwargs))
 
 
 def _find_other_dtypes(unit: nn.Module, users: Mapping[nn.Parameter, int]) -> list[nn.Module]:
