@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -84,18 +84,20 @@ class SurveyStore:
 
     def read_rules(self, policy: Policy, task: str) -> DataRules:
         """Return the rules under which a task's code runs."""
+        rules = DataRules(one_example_at_a_time=policy.one_example_at_a_time)
         if task not in policy.tasks:
-            return DataRules()
+            return rules
         inherited = self._read_inherited()
         approved = policy.tasks[task]
+        rules = replace(rules, equal_rows=approved.equal_rows)
         if inherited.covers(policy, task):
-            return DataRules(approved.equal_rows, inherited.keeps_guesses, is_inherited=True)
+            return replace(rules, keeps_guesses=inherited.keeps_guesses, is_inherited=True)
         if not policy.limits_of(policy.dataset_of(task)).limited:
-            return DataRules(approved.equal_rows)
+            return rules
         survey = self.read(task, approved.code_sha256)
         if survey is None:
-            return DataRules(approved.equal_rows)
-        return DataRules(approved.equal_rows, assumes_copies=survey.has_likely_copies)
+            return rules
+        return replace(rules, assumes_copies=survey.has_likely_copies)
 
     def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
         """Return the notes on a task's data for a run with these class names."""

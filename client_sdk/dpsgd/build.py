@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ...errors import ConfigError
+from ..data_rules import get_data_rules
 from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.loading import Batches
@@ -10,7 +11,7 @@ from ..training.spectral_norm import advance_spectral_norms, trains_spectral_nor
 from .checks.fixed_values import find_fixed_values
 from .checks.passes import trial_mode
 from .checks.probe import Runner
-from .checks.validation import choose_path
+from .checks.validation import ClippingPath, choose_path
 from .checks.weighting import settle_clipping
 from .encoder_cache.augmentation import is_augmented
 from .encoder_cache.encoders import disable_frozen_dropout
@@ -56,8 +57,7 @@ def build_dp_sgd(
     losses = settle_clipping(runner, losses, data)
     path = choose_path(module, data, losses, at_once, runner, base)
     cache = None
-    # A rank that skipped sharded layers would leave the others waiting in their collectives.
-    if not runner.is_sharded and not path.writes_frozen:
+    if _may_cache(runner, path):
         cache = open_cache(module, store, data.device, base)
     if cache is not None and is_augmented(data):
         cache = None
@@ -80,3 +80,11 @@ def build_dp_sgd(
         weights=losses.weights,
         fixed_values=fixed_values,
     )
+
+
+def _may_cache(runner: Runner, path: ClippingPath) -> bool:
+    if get_data_rules().one_example_at_a_time:
+        return False
+    if runner.is_sharded:  # a rank that skipped sharded layers would leave the others waiting in their collectives
+        return False
+    return not path.writes_frozen

@@ -30,8 +30,8 @@ class Share:
         secret: The secret from which the seeds derive.
         seed: The job's public seed.
         secret_seeds: See ``micro_batches``.
-        is_fixed: Whether a unit always goes to the same replica, whose cache then holds it. Otherwise the sample is
-            divided evenly. All ranks must agree, or a unit could count twice.
+        is_fixed: Whether a unit always goes to the same replica, whose cache then holds it and whose device rounds it
+            alike. Otherwise the sample is divided evenly. All ranks must agree, or a unit could count twice.
         vmap: See ``micro_batches``.
     """
 

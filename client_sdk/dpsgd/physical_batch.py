@@ -26,6 +26,7 @@ from torch.utils._pytree import tree_leaves
 from ...algorithms.private_training.automatic import MAX_BATCH_SIZE
 from ...core.memory import is_out_of_memory, trim_heap
 from ...errors import ConfigError
+from ..data_rules import get_data_rules
 from ..devices.memory import free_bytes
 from ..task import TrainingJob
 from ..training.batch_types import batch_leaves, map_batch, to_device
@@ -100,9 +101,10 @@ class BatchSearch:
     def _list_clippers(self, limit: int) -> Iterator[tuple[Clipper, int]]:
         """Yield the clippers with their largest sizes, in the order in which training prefers them."""
         runner, model = self.runner, self.runner.model
-        if self.losses.example_losses is not None:
+        may_group = not get_data_rules().one_example_at_a_time
+        if may_group and self.losses.example_losses is not None:
             yield runner.build_clipper(model), limit
-        if limit > 1:
+        if may_group and limit > 1:
             yield runner.build_vmap_clipper(model), limit
         if runner.is_sharded:
             yield runner.build_clipper(model), 1

@@ -10,6 +10,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from ..data_rules import get_data_rules
 from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.batch_types import to_device
@@ -94,6 +95,7 @@ class DpSgd:
         self._parameters = trainable_parameters(self.module)
         self._losses = Losses(self.loss, self.losses, self.weights)
         self._runner = self.runner or Runner(self.module)
+        self._is_alone = get_data_rules().one_example_at_a_time
         self._is_all_cached = self.cache is not None
         self._latest_norms_B = torch.empty(0)
         noise = self.noise or GaussianNoise(self.ranks.draw_secret())
@@ -224,7 +226,8 @@ class DpSgd:
     def _compute_losses(self, runner: Runner | CachedRunner, part: MicroBatch) -> Tensor:
         if part.error:  # raised within the pass, so that replicas in lockstep abandon it together
             raise ValueError(part.error)
-        if isinstance(self.clipper, SingleExampleClipper):
+        # An example that can also run in a group must draw the same random numbers here as it does there.
+        if isinstance(self.clipper, SingleExampleClipper) and not self._is_alone:
             losses = forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
         else:
             losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
@@ -244,7 +247,7 @@ class DpSgd:
             self.ranks.draw_secret(),
             self.seed,
             secret_seeds=self.losses is not None,
-            is_fixed=self._runner.any(self.cache is not None),
+            is_fixed=self._runner.any(self.cache is not None or self._is_alone),
             vmap=isinstance(self.clipper, VmapClipper),
         )
         return Feed(self.data, share)

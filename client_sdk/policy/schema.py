@@ -397,6 +397,9 @@ class Policy(Settings):
             ``[secure]`` still apply. The profile "secure" sets this.
         default_dataset: The entry of ``datasets`` that is charged for tasks without a dataset of
             their own. ``foedus site join --max-epsilon`` sets it.
+        one_example_at_a_time: Run DP-SGD and private evaluation on one example at a time and without the cache of
+            frozen layers, whatever the task and the plan say. This is slower, but a server cannot then choose weights
+            with which one record changes the rounding of others. A task with its own code for either is refused.
     """
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
@@ -417,6 +420,7 @@ class Policy(Settings):
     submitters: tuple[PeerName, ...] | None = None
     small_sums: bool = False
     default_dataset: Name | None = None
+    one_example_at_a_time: bool = False
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
     _accepted: frozenset[str] = PrivateAttr(frozenset())  # see ``for_study``

@@ -37,6 +37,7 @@ from ...privacy.evaluation import (
 )
 from ...privacy.evaluation_regression import release_regression
 from ...privacy.events import Gaussian
+from ..data_rules import get_data_rules
 from ..held_out.overlap import SplitHistory, check_overlap
 from ..task import (
     EvaluationOutline,
@@ -52,6 +53,7 @@ from ..task import (
     unpadded_evaluation,
 )
 from ..tasks.personal.evaluation import EvaluatedModels
+from ..tasks.placement import find_torch_task
 from .private_metrics import FINAL_RANGE_SHARE, INTERIM_RANGE_SHARE, RANGE_SHARE, choose_bounds, list_default_metrics
 from .validation import validate_measurement
 
@@ -114,6 +116,20 @@ def find_count_layout(task: Task, model: Model) -> CountLayout | None:
     return task.describe_counts(model) if isinstance(task, CountingTask) else None
 
 
+def find_own_code_obstacle(task: Task, method: str) -> str:
+    """Return why a task's private ``method`` cannot follow ``one_example_at_a_time``, with the fix, or ""."""
+    if not get_data_rules().one_example_at_a_time:
+        return ""
+    if find_torch_task(task) is not None:
+        return ""
+    if hasattr(task, "_can_run_examples_alone"):  # the tabular task, and scikit-learn's estimators
+        return ""
+    return (
+        f"the site's policy sets one_example_at_a_time, which foedus cannot enforce in the {method} of task "
+        f"{task.name!r}; use a TorchTask, or remove that key from policy.toml"
+    )
+
+
 def require_per_example(task: Task) -> PerExampleTask:
     """Return the task if it supports private evaluation.
 
@@ -127,6 +143,8 @@ def require_per_example(task: Task) -> PerExampleTask:
         )
     if get_privacy_unit(task) == "person" and not isinstance(task, PerPersonTask):
         raise ConfigError(f'task {task.name!r} has the privacy unit "person", but no evaluate_people')
+    if obstacle := find_own_code_obstacle(task, "evaluate_examples"):
+        raise ConfigError(obstacle)
     return task
 
 
@@ -144,8 +162,8 @@ def find_private_obstacle(task: Task, evaluation: Evaluation, *, probe: bool = F
     outline, metric = outline_evaluation(task), evaluation.metric.removeprefix(GLOBAL_PREFIX)
     if (outline.unit or get_privacy_unit(task)) == "person" and not isinstance(task, PerPersonTask):
         return f'task {task.name!r} has the privacy unit "person", but no evaluate_people; give it one'
-    if outline.obstacle:
-        return outline.obstacle
+    if obstacle := outline.obstacle or find_own_code_obstacle(task, "evaluate_examples"):
+        return obstacle
     is_counted = outline.may_count and metric in COUNTED_NAMES
     if outline.counts is not None:
         is_counted = metric in outline.counts.metrics

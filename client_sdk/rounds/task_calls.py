@@ -15,6 +15,7 @@ from ...algorithms.extras import encode_extras
 from ...algorithms.tuning.run_structure import require_right_guess
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
+from ...errors import ConfigError
 from ...models.frozen_base import FrozenBase, Manifest, locate_tensors
 from ...models.modelfile import Model, ModelFile, parse_round_model, write_round_model
 from ...models.site_state import NoSiteState, SiteState
@@ -36,7 +37,7 @@ from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
 from ..tasks.placement import find_torch_task
 from .encoding import encode_upload
-from .evaluation import SplitTask, evaluate_task, find_private_obstacle, require_per_example
+from .evaluation import SplitTask, evaluate_task, find_own_code_obstacle, find_private_obstacle, require_per_example
 from .validation import validate_result
 
 
@@ -279,6 +280,8 @@ class PlanDpSgd(Call[tuple[list[str], Coverage]]):
 
     def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
         parameters = dp_sgd_parameters(task, self.job.to_job(control))
+        if parameters and (obstacle := find_own_code_obstacle(task, "train_privately")):
+            raise ConfigError(obstacle)
         if self.checks_guess and (observed := getattr(parameters, "observed_structure", "")):
             require_right_guess(task.layout(), observed)
         events = [event_to_json(event) for event in parameters.events] if parameters else []

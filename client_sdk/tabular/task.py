@@ -32,7 +32,7 @@ from ..tasks.continual.row_set import RowSet
 from ..tasks.pooled_metrics import PooledMetrics
 from ..training.schedule import list_rates, planned_steps
 from .rows import RegisteredRows, Rows
-from .training import require_supported, train_rows
+from .training import choose_block_rows, require_supported, train_rows
 
 
 class TabularTask:
@@ -45,6 +45,7 @@ class TabularTask:
     """
 
     name = TASK_NAME
+    _can_run_examples_alone = True  # see ``find_own_code_obstacle``
 
     def __init__(
         self,
@@ -138,7 +139,7 @@ class TabularTask:
 
     def evaluate(self, model: Model) -> Measurement:
         """Return the metrics of the held-out rows that have a target."""
-        scores, outputs_RO, targets_R = self._score(model)
+        scores, outputs_RO, targets_R = self._score(model, private=False)
         means = {name: float(one.mean()) for name, one in scores.items() if len(targets_R)}
         pooled = _find_pooled_metrics(model)
         if means and pooled.kind != "regression":
@@ -153,7 +154,7 @@ class TabularTask:
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each held-out row that has a target."""
-        (scores, outputs_RO, targets_R), pooled = self._score(model), _find_pooled_metrics(model)
+        (scores, outputs_RO, targets_R), pooled = self._score(model, private=True), _find_pooled_metrics(model)
         for row, values in enumerate(zip(*(one.tolist() for one in scores.values()), strict=True)):
             means, alone = dict(zip(scores, values, strict=True)), slice(row, row + 1)
             yield CountedMetrics(means, pooled.layout, [pooled.reduce(outputs_RO[alone], targets_R[alone])])
@@ -162,14 +163,14 @@ class TabularTask:
         """Return a digest of the held-out rows."""
         return self._read(_list_columns(current_parameters())).split
 
-    def _score(self, received: Model) -> tuple[dict[str, Floats], Floats, Floats]:
+    def _score(self, received: Model, *, private: bool) -> tuple[dict[str, Floats], Floats, Floats]:
         """Return the metrics, outputs and targets of each held-out row that has a target."""
         model, inputs_RI, targets_R = self._prepare(received, held_out=True)
         known_R = ~np.isnan(targets_R)
         target = model.preprocessing.target
         scale = 1.0 if isinstance(target, Classes) else target.scale
         with np.errstate(all="ignore"):
-            outputs_RO = model.compute_outputs(inputs_RI[known_R])
+            outputs_RO = model.compute_outputs(inputs_RI[known_R], choose_block_rows(private=private))
             return model.score_rows(outputs_RO, targets_R[known_R]), scale * outputs_RO, scale * targets_R[known_R]
 
     def _prepare(self, received: Model, *, held_out: bool, strict: bool = False) -> tuple[TabularModel, Inputs, Floats]:

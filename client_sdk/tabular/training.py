@@ -14,6 +14,7 @@ from ...planning.tabular.network import Floats, Inputs, sum_gradients
 from ...planning.tabular.preprocessing import Classes
 from ...privacy.mechanisms import gaussian
 from ...privacy.mechanisms.poisson import PoissonSampler
+from ..data_rules import get_data_rules
 from ..task import DpSgdParameters, TrainingJob
 from ..training.schedule import Indices, planned_steps, scheduled_rate
 
@@ -31,6 +32,15 @@ def require_supported(job: TrainingJob) -> None:
             raise ConfigError(f"the tabular task does not support {key} = {value!r}")
 
 
+def choose_block_rows(*, private: bool) -> int:
+    """Return the number of rows per forward pass."""
+    if not private:
+        return BLOCK_ROWS
+    if get_data_rules().one_example_at_a_time:
+        return 1
+    return BLOCK_ROWS
+
+
 def train_rows(
     model: TabularModel, inputs_RI: Inputs, targets_R: Floats, job: TrainingJob, private: DpSgdParameters | None
 ) -> tuple[TabularModel, int]:
@@ -46,12 +56,13 @@ def train_rows(
     classifies = isinstance(model.preprocessing.target, Classes)
     clip_norm = private.privacy.clip_norm if private else None
     num_steps, done = private.steps if private else planned_steps(job.training, len(targets_R)), 0
+    block_rows = choose_block_rows(private=private is not None)
     for step, rows in zip(range(num_steps), _draw_batches(len(targets_R), job, private), strict=False):
         sums = [np.zeros_like(layer) for layer in layers]
-        for start in range(0, len(rows), BLOCK_ROWS):
+        for start in range(0, len(rows), block_rows):
             if job.should_stop():
                 return replace(model, layers=layers), done
-            block = rows[start : start + BLOCK_ROWS]
+            block = rows[start : start + block_rows]
             parts = sum_gradients(
                 layers, inputs_RI[block], targets_R[block], classifies=classifies, clip_norm=clip_norm
             )

@@ -113,6 +113,7 @@ def sklearn_task(
 
 class _EstimatorTask(ArrayTask):
     labels: tuple[str, ...] = ()
+    _can_run_examples_alone = True  # see ``find_own_code_obstacle``
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:  # noqa: ARG002  (it has no batches)
         """Return the class names, if ``classes`` holds strings."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
@@ -17,7 +17,7 @@ from ...models.modelfile import Model
 from ...models.structure import find_structure
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..algorithm.shared_noise import build_clipped_sum
-from ..data_rules import DataNotes
+from ..data_rules import DataNotes, get_data_rules
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.validation import infer_example_losses
@@ -88,6 +88,8 @@ class TaskDpSgd:
 
     def borrow_module(self, received: Model) -> AbstractContextManager[tuple[nn.Module, bytes]]:
         """Load a module for one round; see ``borrow_module``."""
+        if get_data_rules().one_example_at_a_time:
+            return nullcontext((self.task.load_module(received), b""))
         return borrow_module(self.task._cached.encoder_outputs, received, self.task.load_module)
 
     def require_rehearsal(self, job: TrainingJob, data: Batches | None = None) -> None:

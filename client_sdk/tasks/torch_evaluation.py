@@ -19,6 +19,7 @@ from ...core.logs import log_event
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ..cluster_settings import Precision
+from ..data_rules import get_data_rules
 from ..dpsgd.empty_means import skip_empty_means
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.losses import NEEDS_BATCH
@@ -202,7 +203,13 @@ class SeparateEvaluation:
         self._state = ModelState(module, evaluator.loss, evaluator.metrics)
 
     def evaluate_many(self, indices: range) -> Iterator[Mapping[str, float]]:
-        """Yield the metrics of each example. A task's own metric functions return Python numbers, so they run alone."""
+        """Yield the metrics of each example."""
+        if get_data_rules().one_example_at_a_time:
+            return map(self.evaluate, indices)
+        return self._evaluate_groups(indices)
+
+    def _evaluate_groups(self, indices: range) -> Iterator[Mapping[str, float]]:
+        """Use ``vmap`` if possible. A task's own metric functions return Python numbers, so they run alone."""
         loss, metrics, batches = self.evaluator.loss, self.evaluator.metrics, self._batches
         pooled = metrics if type(metrics) is PooledMetrics and metrics.extra is None else None
         if loss is None or metrics is not pooled or batches.batch_size == 1:

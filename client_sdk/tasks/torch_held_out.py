@@ -15,6 +15,7 @@ from torch.utils.data import Subset
 
 from ...core.class_names import use_labels
 from ...models.modelfile import Model
+from ..data_rules import get_data_rules
 from ..dpsgd.encoder_cache.encoders import hash_base
 from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
 from ..people.evaluation import order_by_person, regroup
@@ -54,6 +55,8 @@ class TaskEvaluation:
                 return self.task.measured(module, examples, self.task.checked_device, check)
 
     def _open_cache(self, module: nn.Module, model: Model) -> EncoderCache | None:
+        if get_data_rules().one_example_at_a_time:
+            return None
         return open_cache(module, self.task._cached.encoder_outputs, self.task.checked_device, hash_base(model))
 
     def outline(self, *, has_held_out: bool) -> EvaluationOutline:

@@ -114,10 +114,10 @@ class TabularModel:
         hits_R = logs_RC.argmax(axis=1) == index_R
         return {"loss": -logs_RC[np.arange(len(index_R)), index_R], "accuracy": hits_R.astype(np.float64)}
 
-    def compute_outputs(self, inputs_RI: Inputs) -> Floats:
+    def compute_outputs(self, inputs_RI: Inputs, block_rows: int = BLOCK_ROWS) -> Floats:
         """Return the logits, or the scaled predictions of a numeric target, for encoded rows."""
-        starts = range(0, max(1, len(inputs_RI)), BLOCK_ROWS)
-        return np.vstack([network.forward(self.layers, inputs_RI[at : at + BLOCK_ROWS])[-1] for at in starts])
+        starts = range(0, max(1, len(inputs_RI)), block_rows)
+        return np.vstack([network.forward(self.layers, inputs_RI[at : at + block_rows])[-1] for at in starts])
 
 
 def find_tabular_model(source: Model | Path) -> TabularModel | None:

@@ -15,6 +15,7 @@ from torch import nn
 from ....core.memory import trim_heap
 from ....errors import ConfigError
 from ....plan import ExamplePrivacy
+from ...data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
 from ..clipper import Clipper, GhostClipper, SingleExampleClipper
@@ -75,7 +76,7 @@ def choose_path(
     runner: Runner | None = None,
     base: bytes = b"",
 ) -> ClippingPath:
-    """Choose the fastest path that keeps the sensitivity bound, and log it. The model is left unchanged.
+    """Choose the fastest path that the policy allows for the task, and log it. The model is left unchanged.
 
     Args:
         model: the model to train, on the device of ``data``.
@@ -88,22 +89,21 @@ def choose_path(
     Raises:
         ConfigError: the task keeps state outside the model, or a sharded model uses reentrant checkpointing.
     """
-    runner = runner or Runner(model)
-    digest = None
+    if runner is None:
+        runner = Runner(model)
+    if get_data_rules().one_example_at_a_time:
+        return _take_required_path(runner, data, losses)
+    return _find_fastest_path(runner, data, losses, at_once, base)
+
+
+def _find_fastest_path(runner: Runner, data: Batches, losses: Losses, at_once: int | None, base: bytes) -> ClippingPath:
+    model, digest = runner.model, None
     if base:
         digest = hash_task(model, data, (base, at_once, losses.example_losses is None, losses.weights.clips_by_class))
     if not runner.any(digest not in losses.verdicts):
         return _recall(runner, losses.verdicts[digest], at_once)
     with open_probe(runner, data, losses, at_once) as probe:
-        if probe.is_usable:
-            probe.require_repeatable()
-        else:  # failing would reveal it, and a server can cause it with the frozen weights
-            _log(
-                "dp_sgd_no_usable_example",
-                logging.ERROR,
-                reason="every example that was tried raises or has no finite loss, so DP-SGD may train on noise alone",
-                hint="stop the site before it spends more of its budget, and run 'foedus task check'",
-            )
+        _require_repeatable(probe)
         path = _recall_or_choose(runner, probe, data, losses, at_once)
     if digest is not None and path.name != LOOP:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
@@ -114,6 +114,32 @@ def choose_path(
     del probe
     trim_heap()  # the probe's copies would add to the peak of the first step
     return path
+
+
+def _take_required_path(runner: Runner, data: Batches, losses: Losses) -> ClippingPath:
+    """Return the path that the policy requires. Clippers round differently, so no record has a say in the choice."""
+    with open_probe(runner, data, losses, 1) as probe:
+        _require_repeatable(probe)
+        if probe.is_usable:
+            _warn_of_changes(runner.model, probe, losses)
+            if runner.is_sharded:
+                probe.require_clippable()
+    build = runner.build_clipper if runner.is_sharded else SingleExampleClipper
+    path = ClippingPath(build, 1, probe.writes_frozen, LOOP, "the site's policy sets one_example_at_a_time")
+    _log("dp_sgd_path_chosen", logging.INFO, path=path.name, reason=path.reason)
+    return path
+
+
+def _require_repeatable(probe: Probe) -> None:
+    if probe.is_usable:
+        probe.require_repeatable()
+    else:  # failing would reveal it, and a server can cause it with the frozen weights
+        _log(
+            "dp_sgd_no_usable_example",
+            logging.ERROR,
+            reason="every example that was tried raises or has no finite loss, so DP-SGD may train on noise alone",
+            hint="stop the site before it spends more of its budget, and run 'foedus task check'",
+        )
 
 
 def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:

@@ -15,6 +15,7 @@ from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.algorithm.shared_noise import compute_clipped_sum
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.rounds.evaluation import evaluate_task, evaluate_units
 from foedus.errors import ConfigError, TaskFailed
@@ -205,3 +206,27 @@ def test_ranks_read_the_predictions_from_the_loss(on_cluster, layout):
     assert task.ranks.last.job.kind == "evaluate-units"
     assert np.sum(found) > 0
     np.testing.assert_array_equal(found, expected)
+
+
+@pytest.mark.parametrize("layout", ["dp", "shard", "tp"])
+def test_ranks_follow_a_policy_that_requires_one_example_at_a_time(on_cluster, tmp_path, layout):
+    task = on_cluster(cluster_private_task.encoding, layout, folder=str(tmp_path))
+    model, required = task.initial(0), DataRules(one_example_at_a_time=True)
+    expected = compute_clipped_sum(task.task, model, SHARED)
+    with use_data_rules(required):
+        for _ in range(2):  # the first job divides the model, on a trial batch
+            take_notes(tmp_path, "encoded")
+            found = compute_clipped_sum(task, model, SHARED)
+    np.testing.assert_allclose(found.sum_D, expected.sum_D, atol=1e-4)
+    encoded = take_notes(tmp_path, "encoded")
+    assert set(encoded["0"]) == set(encoded["1"]) == {1}
+    assert len(encoded["0"]) + len(encoded["1"]) >= NUM  # none came from a cache
+
+
+def test_replicas_evaluate_one_example_at_a_time_if_the_policy_requires_it(on_cluster, tmp_path):
+    task = on_cluster(cluster_private_task.evaluating_groups, "dp", folder=str(tmp_path))
+    for required in (False, True):
+        with use_data_rules(DataRules(one_example_at_a_time=required)):
+            assert len(list(task.evaluate_examples(task.initial(0)))) == NUM
+        # Two passes on a trial batch divide the model.
+        assert [max(sizes[2:]) == 1 for sizes in take_notes(tmp_path, "encoded").values()] == [required] * 2

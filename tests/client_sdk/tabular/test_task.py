@@ -6,15 +6,19 @@ import numpy as np
 import pandas as pd
 import pytest
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
+from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.evaluation import find_own_code_obstacle
 from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
 from foedus.client_sdk.tables.options import ReadOptions
 from foedus.client_sdk.tabular.rows import read_file
 from foedus.client_sdk.tabular.split import split_rows
 from foedus.client_sdk.tabular.task import TabularTask, build_task
 from foedus.client_sdk.task import TrainingJob
+from foedus.core.parameters import use_parameters
 from foedus.errors import ConfigError, SiteVeto
 from foedus.plan import Evaluation
+from foedus.planning.tabular import network
 from foedus.planning.tabular.plan import TabularPlan
 from foedus.planning.tabular.preprocessing import Numeric, Preprocessing
 from foedus.planning.tabular.recipe import build_run
@@ -106,3 +110,20 @@ def test_a_review_learns_the_privacy_unit_without_reading_the_table(tmp_path, pe
     (tmp_path / "policy.toml").write_text(f'[data.tables.t]\npath = "missing.csv"\ncolumns = ["x", "y"]\n{person}\n')
     call = DescribeEvaluation(make_run()[1].training, Evaluation())
     assert call.perform(build_task(str(tmp_path)), NO_CONTROL).unit == unit
+
+
+def test_a_policy_can_require_one_row_per_pass(tmp_path, monkeypatch):
+    model, job = make_run(batch_size=400)
+    task, _ = make_task(tmp_path, x=np.arange(50.0), y=np.ones(50))
+    forward, sizes = network.forward, []
+    monkeypatch.setattr(network, "forward", lambda layers, rows: sizes.append(len(rows)) or forward(layers, rows))
+    losses = []
+    for required in (False, True):
+        sizes.clear()
+        with use_data_rules(DataRules(one_example_at_a_time=required)), use_parameters(job.training.parameters):
+            train_model(task, model, job)
+            losses.append([metrics["loss"] for metrics in task.evaluate_examples(model)])
+            assert not find_own_code_obstacle(task, "train_privately")
+        assert sum(sizes) == 50
+        assert [size == 1 for size in sizes] == [required] * len(sizes)
+    assert losses[1] == pytest.approx(losses[0])

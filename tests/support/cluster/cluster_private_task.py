@@ -68,6 +68,11 @@ def encoding(folder, at_once=AT_ONCE):
     )
 
 
+def evaluating_groups(folder):
+    task = encoding(folder)
+    return replace(task, test_data=task.train_data)
+
+
 class Counting(raising_task.Network):
     """Would carry each example into the next ones, if its state were not restored."""
 
