@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
-from .clipping import ClipBound, ClippedSums
+from .clipping import ClipBound, ClippedSums, disable_tf32
 from .failures import release_frames
 from .losses import Losses
 from .model_state import ModelState, frozen_statistics
@@ -63,7 +63,7 @@ def accumulate(
             sums[name] += value
         return ()
 
-    with frozen_statistics(model):
+    with frozen_statistics(model), disable_tf32(within.device):
         state = ModelState(model, losses.loss, losses.example_losses, writes_frozen=writes_frozen)
         _add_all(add, parts)
         state.verify()

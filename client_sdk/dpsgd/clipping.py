@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,50 +19,78 @@ from torch import Tensor, nn
 from .class_weights import read_shares
 from .per_sample_gradients import PerSampleGradient, ZeroGradient
 
-_LOCK = threading.RLock()  # guards PyTorch's precision settings, which are global to the process
-_MATMULS: list[Any] = [torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None)]
-_BACKENDS = [backend for backend in _MATMULS if hasattr(backend, "fp32_precision")]  # PyTorch 2.9 and later
+_LOCK = threading.Lock()  # guards the next two, since PyTorch's precision settings are global to the process
+_open_blocks: list[torch.device] = []
+_changes = ExitStack()
+
+
+def _list_backends(parent: Any, *names: str) -> list[Any]:
+    backends = (getattr(parent, name, None) for name in names)
+    return [backend for backend in backends if hasattr(backend, "fp32_precision")]  # PyTorch 2.9 and later
+
+
+_BACKENDS = _list_backends(torch.backends.cuda, "matmul") + _list_backends(
+    torch.backends.mkldnn, "matmul", "conv", "rnn"
+)
+_CUDNN = _list_backends(torch.backends.cudnn, "conv", "rnn")
 
 
 @contextmanager
 def full_precision(device: torch.device) -> Iterator[None]:
-    """Turn off autocast and TF32 or bfloat16 matrix products, and restore the settings afterwards.
-
-    If a norm and the clipped sum round their operands differently, the norm no longer bounds the sum. Clipping calls
-    no convolution kernels, so their settings do not matter.
-    """
-    with _LOCK, _disable_rounding(device) if _may_round(device) else nullcontext():
+    """Turn off autocast and TF32. If a norm and the clipped sum round differently, the norm does not bound the sum."""
+    no_autocast = (
+        torch.autocast(device.type, enabled=False) if torch.is_autocast_enabled(device.type) else nullcontext()
+    )
+    with disable_tf32(device), no_autocast:
         yield
-
-
-def _may_round(device: torch.device) -> bool:
-    """Return whether any setting differs from full precision. Reading them is much cheaper than writing them."""
-    if torch.is_autocast_enabled(device.type) or any(b.fp32_precision not in ("none", "ieee") for b in _BACKENDS):
-        return True
-    try:
-        return torch.get_float32_matmul_precision() != "highest"
-    except RuntimeError:
-        return True
 
 
 @contextmanager
-def _disable_rounding(device: torch.device) -> Iterator[None]:
-    with ExitStack() as stack, torch.autocast(device.type, enabled=False):
-        for backend in _BACKENDS:
-            stack.callback(_restore, backend, backend.fp32_precision)
-        with suppress(RuntimeError):  # the older getter raises if the newer API has been used
-            if (precision := torch.get_float32_matmul_precision()) != "highest":
-                stack.callback(torch.set_float32_matmul_precision, precision)
-                torch.set_float32_matmul_precision("highest")
-        for backend in _BACKENDS:
-            backend.fp32_precision = "ieee"
+def disable_tf32(device: torch.device) -> Iterator[None]:
+    """Keep kernels from rounding float32 operands to TF32 or bfloat16, until the last such block of the process ends.
+
+    Libraries choose kernels by the batch size, and only some kernels round. One record could so change the gradients
+    of all others in its pass. The lock is free within the block, because a GPU's backward pass has its own thread.
+    """
+    try:
+        with _LOCK:
+            _open_blocks.append(device)
+            _turn_off(_BACKENDS, torch.get_float32_matmul_precision, torch.set_float32_matmul_precision, "highest")
+            if device.type == "cuda":
+                flag = torch.backends.cudnn, "allow_tf32"
+                _turn_off(_CUDNN, partial(getattr, *flag), partial(setattr, *flag), False)
         yield
+    finally:
+        with _LOCK:
+            _open_blocks.pop()
+            if not _open_blocks:
+                _changes.close()
+
+
+def _turn_off(backends: list[Any], read: Callable[[], Any], write: Callable[[Any], None], off: str | bool) -> None:
+    """Change the backends' settings, and the older one that covers them. PyTorch raises if the two disagree."""
+    older = off
+    with suppress(RuntimeError):  # they disagree already
+        older = read()
+    if older == off and not any(map(_rounds, backends)):
+        return  # reading the settings is much cheaper than writing them
+    for backend in backends:
+        _changes.callback(_restore, backend, backend.fp32_precision)
+    if older != off:
+        _changes.callback(write, older)
+        write(off)
+    for backend in filter(_rounds, backends):
+        backend.fp32_precision = "ieee"
+
+
+def _rounds(backend: Any) -> bool:
+    return backend.fp32_precision not in ("none", "ieee")
 
 
 def _restore(backend: Any, precision: str) -> None:
-    backend.fp32_precision = "none"  # keep inheriting from the parent setting if that gives the same value
-    if backend.fp32_precision != precision:
-        backend.fp32_precision = precision
+    for value in ("none", precision):  # keep inheriting from the parent setting if that gives the same value
+        if backend.fp32_precision != precision:
+            backend.fp32_precision = value
 
 
 NormReducer = Callable[[Tensor], Tensor]

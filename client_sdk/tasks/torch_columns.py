@@ -24,6 +24,7 @@ from ...models.modelfile import Model
 from ...privacy.events import PoissonSampledGaussian
 from ...privacy.mechanisms.gaussian import deviation, fresh_secret
 from ..dpsgd.calibration import require_charged
+from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.failures import FailureLog
 from ..dpsgd.hooks import force_eager
 from ..dpsgd.mechanism import GaussianNoise
@@ -146,7 +147,7 @@ def _open_encoder(task: TaskInterface, model: Model) -> Iterator[_Encode]:
     def encode(batch: Any) -> Floats:
         seen.clear()
         try:
-            with torch.no_grad():
+            with torch.no_grad(), check_indices(task.checked_device):
                 task.loss(module, batch)
         except Exception:
             if len(seen) < len(layers):  # otherwise the loss may merely need gradients, or more than one example

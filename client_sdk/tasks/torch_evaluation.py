@@ -20,6 +20,8 @@ from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ..cluster_settings import Precision
 from ..data_rules import get_data_rules
+from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
+from ..dpsgd.clipping import disable_tf32
 from ..dpsgd.empty_means import skip_empty_means
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.losses import NEEDS_BATCH
@@ -143,7 +145,7 @@ class Evaluator:
         try:
             return run(replace(self, loss=watched))
         except Exception as error:
-            if id(error) not in raised:
+            if id(error) not in raised and not isinstance(error, OutOfRange):  # a GPU reports that after the pass
                 raise
             warn(error)
         return run(replace(self, loss=None))
@@ -219,7 +221,7 @@ class SeparateEvaluation:
         data = Batches(subset, batches.batch_size, batches.collate, batches.device)
 
         def forward(single: Any) -> tuple[Tensor, Any]:
-            return self.call(lambda _module: self._predict(loss, pooled, single))
+            return self._run_pass(lambda _module: self._predict(loss, pooled, single))
 
         results = MappedEvaluation(forward, data, self._state.restore, self._cache)
         for index, result in zip(indices, results, strict=True):
@@ -266,9 +268,13 @@ class SeparateEvaluation:
         caching = self._cache.attach(f"example {index}") if self._cache else nullcontext()
         try:
             with module_mode(self._module, training=False), torch.no_grad(), caching:
-                return self.call(lambda module: evaluator._measure_separately(module, single)).metrics
+                return self._run_pass(lambda module: evaluator._measure_separately(module, single)).metrics
         finally:
             self._state.restore()
+
+    def _run_pass(self, measure: Callable[[nn.Module], T]) -> T:
+        with disable_tf32(self._batches.device), check_indices(self._batches.device):
+            return self.call(measure)
 
     def call(self, measure: Callable[[nn.Module], T]) -> T:
         """Return ``measure(module)``. A cluster overrides this to run the module through its engine."""

@@ -66,6 +66,8 @@ class Worker:
             raise
         answer = json.loads(line)
         if "error" in answer:
+            if "device-side assert" in answer["error"]:  # the process cannot use its device again
+                self.close()
             pytest.fail(answer["error"], pytrace=False)
         return answer["value"]
 

@@ -6,7 +6,9 @@ from contextlib import suppress
 from dataclasses import replace
 from unittest.mock import patch
 
+import bad_values
 import cluster_models
+import cluster_raw_inputs
 import numpy as np
 import torch
 import torch.distributed as dist
@@ -22,10 +24,12 @@ from foedus.client_sdk.dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from foedus.client_sdk.dpsgd.noise import buckets, keystream
 from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
+from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 TERMS = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 22, 8, 10, 1.0)
 TRAINING = LocalTraining(steps=3, batch_size=8, learning_rate=0.01, momentum=0.9, weight_decay=0.1)
@@ -212,3 +216,51 @@ def train_with_frozen_layers(device, batched):
         torch.testing.assert_close(task.evaluate(trained).metrics["loss"], loss, rtol=1e-3, atol=0)
         counts.append(sum(rows))
     return counts
+
+
+def release_bad_values(device, fault, path):
+    """Compare a private sum and evaluation with those of a CPU, on which the bad records raise."""
+    bad_values.compare(bad_values.release(device, fault, path), bad_values.release("cpu", fault, path))
+
+
+def measure_bad_columns(device):
+    return bool(bad_values.measure_columns(device).any())
+
+
+def sum_in_groups(device, sizes):
+    """Return a convolutional network's largest distance between sums by group size, and cuDNN's TF32 flags."""
+    allowed = []
+
+    class Watched(TorchDispatchMode):  # unlike a hook, it also sees the backward pass under vmap
+        def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
+            if func.__name__.startswith("convolution"):
+                allowed.append(torch.backends.cudnn.allow_tf32)
+            return func(*args, **(kwargs or {}))
+
+    def build():
+        layers = nn.Conv2d(8, 16, 3), nn.Tanh(), nn.Conv2d(16, 16, 3), nn.Tanh(), nn.Flatten(), nn.Linear(256, 2)
+        return nn.Sequential(*layers)
+
+    count = max(sizes)
+    data = torch.utils.data.TensorDataset(torch.randn(count, 8, 8, 8), torch.arange(count) % 2)
+    task = TorchTask(
+        name="convolutions",
+        model=build,
+        loss=lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1]),
+        train_data=lambda: data,
+        device=device,
+    )
+    job = replace(bad_values.JOB, training=LocalTraining(steps=1, batch_size=count))
+    sums = []
+    for size in sizes:
+        sized = replace(task, examples_at_once=size)
+        batches = sized.training_batches(job, sized.checked_device, private=True)
+        step = TaskDpSgd(sized).build(sized.private_terms(job), job, sized.fresh().to(device), batches, None)
+        with Watched():
+            sums.append(torch.cat([value.flatten() for value in step.sum_first_step().values()]))
+    distance = max(float((one - sums[0]).norm()) for one in sums) / job.privacy.clip_norm
+    return {"distance": distance, "allowed": sorted(set(allowed)), "afterwards": torch.backends.cudnn.allow_tf32}
+
+
+def scale_sharded_columns(device, precision):
+    return [cluster_raw_inputs.scale_columns(device, place, precision) for place in cluster_raw_inputs.PLACES]

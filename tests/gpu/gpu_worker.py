@@ -13,7 +13,9 @@ import traceback
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
+import bad_values
 import cluster_resident_task
 import gpu_cases
 import gpu_sites
@@ -25,11 +27,13 @@ from cluster_launching import launch, start_keeper
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.dpsgd.checks.probe import Runner
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.supervision import process_tree
 from foedus.client_sdk.task import TrainingJob
 from foedus.plan import ExamplePrivacy, LocalTraining
 from gpu_tasks import NUM_EXAMPLES, make_task
+from torch.nn import functional
 
 DEVICE = sys.argv[1]
 ADAMW = LocalTraining(steps=4, batch_size=8, optimizer="adamw", learning_rate=1e-3, max_gradient_norm=1.0)
@@ -97,8 +101,10 @@ def count_private_step(model, variant, clipping):
         training = ADAMW.model_copy(update={"steps": steps, "proximal_mu": 0.1})
         privacy = ExamplePrivacy(noise_multiplier=0.5, clipping=clipping)
         read_counters()
-        train_model(task, received, TrainingJob(run="r", round=1, site="s", training=training, seed=1, privacy=privacy))
-        totals.append(read_counters())
+        job = TrainingJob(run="r", round=1, site="s", training=training, seed=1, privacy=privacy)
+        with patch.object(Runner, "forward", autospec=True, side_effect=Runner.forward) as forward:
+            train_model(task, received, job)
+        totals.append(read_counters() | {"passes": forward.call_count})
     return {name: (totals[2][name] - totals[1][name]) / 2 for name in totals[0]}
 
 
@@ -146,6 +152,39 @@ def check_device():
     read_counters()
     assert x.sum().item() == sum(x.cpu()) == 3
     return read_counters()
+
+
+def release_on_ranks(folder, fault, layout):
+    """Compare the private sum and evaluation of a cluster with those of one CPU process."""
+    parameters = {"device": DEVICE, "fault": fault, "path": "vmap"}
+    entry = TaskEntry(entry=f"{bad_values.__file__}:make_task", parameters=parameters, layout=layout)
+    task = load_tasks({"bad": entry}, Path(folder), ClusterSettings(max_restarts=0))["bad"].task
+    try:
+        bad_values.compare(bad_values.release_task(task), bad_values.release("cpu", fault, "vmap"))
+    finally:
+        task.ranks.close()
+
+
+def check_assertions():
+    """Check that a value out of range disables the emulated device, and that a wrong shape does not."""
+    from emulated_gpu import recover
+
+    table, index = torch.ones(3, 4, device="cuda"), torch.tensor([4], device="cuda")
+    for mistake in (
+        lambda: functional.embedding(index, table),
+        lambda: functional.cross_entropy(table[:1], index),
+        lambda: functional.binary_cross_entropy(table * torch.nan, table),
+        lambda: functional.one_hot(index, 2),
+        lambda: table[index],
+    ):
+        for operation in (mistake, table.sum):
+            with pytest.raises(RuntimeError, match="device-side assert"):
+                operation()
+        assert recover()
+    for mistake in (lambda: table @ table, lambda: table.gather(5, index)):
+        with pytest.raises((RuntimeError, IndexError)):
+            mistake()
+    assert not recover()
 
 
 def serve():

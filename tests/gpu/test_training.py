@@ -77,7 +77,7 @@ def test_a_private_step_keeps_gradients_on_the_device(worker, model, variant, cl
     worker.require_emulator()
     step = worker.call("count_private_step", model=model, variant=variant, clipping=clipping)
     assert step["kernels"] > 0
-    assert step["synchronisations"] <= 5, step
+    assert step["synchronisations"] <= 5 + step["passes"], step  # each pass asks once for values out of range
     assert step["bytes_to_host"] <= 256, step  # each gradient has several kB
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten
 
 from ....errors import ConfigError
+from ...dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ...tasks.torch_task import BUILD_SEED, TorchTask
 from ...training.batch_types import to_device
 from ...training.rng import isolated_randomness
@@ -44,9 +45,13 @@ class _ViewCopies(TorchFunctionMode):
 
 def infer_blocks(model: nn.Module, task: TorchTask, sample: Any, device: torch.device) -> tuple[str, ...] | None:
     """Apply ``find_blocks`` to the arguments with which the task's loss calls the model. Needs no weights."""
-    with trial_weights(model, device), isolated_randomness(BUILD_SEED, device):
-        inputs = capture_inputs(task.loss, to_device(sample, device), model)
-        return None if inputs is None else find_blocks(model, task.blocks, inputs)
+    blocks = None
+    # The blocks are compared on valid values, so a record that is out of range need not fail the job.
+    with trial_weights(model, device), isolated_randomness(BUILD_SEED, device), suppress(OutOfRange):
+        with check_indices(device):
+            inputs = capture_inputs(task.loss, to_device(sample, device), model)
+            blocks = None if inputs is None else find_blocks(model, task.blocks, inputs)
+    return blocks
 
 
 def find_blocks(model: nn.Module, declared: Sequence[str] | None, inputs: ModelInputs) -> tuple[str, ...] | None:

@@ -20,6 +20,7 @@ from torch.distributed.tensor.parallel import loss_parallel
 
 from ....core.memory import trim_heap
 from ....errors import ConfigError
+from ...dpsgd.checks.index_bounds import check_indices
 from ...tasks.torch_task import TorchTask
 from ...training.batch_types import map_batch, to_device
 from ...training.conversion import HALF
@@ -122,7 +123,7 @@ class _Trial:
             for training in (True, False):
                 for loss in filter(None, (self._task.loss, self._task.example_losses)):
                     try:
-                        with module_mode(model, training=training), flow:
+                        with module_mode(model, training=training), check_indices(self._device), flow:
                             loss(model, clone_batch(sample))
                     except Exception:  # noqa: BLE001  (the training loss need not work in evaluation mode)
                         flow.is_complete = False
@@ -162,7 +163,7 @@ class _Trial:
                 if loss is not None:
                     seed_process(TRIAL_SEED, self._device)
                     randomness.begin(TRIAL_SEED)
-                    with dropout(randomness.block, **shapes):
+                    with check_indices(self._device), dropout(randomness.block, **shapes):
                         value = _full_tensor(loss(model, clone_batch(sample)))
                     results[name] = value.detach().double()
                     if value.requires_grad:

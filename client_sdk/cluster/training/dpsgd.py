@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from ....privacy.mechanisms.gaussian import fresh_secret
 from ...dpsgd.build import build_dp_sgd
+from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.probe import Runner
 from ...dpsgd.checks.validation import infer_example_losses
 from ...dpsgd.clipper import Clipper, trainable_parameters
@@ -174,7 +175,7 @@ class RankRunner(Runner):
                 self.model.reshard()  # the root stays gathered after a forward pass alone
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
-        with self._engine.forward_context():
+        with self._engine.forward_context(), check_indices(self._engine.device):
             if get_mapping_group() is not None:  # the clipper has called the engine
                 return losses(self.model, batch, size)
             values = self._engine.call(lambda model: losses(model, batch, size))

@@ -13,7 +13,6 @@ from torch import nn
 
 from ....core.memory import is_out_of_memory
 from ....errors import CannotLearn
-from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.passes import read_templates
 from ...dpsgd.checks.synthetic import Template, stack_singles
 from ...tasks.torch_evaluation import Evaluator, OnError, SeparateEvaluation, log_first_errors
@@ -57,8 +56,7 @@ def try_evaluation(model: ShardedModel, evaluator: Evaluator, data: Batches, on_
         loads = template.list_singles()
         synthetic = Batches(range(len(loads)), 1, lambda own: stack_singles([loads[i]() for i in own]), data.device)
         evaluation = _RankEvaluation(model, evaluator, synthetic, on_error)
-        with check_indices(data.device):
-            return any(_all_ranks(bool(evaluation.evaluate(index))) for index in range(len(loads)))
+        return any(_all_ranks(bool(evaluation.evaluate(index))) for index in range(len(loads)))
 
     with _unwrap_failure(), suppress(CannotLearn):
         return any(map(works, read_templates(data, lambda flag: any_rank(flag, CPU))))

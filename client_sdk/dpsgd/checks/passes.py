@@ -26,7 +26,7 @@ from ..clipping import ClipBound
 from ..failures import release_frames
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics
-from .index_bounds import check_indices
+from .index_bounds import OutOfRange
 from .probe import Noiseless, Runner, spread_indices
 from .synthetic import Template, describe_schema
 from .value_reads import ValueReads, trace_value_reads
@@ -144,6 +144,8 @@ class Passes:
                 raise
             release_frames(error)
             outcome.error = error
+            if isinstance(error, OutOfRange):  # on a CPU, one of the task's own operations would have raised
+                outcome.is_task_error = outcome.reads.branched = True
         finally:
             self.state.restore()
         if self.runner.any(outcome.sketch is None):
@@ -159,7 +161,6 @@ class Passes:
 
         def compute(model: Any, batch: Any, size: int) -> Tensor:
             with ExitStack() as stack:
-                stack.enter_context(check_indices(self.data.device))
                 if exact:
                     stack.enter_context(torch.autocast(self.data.device.type, enabled=False))
                 if trace:

@@ -35,6 +35,7 @@ from ..model_state import ModelState, frozen_statistics, local_values
 from ..sampling import concatenate, group_by_shape
 from ..vmap_clipper import VmapClipper
 from .digests import describe_settings, hash_batch, hash_module, hash_shards
+from .index_bounds import check_indices
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4
@@ -67,8 +68,9 @@ class Runner:
         yield
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
-        """Return the losses of a batch of ``size`` examples."""
-        return losses(self.model, batch, size)
+        """Return the losses of a batch of ``size`` examples. A value that is out of range raises on any device."""
+        with check_indices(next(self.model.parameters()).device):
+            return losses(self.model, batch, size)
 
     def any(self, flag: bool) -> bool:
         """Return whether the flag is set in any process. Machines may round differently, but must take one path."""

@@ -2,8 +2,8 @@
 
 Each example is recorded alone or under ``vmap``, from the same model state. Its tensors are stored under a digest of
 the whole example and of the frozen layers. They are therefore returned only for an identical example, and no example
-can change the gradient of a different one through the cache. Whether the cache is used may depend on the data, because
-that affects only speed and rounding.
+can change the gradient of a different one through the cache. Whether the cache is used may depend on the data, which
+affects speed and rounding. A site that must rule that out sets ``one_example_at_a_time``, and has no cache.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from ....errors import ConfigError
 from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, hash_rows
+from ..checks.index_bounds import check_indices
 from ..hooks import force_eager
 from ..losses import Losses
 from ..model_state import ModelState
@@ -206,7 +207,7 @@ class EncoderCache:
         return entries
 
     def _record_alone(self, recorder: Recorder, forward: Forward, single: Any, state: ModelState) -> _Entry:
-        with self._trial(state):
+        with self._trial(state), check_indices(self.device):  # a check around the caller would raise too late
             expected, trace, tensors = recorder.record(lambda one: forward(one, 1), self._copy(single))
         entry = _Entry(self.store.share(trace.describe(), trace), [tensor.cpu() for tensor in tensors])
         key = self.parts.digest, trace.kind, "alone"

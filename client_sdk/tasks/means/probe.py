@@ -176,13 +176,17 @@ class _Probe:
         evaluator = self._evaluator
         loss = math.nan
         metrics: Mapping[str, float] = {}
-        with suppress(Exception), check_indices(self._device):
+        with suppress(Exception):
             if evaluator.loss is not None:
-                loss = sum_losses(self._module, load(), evaluator.loss)[0] / len(numbers)
+                with check_indices(self._device):
+                    total, _ = sum_losses(self._module, load(), evaluator.loss)
+                loss = total / len(numbers)
         self._spreader.checksum = 0.0
-        with suppress(Exception), check_indices(self._device):
+        with suppress(Exception):
             if evaluator.metrics is not None:
-                metrics = flatten_metrics(evaluator.metrics(self._module, load()))
+                with check_indices(self._device):
+                    found = evaluator.metrics(self._module, load())
+                metrics = flatten_metrics(found)
         self._state.restore()
         return _Result(metrics, loss, self._spreader.checksum / len(numbers))
 

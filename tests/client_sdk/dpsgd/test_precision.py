@@ -1,11 +1,15 @@
 """The clip norm holds under reduced precision. TF32 is emulated by rounding the operands of kernels."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 
+import bad_values
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound
+from foedus.client_sdk.dpsgd.clipping import ClipBound, disable_tf32, full_precision
+from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from torch import backends, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -33,11 +37,9 @@ class Tf32(TorchDispatchMode):
 
     def __torch_dispatch__(self, op, _types, args=(), kwargs=None):
         name = op.overloadpacket.__name__
-        reduced = any(backend.fp32_precision in ("tf32", "bf16") for backend in MATMULS)
-        reduced = reduced if MATMULS else torch.get_float32_matmul_precision() != "highest"
         if name.startswith("convolution"):
             args = tuple(map(round_to_tf32, args))
-        elif reduced and name in ("mm", "addmm", "baddbmm_"):  # sums but not norms: the worst case
+        elif rounds_matmuls() and name in ("mm", "addmm", "baddbmm_"):  # sums but not norms: the worst case
             args = (*args[:-2], *map(round_to_tf32, args[-2:]))
         return op(*args, **(kwargs or {}))
 
@@ -85,3 +87,48 @@ def test_gradients_with_an_underflowing_factor_stay_within_the_bound(activation,
         inputs = torch.full(shape, activation)
         found = GhostClipper(layer)(lambda: (layer(inputs) * backprop).sum(), 1, ClipBound(1e-6))  # noqa: B023
         assert 0 < found.sums["weight"].double().norm() <= 1e-6
+
+
+def rounds_matmuls():
+    if MATMULS:
+        return any(backend.fp32_precision in ("tf32", "bf16") for backend in MATMULS)
+    return torch.get_float32_matmul_precision() != "highest"
+
+
+def test_no_private_pass_may_use_tf32(settings):
+    plain, seen = bad_values.make_task("cpu", None, "vmap"), []
+
+    def loss(model, batch):
+        seen.append(rounds_matmuls())
+        return plain.loss(model, batch)
+
+    task = replace(plain, loss=loss)
+    model, data = task.initial(0), task.training_batches(bad_values.JOB, torch.device("cpu"), private=True)
+    step = TaskDpSgd(task).build(task.private_terms(bad_values.JOB), bad_values.JOB, task.fresh(), data, None)
+    for release in (step.sum_first_step, lambda: list(task.evaluate_examples(model))):
+        seen.clear()
+        release()
+        assert set(seen) == {False}
+    assert read_settings() == settings
+
+
+def test_cudnn_has_no_tf32_until_the_last_block_ends(settings):
+    gpu, operations = torch.device("cuda"), (backends.cudnn.conv, backends.cudnn.rnn) if MATMULS else ()
+
+    def read():
+        older = None
+        with suppress(RuntimeError):  # if the settings disagree
+            older = backends.cudnn.allow_tf32
+        return [older, *(operation.fp32_precision for operation in operations)]
+
+    def clip():
+        with full_precision(gpu):
+            return read()
+
+    before = read()
+    with disable_tf32(gpu), ThreadPoolExecutor() as backward:  # as on a GPU, whose backward pass has its own thread
+        assert backward.submit(clip).result(timeout=60) == read()
+        assert read()[0] is False
+        assert "tf32" not in read()
+    assert before[0]
+    assert (read(), read_settings()) == (before, settings)

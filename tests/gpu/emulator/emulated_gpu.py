@@ -15,6 +15,7 @@ from types import SimpleNamespace
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 _library = ctypes.CDLL(os.environ["EMULATED_GPU_LIBRARY"])  # torch looks for its CUDA hooks only once, at import
 _library.emulated_count.restype = ctypes.c_int64
+_library.emulated_recover.restype = ctypes.c_bool
 
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
@@ -27,6 +28,11 @@ _NO_OPS = ("_lazy_init", "synchronize", "empty_cache", "set_stream", "set_rng_st
 def read_counters():
     """Return the device's counters and reset them."""
     return {name: _library.emulated_count(index) for index, name in enumerate(_COUNTERS)}
+
+
+def recover():
+    """Return whether a device-side assertion has disabled the device, and enable it. A real one needs a new process."""
+    return _library.emulated_recover()
 
 
 def _no_op(*_args, **_kwargs):
