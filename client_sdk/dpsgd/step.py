@@ -20,6 +20,7 @@ from ..training.schedule import Indices, step_seed
 from ..training.spectral_norm import current_spectral_norms
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate
+from .checks.index_bounds import check_indices
 from .checks.probe import Runner
 from .clipper import Clipper, SingleExampleClipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
@@ -228,7 +229,8 @@ class DpSgd:
             raise ValueError(part.error)
         # An example that can also run in a group must draw the same random numbers here as it does there.
         if isinstance(self.clipper, SingleExampleClipper) and not self._is_alone:
-            losses = forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
+            with check_indices(self.data.device) if part.seeds else nullcontext():  # else the runner checks
+                losses = forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
         else:
             losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
         if not part.size:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.hooks import force_eager
 from ..dpsgd.physical_batch import MemoryMeter, count_bytes
@@ -90,6 +91,6 @@ class MappedEvaluation:
             results.extend(group.unbind(to_device(values, CPU)))
             return torch.zeros(())
 
-        with open_group(len(singles)) as group:
+        with open_group(len(singles)) as group, check_indices(self._data.device):
             group.map(collect, to_device(stacked, self._data.device))
         return results

@@ -16,6 +16,8 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from ..vmap.group import get_mapping_group
+
 _SAFE_DEVICES = ("cpu", "meta")
 _ALONG_DIMENSION = frozenset(
     {"gather", "scatter", "scatter_add", "scatter_reduce", "index_select", "index_add", "index_copy", "index_reduce"}
@@ -29,9 +31,10 @@ class OutOfRange(IndexError):
 def check_indices(device: torch.device) -> AbstractContextManager[Any]:
     """Return a context for a forward pass, which raises at its end if a CPU would have rejected a value.
 
-    Run the backward pass afterwards, because autograd saves the original values.
+    Run the backward pass afterwards, because autograd saves the original values. The context does nothing under a
+    group's ``vmap``, where no other mode may see the examples. Open it around ``ExampleGroup.map`` instead.
     """
-    if device.type in _SAFE_DEVICES:
+    if device.type in _SAFE_DEVICES or get_mapping_group() is not None:
         return nullcontext()
     return BoundsCheck()
 

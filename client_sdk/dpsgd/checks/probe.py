@@ -68,7 +68,7 @@ class Runner:
         yield
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
-        """Return the losses of a batch of ``size`` examples. A value that is out of range raises on any device."""
+        """Return the losses of a batch of ``size`` examples."""
         with check_indices(next(self.model.parameters()).device):
             return losses(self.model, batch, size)
 

@@ -232,7 +232,7 @@ class EncoderCache:
             return tensors
 
         try:
-            with open_group(size) as group:
+            with open_group(size) as group, check_indices(self.device):
                 stacks = [values_B.cpu() for values_B in group.map(record, to_device(stacked, self.device))]
         except UnbatchableError:
             self._uses_vmap = False

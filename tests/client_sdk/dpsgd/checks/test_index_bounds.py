@@ -9,6 +9,7 @@ import torch
 from foedus.client_sdk.cluster.model.blocks import infer_blocks
 from foedus.client_sdk.dpsgd.checks import index_bounds
 from foedus.client_sdk.dpsgd.checks.index_bounds import BoundsCheck
+from foedus.client_sdk.dpsgd.vmap.group import get_group
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -147,3 +148,16 @@ def test_the_cache_keeps_nothing_of_a_record_with_a_bad_value(as_on_a_gpu):
 def test_the_fake_tensors_of_tensor_parallelism_pass_the_check():
     with BoundsCheck(), FakeTensorMode():
         assert functional.embedding(torch.zeros(5, dtype=torch.long), torch.ones(3, 4)).view(-1).shape == (20,)
+
+
+def test_examples_share_their_passes_despite_the_check(as_on_a_gpu):
+    plain, sizes = bad_values.make_task("cpu", None, "vmap"), []
+
+    def loss(model, batch):
+        value = plain.loss(model, batch)
+        sizes.append((model.training, get_group().size if get_group() else 1))
+        return value
+
+    as_on_a_gpu()
+    bad_values.release_task(replace(plain, loss=loss))
+    assert {(True, bad_values.COUNT), (False, bad_values.COUNT - 1)} <= set(sizes)  # evaluation tries one alone
