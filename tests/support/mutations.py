@@ -1530,7 +1530,10 @@ MUTATIONS = {
         "False",
     ),
     "no-bounds-check": Mutation(
-        "BoundsCheck.__torch_dispatch__", "test_values_are_rejected_as_on_a_cpu", "_list_bounds(name, args)", "()"
+        "BoundsCheck.__torch_dispatch__",
+        "test_values_are_rejected_as_on_a_cpu",
+        "_list_valid_arguments(name, given)",
+        "()",
     ),
     "outer-products-need-a-compiler": Mutation(
         "multiply_batched", "test_dp_sgd_needs_no_compiler_for_a_head_with_one_output", "left.shape[-1] == 1", "False"
@@ -1562,6 +1565,108 @@ MUTATIONS = {
     ),
     "error-text-sent": Mutation(
         "redact_error", "test_why_it_ended_is_for_the_site_s_log_alone", "type(error).__name__", "repr(error)"
+    ),
+    "single-examples-not-required": Mutation(
+        "SurveyStore.read_rules",
+        "test_the_key_is_among_the_rules_of_every_task",
+        "policy.one_example_at_a_time",
+        "False",
+    ),
+    "required-path-not-taken": Mutation(
+        "validation.choose_path",
+        "test_only_the_audited_code_handles_records",
+        "get_data_rules().one_example_at_a_time",
+        "False",
+    ),
+    "required-path-cached": Mutation(
+        "_may_cache", "test_only_the_audited_code_handles_records", "get_data_rules().one_example_at_a_time", "False"
+    ),
+    "required-path-evaluates-groups": Mutation(
+        "SeparateEvaluation.evaluate_many",
+        "test_only_the_audited_code_handles_records",
+        "get_data_rules().one_example_at_a_time",
+        "False",
+    ),
+    "required-path-evaluates-from-cache": Mutation(
+        "TaskEvaluation._open_cache",
+        "test_only_the_audited_code_handles_records",
+        "get_data_rules().one_example_at_a_time",
+        "False",
+    ),
+    "required-path-moves-records-among-replicas": Mutation(
+        "DpSgd._open_feed", "test_a_unit_goes_to_the_same_replica_whoever_else_is_sampled", "self._is_alone", "False"
+    ),
+    "required-path-runs-blocks-of-rows": Mutation(
+        "choose_block_rows",
+        "test_a_policy_can_require_one_row_per_pass",
+        "get_data_rules().one_example_at_a_time",
+        "False",
+    ),
+    "own-code-evades-required-path": Mutation(
+        "find_own_code_obstacle",
+        "test_a_task_with_its_own_private_code_is_refused_before_the_charge",
+        "get_data_rules().one_example_at_a_time",
+        "False",
+    ),
+    "training-without-bounds-check": Mutation(
+        "Runner.forward",
+        "test_no_kernel_of_a_private_release_gets_a_bad_value",
+        "next(self.model.parameters()).device",
+        "torch.device('meta')",
+    ),
+    "evaluation-without-bounds-check": Mutation(
+        "SeparateEvaluation._run_pass",
+        "test_no_kernel_of_a_private_release_gets_a_bad_value",
+        ", check_indices(self._batches.device)",
+        "",
+    ),
+    "groups-without-bounds-check": Mutation(
+        "DpSgd._compute_losses",
+        "test_no_kernel_of_a_private_release_gets_a_bad_value",
+        "check_indices(self.data.device)",
+        "nullcontext()",
+    ),
+    "evaluated-groups-without-bounds-check": Mutation(
+        "MappedEvaluation._map",
+        "test_no_kernel_of_a_private_release_gets_a_bad_value",
+        ", check_indices(self._data.device)",
+        "",
+    ),
+    "cached-groups-without-bounds-check": Mutation(
+        "EncoderCache._record_group",
+        "test_no_kernel_of_a_private_release_gets_a_bad_value",
+        ", check_indices(self.device)",
+        "",
+    ),
+    "histograms-without-bounds-check": Mutation(
+        "torch_columns._open_encoder",
+        "test_no_kernel_gets_a_bad_value_while_the_columns_are_measured",
+        ", check_indices(task.checked_device)",
+        "",
+    ),
+    "cache-keeps-substituted-values": Mutation(
+        "EncoderCache._record_alone",
+        "test_the_cache_keeps_nothing_of_a_record_with_a_bad_value",
+        ", check_indices(self.device)",
+        "",
+    ),
+    "substituted-values-count": Mutation(
+        "BoundsCheck.__exit__", "test_values_are_rejected_as_on_a_cpu", "self._replaced.values()", "()"
+    ),
+    "training-with-tf32": Mutation(
+        "accumulator.accumulate", "test_no_private_pass_may_use_tf32", ", disable_tf32(within.device)", ""
+    ),
+    "evaluation-with-tf32": Mutation(
+        "SeparateEvaluation._run_pass", "test_no_private_pass_may_use_tf32", "disable_tf32(self._batches.device), ", ""
+    ),
+    "cudnn-keeps-tf32": Mutation(
+        "disable_tf32", "test_cudnn_has_no_tf32_until_the_last_block_ends", "device.type == 'cuda'", "False"
+    ),
+    "sharding-rounds-raw-columns": Mutation(
+        "apply_fsdp",
+        "test_sharding_does_not_round_raw_columns",
+        "cast_forward_inputs=False",
+        "cast_forward_inputs=True",
     ),
 }
 GUARDS = {mutation.test for mutation in MUTATIONS.values()}
