@@ -97,10 +97,10 @@ class Provenance:
         if (mark := self._marks.get(id(tensor))) is None or mark[0]() is not tensor:
             return Origin.SHARED if type(tensor) is not Tensor and isinstance(tensor, nn.Parameter) else None
         # A write through any view changes the version, and may have stored an example's values.
-        return None if mark[1] is Origin.SHARED and mark[2] != _version(tensor) else mark[1]
+        return None if mark[1] is Origin.SHARED and mark[2] != read_version(tensor) else mark[1]
 
     def _mark(self, tensor: Tensor, origin: Origin) -> None:
-        self._marks[id(tensor)] = (weakref.ref(tensor), origin, _version(tensor))
+        self._marks[id(tensor)] = (weakref.ref(tensor), origin, read_version(tensor))
 
 
 def list_inputs(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
@@ -119,5 +119,6 @@ def list_tensors(values: Iterable[Any]) -> list[Tensor]:
     return tensors
 
 
-def _version(tensor: Tensor) -> int:
+def read_version(tensor: Tensor) -> int:
+    """Return a number that changes with each write to a tensor or to one of its views."""
     return 0 if tensor.is_inference() else tensor._version

@@ -23,9 +23,8 @@ from .layer_rules import WeightRule, match_rules
 from .per_sample_gradients import PerSampleGradient
 from .provenance import list_inputs
 from .vmap.group import ExampleGroup, get_group, is_batched
-from .vmap.operations import METADATA, MappedOperations
+from .vmap.operations import METADATA, VIEW_ATTRIBUTES, MappedOperations
 
-_TRANSPOSES = frozenset({"T", "mT", "H", "mH"})
 _RESHAPES = frozenset({"flatten", "reshape", "permute"})
 
 
@@ -74,13 +73,21 @@ class _MappedCapture(Capture):
         name = getattr(func, "__name__", "")
         if not self._group.is_mapping or name in METADATA:
             return func(*args, **kwargs)
-        if name == "__get__" and getattr(func.__self__, "__name__", "") not in _TRANSPOSES:
+        if name == "__get__" and getattr(func.__self__, "__name__", "") not in VIEW_ATTRIBUTES:
             return self._operations.call(func, args, kwargs)
+        was_active = self._group.guard.switch(False)
+        try:
+            return self._call(name, func, args, kwargs)
+        finally:
+            self._group.guard.switch(was_active)
+
+    def _call(self, name: str, func: Any, args: Any, kwargs: Any) -> Any:
         inputs = list_inputs(name, args, kwargs)
         self._name_inputs(inputs)
-        if any(map(self._is_weight, inputs)) and torch.is_grad_enabled() and name != "detach":
-            if is_checkpointed():
-                self._group.refuse("the model uses activation checkpointing")
+        is_tracked = torch.is_grad_enabled() and name != "detach"
+        if is_tracked and any(map(_requires_grad, inputs)) and is_checkpointed():  # the hooks would see the whole group
+            self._group.refuse("the model uses activation checkpointing, or other hooks for saved tensors")
+        if is_tracked and any(map(self._is_weight, inputs)):
             if name in _RESHAPES and len(inputs) == 1:  # spectral_norm updates shared buffers from such a view
                 view = func(*args, **kwargs)
                 return self._reshaped.setdefault(id(view), view)
@@ -127,3 +134,7 @@ class _MappedCapture(Capture):
             return value
         with self._group.suspend():
             return self._group.wrap(self._tap_view(value, self._group.unwrap(value), lambda grad_B: iter([grad_B])))
+
+
+def _requires_grad(tensor: Tensor) -> bool:
+    return bool((torch._C._functorch.get_unwrapped(tensor) if is_batched(tensor) else tensor).requires_grad)

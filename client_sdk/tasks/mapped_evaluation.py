@@ -13,7 +13,7 @@ from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.hooks import force_eager
 from ..dpsgd.physical_batch import MemoryMeter, count_bytes
-from ..dpsgd.vmap.group import divide_group, open_group
+from ..dpsgd.vmap.group import divide_group, open_group, unobserved
 from ..dpsgd.vmap.operations import MappedOperations
 from ..dpsgd.vmap.stacks import list_stackable, stack
 from ..training.batch_types import to_device
@@ -88,7 +88,8 @@ class MappedEvaluation:
         def collect(single: Any) -> Tensor:
             with MappedOperations(group):
                 values = cached.run(forward, single) if cached else forward(single)
-            results.extend(group.unbind(to_device(values, CPU)))
+            with unobserved():
+                results.extend(group.unbind(to_device(values, CPU)))
             return torch.zeros(())
 
         with open_group(len(singles)) as group, check_indices(self._data.device):

@@ -1,15 +1,17 @@
-"""Compare ``vmap`` with plain autograd on a synthetic example, so that no record's values choose the path."""
+"""Compare ``vmap`` with plain autograd on synthetic examples, so that no record's values choose the path."""
 
 from __future__ import annotations
 
 import copy
 import math
 import warnings
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from ....errors import CannotLearn
 from ...training.batch_types import map_batch
@@ -24,9 +26,11 @@ from ..vmap_forward import forward_apart
 from .index_bounds import check_indices
 from .passes import read_templates
 from .probe import Runner
+from .synthetic import FILLS
 
 _BOUND = ClipBound(1e-3)
-_TOLERANCE = 0.1  # of the clip norm, which allows for half precision
+_TOLERANCE = 0.2  # of the clip norm for two examples, which allows for half precision
+_NUM_OTHERS = 4  # that are tried beside the first example, before its own copy
 
 
 def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: ModelState) -> str | None:
@@ -40,30 +44,45 @@ def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: Mod
         finally:
             state.restore()
 
-    def compare(single: Any, alone: ClippedSums) -> str | None:
-        try:
-            with open_group(2):
-                together = clip(stack([single, single]), 2).sums
-        except UnbatchableError as error:
-            return str(error)
-        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-            release_frames(error)
-            return f"the task raises {type(error).__name__} under vmap: {str(error).partition('. ')[0]}"
-        squared = sum((together[name] / 2 - value).square().sum() for name, value in alone.sums.items())
-        if math.sqrt(float(squared)) > _TOLERANCE * _BOUND.clip_norm:
-            return "vmap does not give the gradient that an example has alone"
-        return None
+    def clip_alone(single: Any) -> ClippedSums:
+        with check_indices(data.device):
+            return clip(map_batch(copy.deepcopy, single), 1)
+
+    def clip_pair(single: Any, load_other: Callable[[], Any]) -> Mapping[str, Tensor]:
+        """Return the clipped sum of two examples under ``vmap``, less what the second has alone."""
+        other = load_other()
+        with open_group(2), check_indices(data.device):
+            sums = clip(stack([single, other]), 2).sums
+        return {name: sums[name].sub_(value) for name, value in clip_alone(other).sums.items()}
+
+    def compare(single: Any, alone: ClippedSums, loads: Sequence[Callable[[], Any]]) -> str | None:
+        """Use the first other example that can share a pass. A real one that cannot would leave its group too."""
+        for load in loads:
+            try:
+                found, obstacle = clip_pair(single, load), None
+            except UnbatchableError as error:
+                obstacle = str(error)
+            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+                release_frames(error)
+                obstacle = f"the task raises {type(error).__name__} under vmap: {str(error).partition('. ')[0]}"
+            if not runner.any(obstacle is not None):
+                squared = sum((found[name] - value).square().sum() for name, value in alone.sums.items())
+                if math.sqrt(float(squared)) > _TOLERANCE * _BOUND.clip_norm:
+                    return "vmap does not give the gradient that an example has alone"
+                return None
+        return obstacle
 
     with suppress(CannotLearn):
-        for load in (load for template in read_templates(data, runner.any) for load in template.list_singles()):
+        sources = (source for template in read_templates(data, runner.any) for source in template.list_sources())
+        for source, fill in ((source, fill) for source in sources for fill in FILLS):
             is_finite = False
             try:
-                single = load()
-                with check_indices(data.device):
-                    alone = clip(map_batch(copy.deepcopy, single), 1)
+                single = source.make_batch(fill, [0])
+                alone = clip_alone(single)
                 is_finite = bool(alone.norms_B.isfinite().all())
             except Exception as error:  # noqa: BLE001  (the task may reject these values)
                 release_frames(error)
             if not runner.any(not is_finite):
-                return compare(single, alone)
+                others = [partial(source.make_batch, fill, [seed]) for seed in range(1, 1 + _NUM_OTHERS)]
+                return compare(single, alone, [*others, partial(copy.copy, single)])
     return "no synthetic example suits the task, so the memory of a group is unknown"

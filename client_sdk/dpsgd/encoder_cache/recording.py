@@ -18,9 +18,9 @@ from ...training.rng import read_generators
 from ..checks.digests import UncacheableError
 from ..fallback import is_checkpointed
 from ..model_state import ModelState
-from ..vmap.group import is_dense
+from ..vmap.group import is_dense, unobserved
 from .encoders import FrozenParts, count_weights
-from .tracing import Call, Source, Tracer, list_distinct, read_version, unobserved
+from .tracing import Call, Source, Tracer, list_distinct, read_version
 
 
 class Output(NamedTuple):

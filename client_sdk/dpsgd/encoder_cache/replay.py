@@ -15,10 +15,10 @@ from torch import Tensor
 
 from ...training.batch_types import map_batch
 from ..provenance import Origin, Provenance
-from ..vmap.group import get_group
+from ..vmap.group import get_group, unobserved
 from .encoders import FrozenParts
 from .recording import Output, Step, Trace
-from .tracing import Call, Source, Tracer, list_distinct, unobserved
+from .tracing import Call, Source, Tracer, list_distinct
 
 
 class Replay(Tracer):

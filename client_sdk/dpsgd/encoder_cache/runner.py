@@ -29,14 +29,14 @@ from ..hooks import force_eager
 from ..losses import Losses
 from ..model_state import ModelState
 from ..sampling import MicroBatch
-from ..vmap.group import DivergenceError, UnbatchableError, open_group
+from ..vmap.group import DivergenceError, UnbatchableError, open_group, unobserved
 from ..vmap.operations import MappedOperations
 from ..vmap.randomness import ExampleRandomness
 from .encoders import FrozenParts, can_cache
 from .recording import Recorder, Trace
 from .replay import Replay
 from .store import OutputStore
-from .tracing import intercept, list_distinct, unobserved
+from .tracing import intercept, list_distinct
 
 log = logging.getLogger(__name__)
 

@@ -21,11 +21,8 @@ from torch.overrides import TorchFunctionMode
 
 from ...training.batch_types import batch_leaves, batch_structure, map_batch
 from ..checks.digests import UncacheableError, hash_batch
-from ..vmap.group import get_group, is_batched
+from ..vmap.group import get_group, is_batched, unobserved
 from .encoders import FrozenParts
-
-# DP-SGD's function modes need not see the cache's own tensor operations, and would make them several times slower.
-unobserved = torch._C.DisableTorchFunction
 
 _METADATA = frozenset(
     {"size", "shape", "dim", "ndim", "numel", "__len__", "__hash__", "dtype", "device", "layout", "requires_grad"}

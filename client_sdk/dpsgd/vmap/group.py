@@ -17,9 +17,9 @@ import torch
 from torch import Tensor
 from torch._functorch.pyfunctorch import temporarily_pop_interpreter_stack
 
-from ....core.memory import is_out_of_memory
-from ...training.batch_types import batch_leaves, batch_structure, map_batch
-from ...training.rng import read_generators, read_python_generators
+from ...training.batch_types import batch_leaves, map_batch
+from ...training.rng import read_python_generators
+from .guard import OperatorGuard
 
 _functorch: Any = torch._C._functorch
 _current: ContextVar[ExampleGroup | None] = ContextVar("foedus_example_group", default=None)
@@ -73,6 +73,19 @@ def is_batched(value: Any) -> bool:
 
 
 @contextmanager
+def unobserved() -> Iterator[None]:
+    """Hide foedus' own tensor operations from the function modes, which would make them several times slower."""
+    group = _current.get()
+    with torch._C.DisableTorchFunction():
+        was_active = group is not None and group.guard.switch(False)
+        try:
+            yield
+        finally:
+            if group is not None:
+                group.guard.switch(was_active)
+
+
+@contextmanager
 def open_group(size: int) -> Iterator[ExampleGroup]:
     """Make the pass in the block use ``vmap`` on ``size`` examples."""
     group = ExampleGroup(size)
@@ -89,11 +102,13 @@ class ExampleGroup:
     Attributes:
         size: Their number.
         is_mapping: Whether the running code is under the group's ``vmap``.
+        guard: Ends the pass if an operator bypasses ``MappedOperations``.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.is_mapping = False
+        self.guard = OperatorGuard(self.refuse)
         self._level = 0
         self._failures: list[Exception] = []
 
@@ -109,10 +124,12 @@ class ExampleGroup:
             self._level = _functorch.maybe_get_level(marker)
             batch = map_batch(self._wrap_input, stacked)
             self.is_mapping = True
+            self.guard.switch(True)
             try:
                 return function(batch)
             finally:
                 self.is_mapping = False
+                self.guard.switch(False)
 
         _functorch._set_vmap_fallback_warning_enabled(False)
         before = read_python_generators()
@@ -141,10 +158,20 @@ class ExampleGroup:
         if len(set(answers)) > 1:
             self.abandon(DivergenceError(answers))
 
+    def is_innermost(self) -> bool:
+        """Return False while a transform of the task's own is running."""
+        return bool(_functorch.maybe_current_level() == self._level)
+
     def require_innermost(self) -> None:
         """End the pass if the task has started a transform of its own."""
-        if _functorch.maybe_current_level() != self._level:
+        if not self.is_innermost():
             self.refuse("the model or the loss uses torch.func or a custom autograd.Function")
+
+    def holds(self, tensor: Tensor) -> bool:
+        """Return whether a tensor is batched over this group, even inside a transform of the task's own."""
+        while (level := _functorch.maybe_get_level(tensor)) > self._level:
+            tensor = _functorch.get_unwrapped(tensor)
+        return bool(level == self._level)
 
     def wrap(self, values_B: Tensor) -> Tensor:
         """Return the batched tensor in which each example sees its own row."""
@@ -160,51 +187,27 @@ class ExampleGroup:
     def suspend(self) -> Iterator[None]:
         """Leave ``vmap`` for a block that works on unwrapped tensors."""
         self.require_innermost()
+        was_active = self.guard.switch(False)
         self.is_mapping = False
         try:
             with temporarily_pop_interpreter_stack():
                 yield
         finally:
+            self.guard.switch(was_active)
             self.is_mapping = True
+
+    def list_rows(self, tensor: Tensor) -> tuple[Tensor, ...]:
+        """Return a tensor as each example sees it."""
+        return self.unwrap(tensor).unbind() if is_batched(tensor) else (tensor,) * self.size
 
     def unbind(self, values: Any) -> list[Any]:
         """Return nested values as each example sees them."""
-        rows = {id(leaf): self.unwrap(leaf).unbind() for leaf in batch_leaves(values) if is_batched(leaf)}
+        rows = {id(leaf): self.list_rows(leaf) for leaf in batch_leaves(values) if is_batched(leaf)}
 
         def select(row: int) -> Any:
             return map_batch(lambda leaf: rows[id(leaf)][row] if id(leaf) in rows else leaf, values)
 
         return list(map(select, range(self.size)))
-
-    def call_each(self, name: str, function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
-        """Call a function without side effects on each example alone, and return its results as batched tensors.
-
-        An error reaches the caller only if every example raises it.
-        """
-        with self.suspend():
-            before = read_generators()
-            results = [self._attempt(function, own) for own in self.unbind(arguments)]
-            if read_generators() != before:
-                self.refuse(f"{name} draws random numbers")
-            self.require_agreement(list(map(_describe, results)))
-            if isinstance(results[0], Exception):
-                raise results[0]
-            return map_batch(self._join, *results)
-
-    def _attempt(self, function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
-        try:
-            return function(*arguments)
-        except Exception as error:  # noqa: BLE001  (call_each compares and raises it)
-            if is_out_of_memory(error):
-                self.abandon(error)
-            return error.with_traceback(None)
-
-    def _join(self, *leaves: Any) -> Any:
-        if is_dense(leaves[0]):
-            return self.wrap(torch.stack(leaves))
-        if not isinstance(leaves[0], int | float | None):
-            self.refuse(f"the model or the loss converts a tensor to {type(leaves[0]).__name__}")
-        return leaves[0]
 
     def _wrap_input(self, leaf: Any) -> Any:
         if isinstance(leaf, Tensor):
@@ -235,9 +238,3 @@ class _UnreadText:
 def is_dense(value: Any) -> bool:
     """Return whether a value is an ordinary tensor, which loses nothing when it is stacked."""
     return type(value) is Tensor and value.layout == torch.strided and not (value.is_nested or value.is_quantized)
-
-
-def _describe(result: Any) -> Hashable:
-    """Return all that Python code can learn from a result without reading a tensor."""
-    leaves = ((leaf.shape, leaf.dtype) if is_dense(leaf) else repr(leaf) for leaf in batch_leaves(result))
-    return batch_structure(result), *leaves

@@ -1,8 +1,10 @@
-"""Give the operations that ``vmap`` lacks, or checks less strictly, the result that they have on one example."""
+"""Check each call of a pass under ``vmap``, and run it on the whole group or on a copy of each example."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import operator
+from collections.abc import Hashable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,72 +13,109 @@ from torch.nn.functional import one_hot, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
 from ....core.memory import is_out_of_memory
-from ..provenance import list_tensors
+from ...training.batch_types import batch_leaves, describe_batch, map_batch
+from ...training.rng import read_generators
+from ..provenance import list_tensors, read_version
+from .allow_list import is_listed
 from .group import ExampleGroup, is_batched, is_dense
 
-METADATA = frozenset({"size", "dim", "numel", "__len__", "is_floating_point", "is_contiguous", "__hash__"})
+METADATA = frozenset(
+    {"size", "dim", "ndimension", "numel", "nelement", "__len__", "element_size", "get_device", "__hash__"}
+    | {"is_floating_point", "is_complex", "is_contiguous"}
+)
+VIEW_ATTRIBUTES = frozenset({"T", "mT", "H", "mH", "real", "imag"})
 
 _READS = frozenset({"__bool__", "__int__", "__index__", "__float__", "item", "tolist"})
 _FACTORIES = frozenset({"empty", "zeros", "ones", "full", "clone", "empty_like", "zeros_like", "new_zeros"})
 _AUTOGRAD = frozenset({"grad", "backward", "requires_grad_", "register_hook", "retain_grad", "custom_function_call"})
 _RECURRENT = frozenset({"lstm", "gru", "rnn_tanh", "rnn_relu"})
-_ASSIGNMENTS = ("__set", "__iadd", "__isub", "__imul", "__idiv", "__itruediv", "__iand", "__ior", "__ixor", "__ipow")
+_ASSIGNMENTS = frozenset({"__setitem__", "__iand__", "__ior__", "__ipow__"})
+
+_Rows = Mapping[int, Sequence[Tensor]]  # what each example gets in place of a tensor, by that tensor's ID
 
 
 class MappedOperations(TorchFunctionMode):
-    """The function mode next to ``vmap``. An operation that fails there runs once for each example."""
+    """The function mode next to ``vmap``. A call that is not listed, or fails there, runs once for each example."""
 
     def __init__(self, group: ExampleGroup) -> None:
         super().__init__()
         self._group = group
+        self._read_only: set[torch.UntypedStorage] = set()  # views that became copies, and their bases
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return self.call(func, args, kwargs or {})
 
     def call(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run one operation. Another mode can call this, so that its own operations pass through no mode."""
-        name = getattr(func, "__name__", "")
-        if not self._group.is_mapping or name in METADATA:
+        group, name = self._group, getattr(func, "__name__", "")
+        if not group.is_mapping or name in METADATA:
             return func(*args, **kwargs)
-        if name == "__get__":
-            return self._get_attribute(func, args[0])
+        if name == "__get__" and (attribute := getattr(func.__self__, "__name__", "")) not in VIEW_ATTRIBUTES:
+            return _get_attribute(attribute, func, args[0])
         if name in _AUTOGRAD:
-            self._group.refuse(f"the model or the loss calls autograd itself ({name})")
+            group.refuse(f"the model or the loss calls autograd itself ({name})")
+        was_active = group.guard.switch(False)
         try:
             return self._run(name, func, args, kwargs)
-        except Exception as error:  # noqa: BLE001  (the task must not see an error that another example has caused)
-            if is_out_of_memory(error):
-                self._group.abandon(error)
-        return self._run_each(name, func, args, kwargs)
-
-    def _get_attribute(self, getter: Any, tensor: Tensor) -> Any:
-        attribute = getattr(getter.__self__, "__name__", "")
-        if attribute == "requires_grad" and is_batched(tensor):
-            return torch._C._functorch.get_unwrapped(tensor).requires_grad
-        if attribute == "data" and is_batched(tensor):
-            return tensor.detach()
-        return getter(tensor)
+        finally:
+            group.guard.switch(was_active)
 
     def _run(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        group, tensors = self._group, list_tensors([*args, *kwargs.values()])
+        try:
+            if not any(map(group.holds, tensors)):
+                return self._share(name, func(*args, **kwargs))
+            group.require_innermost()
+            if name == "__get__" or is_listed(func, args, kwargs, tensors):
+                return self._run_listed(name, func, args, kwargs)
+            if name in _READS:
+                return func(self._read(name, args[0]))
+            if name == "_is_all_true":  # torch.distributions checks its arguments with it
+                return args[0].all()
+            if name in ("__repr__", "__format__"):
+                group.refuse("the model or the loss prints a tensor")
+        except Exception as error:  # noqa: BLE001  (the task must not see an error that another example has caused)
+            if is_out_of_memory(error):
+                group.abandon(error)
+            if _writes(name, kwargs):  # it may have written a part
+                group.refuse(f"{name} cannot write in place for each example")
+        return self._run_each(name, func, args, kwargs)
+
+    def _share(self, name: str, result: Any) -> Any:
+        """Return the result of a call whose arguments are the same for all examples."""
         group = self._group
-        if name in _READS and is_batched(args[0]):
-            return func(self._read(name, args[0]))
-        if name in ("__repr__", "__format__") and is_batched(args[0]):  # the text would show the whole group
-            group.refuse("the model or the loss prints a tensor")
+        if any(map(group.holds, list_tensors([result]))):
+            group.refuse(f"{name} reads a tensor that is not among its arguments")
+        if name in _FACTORIES and is_dense(result) and group.is_innermost():  # examples may write to it
+            return group.wrap(group.unwrap(result).clone(memory_format=torch.contiguous_format))
+        group.guard.share(result)
+        return result
+
+    def _run_listed(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if _writes(name, kwargs):
+            self._require_writable(name, args[0])
         if name in ("__getitem__", "__setitem__") and _is_mask(args[1], args[0]):
             return self._index_by_mask(func, *args)
-        if name == "one_hot":  # vmap would accept a class that is out of range
+        if func is one_hot:  # vmap would accept a class that is out of range
             return self._encode_one_hot(*args, **kwargs)
-        if name == "embedding" and is_batched(args[1]):  # an index out of range would read the next example's table
-            return self._run_each(name, func, args, kwargs)
-        if name.startswith("index_fill"):  # the index -1 would write to the previous example
-            return self._run_each(name, func, args, kwargs)
+        if func is Tensor.squeeze_ and len(args) == 1 and not kwargs:  # vmap would also remove a group of one
+            return func(args[0], tuple(range(args[0].dim())))
         if func is scaled_dot_product_attention:
             return self._attend(*args, **kwargs)
-        result = func(*args, **kwargs)
-        if name in _FACTORIES and is_dense(result) and not is_batched(result):  # examples may write to it
-            return group.wrap(group.unwrap(result).clone(memory_format=torch.contiguous_format))
-        return result
+        return func(*args, **kwargs)
+
+    def _is_shared(self, tensor: Tensor) -> bool:
+        """Return whether the examples have the same memory. A weight is batched, but only by expanding it."""
+        if not is_batched(tensor):
+            return True
+        values_B = self._group.unwrap(tensor)
+        return bool(values_B.numel() and not values_B.stride(0))
+
+    def _require_writable(self, name: str, tensor: Tensor) -> None:
+        if self._is_shared(tensor):
+            self._group.refuse(f"{name} writes to memory that the examples share, such as a buffer or a weight")
+        if self._read_only and self._group.unwrap(tensor).untyped_storage() in self._read_only:
+            self._group.refuse(f"{name} writes to a view that had to be copied for each example, or to its base")
 
     def _read(self, name: str, tensor: Tensor) -> Tensor:
         """Return the value that all examples have."""
@@ -129,19 +168,113 @@ class MappedOperations(TorchFunctionMode):
             return group.wrap(output.reshape(group.size, *(rows, *output.shape[1:])[-dims:]))
 
     def _run_each(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Call a function outside ``vmap`` for each example, with copies of its values.
+
+        An error reaches the caller only if every example raises it.
+        """
         group = self._group
-        if _writes(name, kwargs):
-            group.refuse(f"{name} cannot write in place for each example, as when it updates a buffer")
         if _has_own_generator(name, args, kwargs):
             group.refuse(f"{name} draws random numbers")
-        # Some kernels update their arguments, as batch_norm does with its statistics.
-        tensors = [tensor for tensor in list_tensors([*args, *kwargs.values()]) if tensor.layout == torch.strided]
-        shared = [(tensor, tensor.clone()) for tensor in tensors if not is_batched(tensor)]
-        try:
-            return group.call_each(name, lambda own, named: func(*own, **named), (args, kwargs))
-        finally:
-            if not all(torch.equal(tensor, saved) for tensor, saved in shared):
-                group.refuse(f"{name} updates a buffer")
+        tensors = {id(leaf): leaf for leaf in batch_leaves((args, kwargs)) if isinstance(leaf, Tensor)}
+        with group.suspend():
+            own = {key: group.unwrap(tensor) for key, tensor in tensors.items() if not self._is_shared(tensor)}
+            if name.startswith("as_strided") and any(map(_is_slice, own.values())):
+                group.refuse(f"{name} addresses the memory around a slice")
+            rows = {key: group.list_rows(tensor) for key, tensor in tensors.items()}
+            rows |= {key: tuple(row.clone() for row in rows[key]) for key in own}
+            given = {key: rows[key][0] for key in tensors}  # to the first example
+            before = {key: (_describe_memory(tensor), read_version(tensor)) for key, tensor in given.items()}
+            # Some kernels write without changing the version, as batch_norm does with its statistics.
+            shared = [(one, one.detach().clone()) for key, one in given.items() if key not in own and _is_plain(one)]
+            results = self._call_each(name, func, args, kwargs, rows)
+            if any(read_version(one) != before[key][1] for key, one in given.items() if key not in own) or not all(
+                torch.equal(tensor, saved) or _is_equal(tensor, saved) for tensor, saved in shared
+            ):
+                group.refuse(f"{name} writes to memory that the examples share, such as a buffer or a weight")
+            group.require_agreement([describe_batch(_describe, result) for result in results])
+            if isinstance(results[0], Exception):
+                raise results[0]
+            if any(_describe_memory(tensor) != before[key][0] for key, tensor in given.items()):
+                group.refuse(f"{name} changes the shape, the storage or requires_grad of a tensor in place")
+            for key, values_B in own.items():
+                copies_B = torch.stack(rows[key])
+                if any(read_version(row) != before[key][1] for row in rows[key]) or not _is_equal(copies_B, values_B):
+                    self._require_writable(name, tensors[key])
+                    values_B.copy_(copies_B)
+            return map_batch(partial(self._join, tensors, rows), *results)
+
+    def _call_each(
+        self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], rows: _Rows
+    ) -> list[Any]:
+        """Return each example's result or error."""
+        size = self._group.size
+
+        def list_values(value: Any) -> Sequence[Any]:
+            if id(value) in rows or rows.keys().isdisjoint(map(id, batch_leaves(value))):
+                return rows.get(id(value), [value] * size)
+            return [map_batch(partial(_select_row, rows, row), value) for row in range(size)]
+
+        def attempt(_row: int, *values: Any) -> Any:
+            try:
+                return func(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
+            except Exception as error:  # noqa: BLE001  (the caller compares and raises it)
+                if is_out_of_memory(error):
+                    self._group.abandon(error)
+                return error.with_traceback(None)
+
+        before = read_generators()
+        results = list(map(attempt, range(size), *map(list_values, [*args, *kwargs.values()])))
+        if read_generators() != before:
+            self._group.refuse(f"{name} draws random numbers")
+        return results
+
+    def _join(self, tensors: Mapping[int, Tensor], rows: _Rows, *leaves: Any) -> Any:
+        """Return the examples' results as one value. A view of an argument is no longer one, so both are read-only."""
+        if not is_dense(leaves[0]):
+            if not isinstance(leaves[0], int | float | torch.dtype | None):
+                self._group.refuse(f"the model or the loss converts a tensor to {type(leaves[0]).__name__}")
+            return leaves[0]
+        for key, given in rows.items():
+            if all(map(operator.is_, leaves, given)):
+                return tensors[key]
+        joined_B = torch.stack(leaves)
+        for key, given in rows.items():
+            if any(map(torch._C._is_alias_of, leaves, given)):
+                self._read_only |= {joined_B.untyped_storage(), self._group.unwrap(tensors[key]).untyped_storage()}
+        return self._group.wrap(joined_B)
+
+
+def _get_attribute(attribute: str, getter: Any, tensor: Tensor) -> Any:
+    if attribute == "requires_grad" and is_batched(tensor):
+        return torch._C._functorch.get_unwrapped(tensor).requires_grad
+    if attribute == "data" and is_batched(tensor):
+        return tensor.detach()
+    return getter(tensor)
+
+
+def _select_row(rows: _Rows, row: int, leaf: Any) -> Any:
+    return rows[id(leaf)][row] if id(leaf) in rows else leaf
+
+
+def _describe(leaf: Any) -> Hashable:
+    """Return all that Python code can learn from a result without reading a tensor."""
+    return (leaf.shape, leaf.dtype) if is_dense(leaf) else repr(leaf)
+
+
+def _describe_memory(tensor: Tensor) -> Hashable:
+    return (tensor.shape, tensor.stride(), tensor.data_ptr(), tensor.requires_grad) if _is_plain(tensor) else None
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided and not tensor.is_nested
+
+
+def _is_slice(values_B: Tensor) -> bool:
+    return values_B.untyped_storage().nbytes() != values_B.nbytes
+
+
+def _is_equal(one: Tensor, other: Tensor) -> bool:
+    return torch.equal(one, other) or torch.allclose(one, other, 0, 0, equal_nan=True)
 
 
 def _has_own_generator(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
@@ -157,8 +290,7 @@ def _is_mask(index: Any, tensor: Tensor) -> bool:
 
 
 def _writes(name: str, kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a listed function writes to its first argument."""
     if name.startswith("__"):
-        return name.startswith(_ASSIGNMENTS)
-    if kwargs.get("out") is not None or kwargs.get("max_norm") is not None:
-        return True
+        return name in _ASSIGNMENTS
     return name.endswith("_") or bool(kwargs.get("inplace"))
