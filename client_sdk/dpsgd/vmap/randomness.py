@@ -22,7 +22,7 @@ from torch.overrides import TorchFunctionMode
 
 from ..fallback import is_checkpointed
 from .group import get_group, is_dense
-from .recurrent import run_recurrent
+from .recurrent import run_cell, run_recurrent
 
 # The constants of SplitMix64 (Steele, Lea and Flood 2014), as signed integers.
 _INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
@@ -156,6 +156,10 @@ class ExampleRandomness(TorchFunctionMode):
         """Run a recurrent network, whose fused kernels draw their own dropout masks."""
         return run_recurrent(func, args, self.dropout)
 
+    def recur_once(self, *args: Any, activation: Any = None, **named: Any) -> Any:
+        """Run a recurrent cell as linear layers, which have rules for ghost clipping."""
+        return None if named else run_cell(*args, activation=activation)
+
     def attend_with_heads(self, *args: Any, **kwargs: Any) -> Any:
         """Run the function of ``nn.MultiheadAttention`` under this mode."""
         with self:
@@ -172,6 +176,10 @@ _REPLACEMENTS: dict[Any, Callable[..., Any]] = {
     _ATTENTION: _Mode.attend_with_heads,
     torch.lstm: partial(_Mode.recur, func=torch.lstm),
     torch.gru: partial(_Mode.recur, func=torch.gru),
+    torch.lstm_cell: _Mode.recur_once,
+    torch.gru_cell: _Mode.recur_once,
+    torch.rnn_tanh_cell: partial(_Mode.recur_once, activation=torch.tanh),
+    torch.rnn_relu_cell: partial(_Mode.recur_once, activation=torch.relu),
     Tensor.uniform_: _Mode.uniform,
     Tensor.normal_: _Mode.normal,
     Tensor.bernoulli: _Mode.bernoulli,

@@ -49,6 +49,18 @@ def run_recurrent(
     return output[:, 0] if is_packed else output, *map(torch.cat, zip(*finals, strict=True))
 
 
+def run_cell(values: Tensor, state: Any, *weights: Any, activation: Any = None) -> Any:
+    """Compute the cell of an LSTM, a GRU, or a plain network with an ``activation``. Return None outside a group."""
+    if get_group() is None:
+        return None
+    states = [state] if isinstance(state, Tensor) else state
+    by_input, by_hidden = functional.linear(values, *weights[::2]), functional.linear(states[0], *weights[1::2])
+    if activation is not None:
+        return activation(by_input + by_hidden)
+    result = _step(by_input, by_hidden, *states)
+    return result[0] if isinstance(state, Tensor) else result
+
+
 def _unroll(values_TNF: Tensor, states: Sequence[Tensor], weights: Sequence[Tensor]) -> tuple[Tensor, ...]:
     """Return the output and the final states of one layer."""
     outputs, finals = [], []

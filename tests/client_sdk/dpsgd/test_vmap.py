@@ -188,6 +188,11 @@ def run_packed(model, hidden):
     return model.layer(pack_padded_sequence(hidden, torch.tensor([3]), batch_first=True))[1].transpose(0, 1)
 
 
+def run_cell(model, hidden):
+    return model.layer(hidden[:, 1], model.layer(hidden[:, 0]))
+
+
+CELL = with_hidden(lambda m, h: run_cell(m, h)[:, None])
 RECURRENT = with_hidden(lambda m, h: m.layer(h)[0])
 LAYERS = {
     "attention": (partial(nn.TransformerEncoderLayer, 4, 2, 8, batch_first=True), plain),
@@ -199,6 +204,10 @@ LAYERS = {
     "lstm": (partial(nn.LSTM, 4, 2, 2, batch_first=True, bidirectional=True), RECURRENT),
     "gru with dropout": (partial(nn.GRU, 4, 4, 2, batch_first=True, dropout=0.3), RECURRENT),
     "long lstm": (partial(nn.LSTM, 4, 4, batch_first=True), with_hidden(lambda m, h: m.layer(h.repeat(1, 10, 1))[0])),
+    "lstm cell": (partial(nn.LSTMCell, 4, 4), with_hidden(lambda m, h: torch.stack(run_cell(m, h), 1))),
+    "gru cell": (partial(nn.GRUCell, 4, 4, bias=False), CELL),
+    "tanh cell": (partial(nn.RNNCell, 4, 4), CELL),
+    "relu cell": (partial(nn.RNNCell, 4, 4, nonlinearity="relu"), CELL),
     "packed gru": (partial(nn.GRU, 4, 4, bias=False), with_hidden(run_packed)),
 }
 
