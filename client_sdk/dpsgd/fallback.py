@@ -25,6 +25,8 @@ _CONCATENATING = frozenset({"cat", "concat", "concatenate"})
 _RECURRENT = frozenset({"lstm", "gru", "rnn_tanh", "rnn_relu"})
 _ATTENTION = "scaled_dot_product_attention"
 _CHUNK = 1 << 22  # gradient values in memory at a time
+# Several times faster than the public way to tell, but older versions of torch lack it.
+_read_saved_tensor_hooks = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", None)
 
 Observe = Callable[[Tensor, Tensor, Callable[[Tensor], Iterator[Tensor]]], Tensor]
 
@@ -173,6 +175,8 @@ def _map(function: Callable[[Tensor], Tensor], value: Any) -> Any:
 
 def is_checkpointed() -> bool:
     """Return whether activation checkpointing is active. It recomputes operations without taps or loops."""
+    if _read_saved_tensor_hooks is not None:
+        return _read_saved_tensor_hooks(True) is not None
     try:
         with torch.autograd.graph.disable_saved_tensors_hooks("saved tensor hooks are active"):
             return False

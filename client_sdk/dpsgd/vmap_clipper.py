@@ -85,7 +85,7 @@ class _MappedCapture(Capture):
         inputs = list_inputs(name, args, kwargs)
         self._name_inputs(inputs)
         is_tracked = torch.is_grad_enabled() and name != "detach"
-        if is_tracked and any(map(_requires_grad, inputs)) and is_checkpointed():  # the hooks would see the whole group
+        if is_tracked and is_checkpointed() and any(map(_requires_grad, inputs)):  # the hooks would see the whole group
             self._group.refuse("the model uses activation checkpointing, or other hooks for saved tensors")
         if is_tracked and any(map(self._is_weight, inputs)):
             if name in _RESHAPES and len(inputs) == 1:  # spectral_norm updates shared buffers from such a view

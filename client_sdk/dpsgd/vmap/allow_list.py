@@ -67,7 +67,7 @@ def _find(owners: Sequence[Any], *texts: str) -> dict[Any, str]:
 
 LISTED = _find([torch, Tensor], _ELEMENTWISE, _REDUCTIONS, _PRODUCTS, _SHAPES, _INDEXING, _COPIES)
 LISTED |= _find([functional], _ACTIVATIONS, _LAYERS, _LOSSES)
-del LISTED[torch.detach_], LISTED[Tensor.detach_]  # under vmap, they would leave the graph attached
+del LISTED[torch.detach_], LISTED[Tensor.detach_]  # they fail under vmap
 # For NaN, the vectorised loop of their CPU kernels disagrees with the loop for the last values of a tensor.
 _NAN_BY_POSITION = _find([functional], "celu elu hardswish hardtanh relu6 selu")
 

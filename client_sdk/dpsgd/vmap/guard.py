@@ -26,7 +26,7 @@ class OperatorGuard(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self._refuse = refuse
         self._shared: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
-        self._is_active = False
+        self.is_active = False
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -34,13 +34,13 @@ class OperatorGuard(TorchDispatchMode):
 
     def switch(self, is_active: bool) -> bool:
         """Activate or pause the guard, and return its earlier state. A paused guard is off the stack, for speed."""
-        was_active = self._is_active
+        was_active = self.is_active
         if is_active and not was_active:
             _push_mode(self)
         elif was_active and not is_active and (top := _pop_mode()) is not self:
             _push_mode(top)
             self._refuse("the model or the loss uses a TorchDispatchMode")  # it would see the whole group
-        self._is_active = is_active
+        self.is_active = is_active
         return was_active
 
     def share(self, result: Any) -> None:

@@ -54,11 +54,13 @@ class MappedOperations(TorchFunctionMode):
             return _get_attribute(attribute, func, args[0])
         if name in _AUTOGRAD:
             group.refuse(f"the model or the loss calls autograd itself ({name})")
-        was_active = group.guard.switch(False)
+        if not group.guard.is_active:
+            return self._run(name, func, args, kwargs)
+        group.guard.switch(False)
         try:
             return self._run(name, func, args, kwargs)
         finally:
-            group.guard.switch(was_active)
+            group.guard.switch(True)
 
     def _run(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         group, tensors = self._group, list_tensors([*args, *kwargs.values()])

@@ -24,6 +24,9 @@ from torch.nn import functional as F  # noqa: N812
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import default_collate
 
+# As errors, PyTorch's warnings about writes to expanded tensors would do the work of the safeguard.
+pytestmark = pytest.mark.filterwarnings("ignore")
+
 COUNT = 6
 # Each record has a series and the index of one of its values.
 RECORDS = list(zip(torch.arange(8.0 * COUNT).sin().reshape(COUNT, 8), [0, 3, -1, 2, 8, 1], strict=True))
@@ -230,6 +233,7 @@ ACCEPTED = {
     "write without a version": (keep_own_statistics, ["batch_norm"]),
     "out": (lambda m, x, _: m.first(torch.exp(x, out=torch.empty(1, 8))), ["exp"]),
     "argument as result": (lambda m, x, _: F.alpha_dropout(m.first(x)).relu_(), ["alpha_dropout"]),
+    "own table": (lambda m, x, index: F.embedding(index.clamp(0, 3), m.first(x).expand(4, 8)), ["embedding"]),
     "weight": (lambda m, x, _: torch.atan2(m.defaults, x), ["atan2"]),
     "shared NaN": (lambda m, x, _: m.first(torch.fmax(x, torch.tensor(torch.nan))), ["fmax"]),
     "subclass": (lambda m, x, _: m.first(torch.mul(x, BLANKING)), ["mul"]),
