@@ -21,6 +21,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ..data_rules import get_data_rules
+from .ctc_targets import CTC_LOSSES, check_ctc_targets
 from .failures import log_locally
 from .per_sample_gradients import DenseGradient, PerSampleGradient
 from .vmap.group import ExampleGroup, get_group
@@ -119,6 +120,8 @@ class ClassWeights(TorchFunctionMode):
         self._calls: list[_Targets] = []
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in CTC_LOSSES:
+            check_ctc_targets(args, kwargs or {})
         if not kwargs:
             return func(*args)
         if is_weighted_loss(func, kwargs):

@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from ...errors import ConfigError
 from .class_weights import ClassWeights, is_weighted_loss
 from .clipping import full_precision
+from .ctc_targets import CTC_LOSSES, check_ctc_targets
 from .fallback import Fallback, is_checkpointed
 from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
 from .layer_rules import LayerCall, WeightRule, match_rules, validate_norm_layers
@@ -187,6 +188,8 @@ class Capture(TorchFunctionMode):
             if provenance is not None and isinstance(result, Tensor):
                 provenance.record(name, args, kwargs, args[:1], [provenance.origin(args[0])], result)
             return result
+        if func in CTC_LOSSES:
+            check_ctc_targets(args, kwargs)
         inputs, result = list_inputs(name, args, kwargs), None
         self._name_inputs(inputs)
         if is_weighted_loss(func, kwargs):

@@ -15,6 +15,7 @@ from torch.overrides import TorchFunctionMode
 from ....core.memory import is_out_of_memory
 from ...training.batch_types import batch_leaves, describe_batch, map_batch
 from ...training.rng import read_generators
+from ..ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..provenance import list_tensors, read_version
 from .allow_list import is_listed
 from .group import ExampleGroup, is_batched, is_dense
@@ -217,8 +218,11 @@ class MappedOperations(TorchFunctionMode):
             return [map_batch(partial(_select_row, rows, row), value) for row in range(size)]
 
         def attempt(_row: int, *values: Any) -> Any:
+            own, named = values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True))
             try:
-                return func(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
+                if func in CTC_LOSSES:
+                    check_ctc_targets(own, named)
+                return func(*own, **named)
             except Exception as error:  # noqa: BLE001  (the caller compares and raises it)
                 if is_out_of_memory(error):
                     self._group.abandon(error)

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
-from foedus.client_sdk.dpsgd.clipper import SingleExampleClipper
+from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.clipping import ClipBound
 from foedus.client_sdk.dpsgd.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
@@ -261,6 +262,26 @@ def read_storage(x):
 
 def test_a_call_for_one_example_cannot_reach_the_memory_of_others():
     assert compare_with_loop(lambda _, x, _index: read_storage(x)) == 1
+
+
+def align(model, x, index):
+    """Scale the series by the CTC loss of its index among four classes. The second target is padding."""
+    scores = model.first(x).reshape(2, 1, 4).log_softmax(2)
+    return x * F.ctc_loss(scores, torch.stack([index, index - 100], 1), [2], [1], blank=1)
+
+
+@pytest.mark.parametrize("clipper", [SingleExampleClipper, VmapClipper])
+def test_a_ctc_target_out_of_range_counts_as_zero(clipper):
+    def skip_invalid(model, x, index):
+        return align(model, x, index.clamp(0, 3)) if 0 <= index < 4 else x * torch.nan
+
+    torch.testing.assert_close(sum_clipped(align, clipper)[0], sum_clipped(skip_invalid, clipper)[0])
+
+
+def test_ghost_clipping_rejects_a_ctc_target_out_of_range():
+    model = Model()
+    with pytest.raises(IndexError, match="ctc_loss"):
+        GhostClipper(model)(lambda: compute_loss(align, model, DATA.load([2])), 1, ClipBound(1.0))
 
 
 def test_an_error_of_a_distribution_stays_with_its_example():
