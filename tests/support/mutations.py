@@ -1668,6 +1668,76 @@ MUTATIONS = {
         "cast_forward_inputs=False",
         "cast_forward_inputs=True",
     ),
+    "every-function-on-the-group": Mutation(
+        "allow_list.is_listed",
+        "test_only_calls_that_are_not_listed_run_for_each_example",
+        "func not in LISTED",
+        "False",
+    ),
+    "subclass-sees-the-group": Mutation(
+        "allow_list.is_listed",
+        "test_only_calls_that_are_not_listed_run_for_each_example",
+        "not all(map(_has_stock_kernels, tensors))",
+        "False",
+    ),
+    "index-reads-the-next-table": Mutation(
+        "allow_list.is_listed",
+        "test_only_calls_that_are_not_listed_run_for_each_example",
+        "not is_batched(args[1])",
+        "True",
+    ),
+    "nan-by-position": Mutation(
+        "allow_list.is_listed",
+        "test_a_special_value_has_one_result_at_every_place",
+        "func in _NAN_BY_POSITION",
+        "False",
+    ),
+    "fallback-on-views-of-the-group": Mutation(
+        "MappedOperations._run_each",
+        "test_a_call_for_one_example_cannot_reach_the_memory_of_others",
+        "row.clone()",
+        "row",
+    ),
+    "write-to-shared-memory": Mutation(
+        "MappedOperations._require_writable",
+        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
+        "self._is_shared(tensor)",
+        "False",
+    ),
+    "write-to-a-copied-view": Mutation(
+        "MappedOperations._require_writable",
+        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
+        "self._read_only and",
+        "False and",
+    ),
+    "hidden-tensor-of-the-group": Mutation(
+        "MappedOperations._share",
+        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
+        "any(map(group.holds, list_tensors([result])))",
+        "False",
+    ),
+    "group-under-another-transform": Mutation(
+        "MappedOperations._run", "test_the_trial_names_what_could_mix_examples", "group.require_innermost()", "pass"
+    ),
+    "torchscript-on-the-group": Mutation(
+        "OperatorGuard._is_shared",
+        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
+        "not tensor.dim()",
+        "True",
+    ),
+    "hooks-see-the-group": Mutation(
+        "_MappedCapture._call",
+        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
+        "any(map(_requires_grad, inputs))",
+        "any(map(self._is_weight, inputs))",
+    ),
+    "dispatch-mode-sees-the-group": Mutation(
+        "OperatorGuard.switch", "test_the_trial_names_what_could_mix_examples", "self._refuse(", "str("
+    ),
+    "trial-with-equal-examples": Mutation(
+        "find_vmap_obstacle", "test_the_trial_notices_a_listed_function_that_mixes_different_examples", "*others, ", ""
+    ),
+    "ctc-target-out-of-range": Mutation("check_ctc_targets", "test_a_ctc_target_out_of_range_counts_as_zero"),
 }
 GUARDS = {mutation.test for mutation in MUTATIONS.values()}
 
