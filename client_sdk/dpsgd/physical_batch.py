@@ -7,6 +7,7 @@ larger one only if that would fit even if all of its memory grew with the number
 from __future__ import annotations
 
 import copy
+import logging
 import math
 import sys
 import weakref
@@ -24,8 +25,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from ...algorithms.private_training.automatic import MAX_BATCH_SIZE
+from ...core.logs import log_event
 from ...core.memory import is_out_of_memory, trim_heap
-from ...errors import ConfigError
+from ...errors import CannotLearn, ConfigError
 from ..data_rules import get_data_rules
 from ..devices.memory import free_bytes
 from ..task import TrainingJob
@@ -46,6 +48,8 @@ from .vmap.group import open_group
 from .vmap.stacks import stack
 from .vmap_clipper import VmapClipper
 from .vmap_forward import forward_apart
+
+log = logging.getLogger(__name__)
 
 CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 _GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement
@@ -90,8 +94,23 @@ class BatchSearch:
     _clipper: Clipper = field(init=False)
 
     def run(self, single: Any) -> None:
-        """Set ``size``, given a synthetic batch of one. Raise CannotLearn if one example does not fit."""
-        single = self._imitate_largest(single)
+        """Set ``size``, given a synthetic batch of one. Raise CannotLearn if that one does not fit.
+
+        The size suits the largest of a few examples that fits. The server must not learn of one that does not.
+        """
+        for index in self._list_larger(single):
+            try:
+                return self._fit(self._imitate(index, single))
+            except CannotLearn:
+                if self.runner.is_sharded:  # it would fail a charged round, since the ranks cannot skip it together
+                    raise
+                reason = f"the training example at index {index} does not fit into memory"
+                hint = "shorten it: it counts as zero, and fails the round if it exhausts the host's memory"
+                log_event(log, "dp_sgd_example_too_large", logging.WARNING, reason=reason, hint=hint)
+        return self._fit(single)
+
+    def _fit(self, single: Any) -> None:
+        self.size = None
         limit = choose_limit(self.at_once, self.data.device)
         for clipper, largest in self._list_clippers(limit):
             self._clipper = clipper
@@ -195,15 +214,17 @@ class BatchSearch:
             batch = to_device(stack_copies([single] * size), device)
             self._clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
 
-    def _imitate_largest(self, single: Any) -> Any:
-        """Return a synthetic batch of one with the shapes of the largest of a few examples."""
-        examples: Any = self.data.examples
-        indices = np.array(list(islice(spread_indices(len(examples), _NUM_READ), _NUM_READ)))
+    def _list_larger(self, single: Any) -> list[int]:
+        """Return the indices of those of a few examples that are larger than ``single``, the largest first."""
+        indices = np.array(list(islice(spread_indices(len(self.data.examples), _NUM_READ), _NUM_READ)))
         sizes = torch.tensor([count_bytes(part.batch) for part in micro_batches(self.data, indices, 1, b"", 0)])
         excess = self.runner.sum(sizes - count_bytes(single))
-        if excess.max() <= 0:
-            return single
-        largest = torch.utils.data.Subset(examples, [int(indices[int(excess.argmax())])])
+        return [int(indices[place]) for place in excess.argsort(descending=True, stable=True) if excess[place] > 0]
+
+    def _imitate(self, index: int, single: Any) -> Any:
+        """Return a synthetic batch of one with the shapes of an example, or ``single`` if those fail."""
+        examples: Any = self.data.examples
+        largest = torch.utils.data.Subset(examples, [index])
         try:
             load = find_working_example(open_passes(self.runner, self.losses, replace(self.data, examples=largest)))
         except ConfigError as error:

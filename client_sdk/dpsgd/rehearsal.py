@@ -217,7 +217,8 @@ def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], An
     if passes.reached and unused:
         reason = f"DP-SGD adds noise to {len(unused)} tensors, such as {unused[0]!r}, that got no gradient in a trial"
         hint = "if they should not change, as in a backbone that runs under no_grad, set requires_grad=False"
-        note_doubts(f"{reason} ({hint})")
+        part = unused[0].partition(".")[0]  # their number or full name can show the imitated record's length
+        note_doubts(f"DP-SGD adds noise to parts, such as {part!r}, that got no gradient in a trial ({hint})")
         log_event(log, "dp_sgd_unused_parameters", logging.WARNING, reason=reason, hint=hint)
     return load
 

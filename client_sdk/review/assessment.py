@@ -44,6 +44,7 @@ from ..studies.intake import check_proposal
 from ..studies.privacy_unit import save_unit
 from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ..studies.review_notes import ReviewNotes, read_notes, save_notes
+from ..studies.size import PublicTerms, round_use
 from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
@@ -136,7 +137,7 @@ class Assessor:
             review = self._estimate(policy, request, objections, traits)
         else:
             request, approved = self._hold_to_approval(request)
-            review = self._accept(task, policy, request, objections, traits, control)
+            review = self._accept(task, policy, request, approved, objections, traits, control)
         failure = "; ".join(one.reason for one in review.objections if one.rule == TASK_CRASHED)
         save_notes(self.budgets.home, run, replace(read_notes(self.budgets.home, run), failure=failure))
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
@@ -188,6 +189,7 @@ class Assessor:
         task: SiteTask,
         policy: Policy,
         request: RunRequest,
+        approved: RunRequest,
         objections: Sequence[Objection],
         traits: TaskTraits,
         control: Control,
@@ -211,6 +213,7 @@ class Assessor:
             try:
                 self._require_data(task, policy, request, control)
                 work = self._read_work(task, request, work, budget, control)
+                work = self._hide_size(task, policy, approved, work, budget, control)
             except (Interrupted, ConfigError, BudgetExhausted):
                 raise
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
@@ -221,8 +224,7 @@ class Assessor:
                     reason = f"the task failed on the site's data: {failure}"
                     crash = Objection(TASK_CRASHED, reason, remedy="time", code=failure.code)
                     return self._estimate(policy, request, [*objections, crash], traits)
-        if work.training and plan.example_privacy is not None and not _states_epsilon(policy, plan):
-            total = epsilon(work.training[-1].use.events * plan.rounds, budget.limits.delta)
+        if (total := _compute_total(policy, work, budget)) is not None:
             objections = check_policy(policy, request, total)
         if not budget.limits.limited:
             return review_run(policy, objections, work, budget, traits)
@@ -286,6 +288,30 @@ class Assessor:
         if budget.is_limited and plan.trains:
             return plan_noised_sums(task, work, request.num_sites, control)
         return work
+
+    def _hide_size(
+        self, task: SiteTask, policy: Policy, approved: RunRequest, work: RunWork, budget: BudgetState, control: Control
+    ) -> RunWork:
+        """Round the cost of other rounds than the approved ones, unless it is no more than an approved cost that fits.
+
+        The server chooses the remaining rounds, and the number that fits would show the site's size.
+        """
+        privacy = work.plan.example_privacy
+        if not policy.approve_studies or privacy is None or not work.training:
+            return work
+        own = (use for use in budget.spent if (use.federation, use.run) == (approved.federation, approved.run))
+        trained = max((use.round for use in own if use.purpose == "training"), default=0)
+        rounds = approved.calibrated_rounds or approved.plan.rounds
+        if (work.plan.rounds, work.trained, work.calibrated_rounds) == (approved.plan.rounds, trained, rounds):
+            return work
+        whole = replace(work, plan=approved.plan, trained=trained, calibrated_rounds=rounds)
+        whole = plan_training(task, whole, self.site, control)
+        objections = check_policy(policy, approved, _compute_total(policy, whole, budget))
+        training_only = TaskTraits(evaluates=False)
+        if work.trained >= trained and review_run(policy, objections, whole, budget, training_only).accepts:
+            return work
+        terms = PublicTerms(work.plan.training.steps, privacy.noise_multiplier)
+        return replace(work, training=[replace(one, use=round_use(one.use, terms)) for one in work.training])
 
     def _read_traits(self, task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TaskTraits:
         limits = policy.limits_of(policy.dataset_of(plan.task))
@@ -403,6 +429,13 @@ def _list_policy_objections(policy: Policy, request: RunRequest) -> list[Objecti
     if refusal := check_hours(policy, datetime.now().time()):
         objections.append(Objection("policy/hours", refusal.reason, "hours", remedy="time"))
     return objections
+
+
+def _compute_total(policy: Policy, work: RunWork, budget: BudgetState) -> float | None:
+    """Return the ε of all rounds of a run's DP-SGD, unless its plan bounds that or the task has not stated it."""
+    if not work.training or work.plan.example_privacy is None or _states_epsilon(policy, work.plan):
+        return None
+    return epsilon(work.training[-1].use.events * work.plan.rounds, budget.limits.delta)
 
 
 def _states_epsilon(policy: Policy, plan: Plan) -> bool:

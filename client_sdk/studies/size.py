@@ -59,7 +59,7 @@ def state_run(
     exact = summarise_run(uses, limits, per_example=per_example)
     if terms is None:
         return exact
-    rounded_uses = [replace(use, events=tuple(_round_event(event, terms) for event in use.events)) for use in uses]
+    rounded_uses = [round_use(use, terms) for use in uses]
     rounded = summarise_run(rounded_uses, limits, per_example=per_example).guarantee
     ceilings = [*terms.targets, *filter(None, (limits.max_epsilon, limits.max_epsilon_per_study))]
     # A server detects a charge by a change of ε, so the report keeps growing slightly once it has reached a ceiling.
@@ -71,6 +71,11 @@ def state_run(
             bounds = (getattr(rounded, name), *(ceiling for ceiling in ceilings if spent <= ceiling))
             figures[name] = max(spent, min(bounds))
     return replace(exact, guarantee=replace(exact.guarantee, **figures))
+
+
+def round_use(use: Use, terms: PublicTerms) -> Use:
+    """Return a use that costs at least as much, and does not show the site's exact size."""
+    return replace(use, events=tuple(_round_event(event, terms) for event in use.events))
 
 
 def _round_event(event: Event, terms: PublicTerms) -> Event:

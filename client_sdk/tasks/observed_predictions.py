@@ -35,6 +35,7 @@ from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, Loss, module_mode
 from .pooled_metrics import PooledMetrics, Scores
+from .typical import keep_typical
 
 _CATEGORICAL = (F.cross_entropy, F.nll_loss)
 _BINARY = (F.binary_cross_entropy, F.binary_cross_entropy_with_logits)
@@ -141,7 +142,7 @@ def find_pooled_metrics(task: Any, module: nn.Module, data: Batches) -> PooledMe
         warnings.catch_warnings(action="ignore"),
         suppress(CannotLearn),
     ):
-        for template in read_templates(replace(data, examples=distinct_examples(data))):
+        for template in read_templates(keep_typical(replace(data, examples=distinct_examples(data)))):
             for fill, source in product(_FILLS, template.list_sources()):
                 with suppress_rejection():  # the task may reject these values, or the shapes of a malformed record
                     return _LossProbe(loss, module, source, fill, data.device, task.precision).run()

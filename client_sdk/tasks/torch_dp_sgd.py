@@ -44,7 +44,7 @@ from ..training.trainer import (
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
 from .torch_rehearsal import take_step
-from .typical import put_typical_first
+from .typical import keep_typical
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class TaskDpSgd:
         data, layout = replace(data, device=self.task.checked_device), self.task.layout()
         module = self.task.fresh().to(data.device)
         runner, losses = AutocastRunner(module, self.task.precision, data.device), self.task.private_losses
-        typical = put_typical_first(data)
+        typical = keep_typical(data)
         observe = cache(partial(observe_structure, runner, losses, typical, job, layout, self.task.head))
         batched = infer_example_losses(losses, lambda: module)
         at_once = self.task.examples_at_once or self.task.micro_batch_size

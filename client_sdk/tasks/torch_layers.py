@@ -19,7 +19,7 @@ from ..task import TrainingJob
 from ..training.loading import Batches
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
-from .typical import put_typical_first, round_size
+from .typical import keep_typical, round_size
 
 # A shallow network still learns under noise, as a linear model does. A narrow head has too few random features.
 LEAST_DEPTH = 10
@@ -46,7 +46,7 @@ def inspect_model(
     method = select_private_training(job)
     terms = method.calibrate(round_size(len(data.examples if people is None else people)), job.round)
     module = runner.model
-    head = find_only_output(runner, task.private_losses, put_typical_first(data), layout, task.head)
+    head = find_only_output(runner, task.private_losses, keep_typical(data), layout, task.head)
     linear = None if head is None else module.get_submodule(head.path)
     body = _list_dense_parameters(module, linear)
     size = sum(parameter.numel() for parameter in body)

@@ -27,6 +27,7 @@ from ..training.loading import Batches
 from ..training.rng import isolated_randomness
 from ..training.trainer import module_mode
 from .torch_evaluation import Evaluator
+from .typical import keep_typical
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ def rehearse_evaluation(evaluator: Evaluator, module: nn.Module, data: Batches) 
     faults = []
     with isolated_randomness(0, data.device), module_mode(module.to(data.device), training=False), torch.no_grad():
         try:
-            templates = list(read_templates(replace(data, examples=distinct_examples(data))))
+            templates = list(read_templates(keep_typical(replace(data, examples=distinct_examples(data)))))
         except CannotLearn:
             return
         for template in templates:

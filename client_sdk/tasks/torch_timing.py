@@ -16,10 +16,11 @@ from ...algorithms.private_training.selection import select_private_training
 from ...models.layout import Role
 from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
+from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.model_state import ModelState
-from ..dpsgd.physical_batch import stack_copies
+from ..dpsgd.physical_batch import BatchSearch, stack_copies
 from ..dpsgd.precision import AutocastRunner
 from ..task import DpSgdParameters, TrainingJob
 from ..training.loading import Batches
@@ -28,7 +29,7 @@ from ..training.trainer import module_mode
 from .recipe import apply_settings
 from .torch_dp_sgd import TaskDpSgd
 from .torch_interface import TaskInterface
-from .typical import find_typical, is_common, round_size
+from .typical import is_common, list_typical, round_size
 
 _FEWEST_COPIES, _MOST_COPIES = 4, 256
 _TIMED_SECONDS = 1.0  # the aim for the step with the most copies
@@ -47,10 +48,10 @@ class _Speed:
 def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: float | None) -> float:
     """Return the time for all rounds of a job's run without loading data, or 0 if no synthetic values suit the task."""
     data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
-    index, num_alike = find_typical(data)
+    indices, num_alike = list_typical(data)
     if noise is not None and not is_common(num_alike, noise):
         return 0.0
-    typical = replace(data, examples=Subset(data.examples, [index])) if num_alike else data  # type: ignore[arg-type]
+    typical = replace(data, examples=Subset(data.examples, indices[:1])) if num_alike else data  # type: ignore[arg-type]
     speed = _measure_speed(task, job, typical)
     if speed is None:
         return 0.0
@@ -84,12 +85,25 @@ def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches) -> _Spe
             if load is None:
                 return None
             single = load()
-        copies = Batches([single] * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
+            copies = Batches([single] * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
+            job = _resize_batch(task, job, runner, copies)
         with isolated_randomness(0, data.device), module_mode(module, training=True):
             return _time_steps(task, job, runner, copies)
     finally:
         module.zero_grad()
         state.restore()
+
+
+def _resize_batch(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> TrainingJob:
+    """Return a job whose physical batch suits the copies. That of the run depends on its largest record."""
+    if task.rehearsals.limit_batch_size(job, None) is None:
+        return job
+    losses, job = infer_example_losses(task.private_losses, lambda: runner.model), replace(job, run=f"{job.run}/timed")
+    at_once = task.examples_at_once or task.micro_batch_size
+    search = BatchSearch(runner, losses, copies, job, at_once, task.encoder_cache_bytes)
+    search.run(copies.examples[0])
+    task.rehearsals.note_batch_size(job, search.size)
+    return job
 
 
 def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> _Speed:

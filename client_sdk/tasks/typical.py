@@ -13,6 +13,7 @@ from statistics import median
 from torch.utils.data import Subset
 
 from ...core.rounding import round_up
+from ..dpsgd.checks.passes import NUM_READ
 from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.checks.synthetic import describe_schema
 from ..training.batch_types import batch_leaves
@@ -21,6 +22,7 @@ from ..training.loading import CPU, Batches, collate_copies
 from ..training.rng import isolated_randomness, seed_everything
 
 NUM_SAMPLED, MIN_ALIKE = 32, 22
+_NUM_RARE = 3  # so many examples of a sample may have a rare shape, or an extreme size
 
 
 def round_size(size: int) -> int:
@@ -28,10 +30,11 @@ def round_size(size: int) -> int:
     return math.ceil(round_up(size))
 
 
-def find_typical(data: Batches) -> tuple[int, int]:
-    """Return the index of a sample's most typical example, and how many examples of the sample have its shapes.
+def list_typical(data: Batches) -> tuple[list[int], int]:
+    """Return the indices of a sample's examples that trials may imitate, and how many have the first one's shapes.
 
-    It has the most common shapes. Among several such examples, its size is the closest to the median.
+    The first has the most common shapes. Among several such examples, its size is the closest to the median. A large
+    and a small example follow, but not the extremes, and then one for each other common shape.
     """
     schemas: dict[int, Hashable] = {}
     sizes: dict[int, int] = {}
@@ -44,10 +47,15 @@ def find_typical(data: Batches) -> tuple[int, int]:
                 sizes[index] = sum(math.prod(getattr(leaf, "shape", ())) for leaf in batch_leaves(single))
                 schemas[index] = describe_schema(single)
     if not schemas:
-        return 0, 0
+        return [], 0
     counts, middle = Counter(schemas.values()), median(sizes.values())
-    typical = min(schemas, key=lambda index: (-counts[schemas[index]], abs(sizes[index] - middle)))
-    return typical, counts[schemas[typical]]
+    typical, *others = sorted(schemas, key=lambda index: (-counts[schemas[index]], abs(sizes[index] - middle)))
+    by_size, margin = sorted(schemas, key=sizes.__getitem__), min(_NUM_RARE, (len(schemas) - 1) // 2)
+    common = [index for index in others if counts[schemas[index]] > _NUM_RARE]
+    chosen: dict[Hashable, int] = {}
+    for index in (typical, by_size[-1 - margin], by_size[margin], *common):
+        chosen.setdefault(schemas[index], index)
+    return list(chosen.values()), counts[schemas[typical]]
 
 
 def is_common(num_alike: int, noise: float) -> bool:
@@ -55,11 +63,12 @@ def is_common(num_alike: int, noise: float) -> bool:
     return num_alike > max(NUM_SAMPLED / 2, MIN_ALIKE + noise)
 
 
-def put_typical_first(data: Batches) -> Batches:
-    """Swap the typical example with the first one, which the trials on synthetic values imitate."""
-    typical, _ = find_typical(data)
-    if not typical:
+def keep_typical(data: Batches) -> Batches:
+    """Return a set in which ``read_templates`` finds only the examples of ``list_typical``, in that order."""
+    indices, _ = list_typical(data)
+    if not indices:
         return data
-    order = list(range(len(data.examples)))
-    order[0], order[typical] = typical, 0
+    order = indices[:1] * len(data.examples)  # all ranks of a cluster need the same length
+    for place, index in zip(spread_indices(len(order), NUM_READ), indices, strict=False):
+        order[place] = index
     return replace(data, examples=Subset(data.examples, order))  # type: ignore[arg-type]

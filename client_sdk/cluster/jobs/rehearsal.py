@@ -20,7 +20,7 @@ from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
 from ...tasks.torch_rehearsal import take_step
 from ...tasks.torch_task import TorchTask
-from ...tasks.typical import put_typical_first
+from ...tasks.typical import keep_typical
 from ...training.conversion import module_to_layout
 from ...training.loading import Batches
 from ..elastic.job_folder import JobResult
@@ -43,7 +43,7 @@ def run_rehearsal_job(rank: RankContext) -> None:
     data = replace(task.training_batches(job, device, private=True), check=no_check)
     model, layout = build_unloaded(rank, task, device, data)
     runner, losses = RankRunner(model), task.private_losses
-    typical = put_typical_first(data)
+    typical = keep_typical(data)
     observe = cache(partial(observe_structure, runner, losses, typical, job, layout, task.head, ShardedCentredLayer))
     batched = infer_example_losses(task.private_losses, partial(build_on_meta, task))
     local_ranks = max(share.ranks for share in rank.generation.shares)

@@ -33,7 +33,7 @@ from .value_reads import ValueReads, trace_value_reads
 
 SEE_TRACEBACK = "the traceback is in the site's log, and in the output of 'foedus task check'"
 
-_NUM_READ, _MAX_SCHEMAS = 16, 4
+NUM_READ, _MAX_SCHEMAS = 16, 4
 _SKETCH_SIZE = 251  # a prime, so that rows which sum to zero do not cancel
 _RANK_SHIFT = 97
 _UNCLIPPED = ClipBound(1e30)
@@ -47,8 +47,8 @@ def read_templates(data: Batches, on_any_rank: Callable[[bool], bool] = bool) ->
     """
     schemas: set[Hashable] = set()
     first_error = None
-    for number, index in enumerate(spread_indices(len(data.examples), _NUM_READ)):
-        if len(schemas) == _MAX_SCHEMAS or (number >= _NUM_READ and schemas):
+    for number, index in enumerate(spread_indices(len(data.examples), NUM_READ)):
+        if len(schemas) == _MAX_SCHEMAS or (number >= NUM_READ and schemas):
             return
         data.check()
         seed_everything(0, CPU)

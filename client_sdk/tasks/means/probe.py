@@ -34,7 +34,7 @@ from ...training.rng import isolated_randomness
 from ...training.trainer import module_mode, sum_losses
 from ..pooled_metrics import IGNORED
 from ..torch_evaluation import Evaluator
-from ..typical import put_typical_first
+from ..typical import keep_typical
 from .outputs import OutputSpreader
 
 Edit = Callable[[Sequence[Any], int], None]  # changes the leaves of the example with a number in place
@@ -106,7 +106,7 @@ def probe_metrics(evaluator: Evaluator, module: nn.Module, data: Batches) -> Met
         warnings.catch_warnings(action="ignore"),
         suppress(CannotLearn),
     ):
-        template = next(read_templates(put_typical_first(replace(data, examples=distinct_examples(data)))))
+        template = next(read_templates(keep_typical(replace(data, examples=distinct_examples(data)))))
         for source in template.list_sources():
             findings = _Probe(evaluator, module, spreader, source, data).run()
             if findings is not None:

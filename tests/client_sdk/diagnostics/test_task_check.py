@@ -179,3 +179,21 @@ def test_the_records_are_counted(plan, grouped):
     assert details["training records"] == f"40 returned, 40 used, {grouped}, 0 renumbered"
     assert details["held-out records"] == "20 returned, 20 used, 0 grouped, 0 renumbered"
     assert ("--equal-rows" in str(data)) == (plan == "private")
+
+
+LONG_STAY = """
+import torch, foedus
+
+def loss(model, batch):
+    if batch.shape[1] > 100:
+        raise torch.OutOfMemoryError
+    return model(batch).square().mean()
+
+stays = [torch.full((1000 if index == 5 else 2, 4), index / 10) for index in range(16)]
+task = foedus.TorchTask(name="risk", model=lambda: torch.nn.Linear(4, 1), loss=loss, train_data=lambda: stays)
+"""
+
+
+def test_a_record_that_does_not_fit_into_memory_is_named(tmp_path):
+    (tmp_path / "stays.py").write_text(LONG_STAY)
+    assert "example at index 5 does not fit into memory" in run("--json", entry="stays.py:task").stdout

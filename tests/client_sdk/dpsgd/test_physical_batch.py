@@ -1,6 +1,7 @@
 """The rehearsal finds a physical batch that fits, and a pass that still runs out of memory is split."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -113,10 +114,26 @@ def test_a_large_gradient_limits_the_optimizer_but_not_the_batch(set_free):
     assert find_size(task) >= NUM_SOUND
 
 
-@pytest.mark.parametrize("room", [0, 2])
-def test_examples_that_do_not_fit_alone_are_refused_before_the_charge(room):
+def test_examples_that_do_not_fit_alone_are_refused_before_the_charge():
     with pytest.raises(CannotLearn, match="does not fit"):
-        Device(room).make_task(Records(ragged=True)).private_terms(JOB)
+        Device(0).make_task(Records(ragged=True)).private_terms(JOB)
+
+
+def test_the_size_suits_the_largest_record_that_fits(set_free):
+    set_free(60 * MB)
+    records = Records()
+    records.rows[1] = (torch.ones(10, WIDTH), 0, "")
+    expected = find_size(Device(100).make_task(records))
+    records.rows[2] = (torch.ones(200, WIDTH), 0, "")
+    assert find_size(Device(100).make_task(records)) == expected < find_size(Device(100).make_task())
+
+
+def test_a_sharded_model_is_refused_for_a_record_that_would_fail_its_round(monkeypatch):
+    monkeypatch.setattr(physical_batch.BatchSearch, "_list_larger", Mock(return_value=[1]))
+    monkeypatch.setattr(physical_batch.BatchSearch, "_imitate", Mock(side_effect=CannotLearn("does not fit")))
+    monkeypatch.setattr(physical_batch.BatchSearch, "_fit", Mock())
+    with pytest.raises(CannotLearn):
+        physical_batch.BatchSearch(Mock(is_sharded=True), None, None, JOB, None, 0).run(None)
 
 
 def test_a_device_that_fills_up_after_the_rehearsal_gives_the_same_sum():

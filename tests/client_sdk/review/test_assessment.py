@@ -5,7 +5,7 @@ import json
 import math
 import shutil
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -15,6 +15,7 @@ from class_folders import NAMES, ImageFolder, build_task
 from foedus.algorithms.private_training.interface import PrivateTraining
 from foedus.client_sdk.analytics.consent import declare_equal_rows
 from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.dpsgd import physical_batch
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.ledger.balance import compute_spent
@@ -38,13 +39,18 @@ from foedus.client_sdk.studies.review_notes import remove_notes
 from foedus.client_sdk.surveys import SurveyStore, read_site_rules
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks import torch_layers, torch_timing
+from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
+from foedus.client_sdk.tasks.torch_evaluation import Evaluator
+from foedus.client_sdk.tasks.torch_rehearsal import rehearse_evaluation
 from foedus.client_sdk.tasks.typical import is_common
+from foedus.client_sdk.training.loading import CPU
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters
-from foedus.errors import BudgetExhausted, Corrupt
+from foedus.errors import BudgetExhausted, CannotLearn, Corrupt
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
-from foedus.privacy.events import Gaussian, NoiselessRelease
+from foedus.privacy.accounting.accountant import epsilon
+from foedus.privacy.events import Gaussian, NoiselessRelease, PoissonSampledGaussian
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.messages import LayerReport, Phase, ReviewRequest, StudyProposal
@@ -780,3 +786,131 @@ def test_sites_of_nearly_the_same_size_give_the_same_answers(monkeypatch, timed)
         seconds.append(torch_timing.estimate_training_seconds(task, job, None))
     assert [terms.batch_size for terms in noise] == [110, 110, 120]
     assert seconds == [4400, 4400, 4800]
+
+
+def approve(site, plan, share, run="r1"):
+    site.review(plan, run)
+    (study,) = (one for one in list_studies(site.home) if one.id == run)
+    approve_study(site.home, study.id, study.sha256, epsilon=share)
+
+
+def make_sampled_plan(rounds=40):
+    return with_noise(2.0, rounds=rounds, training={"steps": 5, "batch_size": 20}, evaluation={"every": 0})
+
+
+def configure_size(site, size, max_epsilon):
+    site.configure(make_stays([10] * size), approves=True, max_epsilon=max_epsilon)
+
+
+@pytest.mark.parametrize("varied", ["rounds", "rounds_done"])
+def test_the_rounds_that_would_fit_do_not_show_the_exact_size(site, varied):
+    answers = []
+    for run, size in (("r1", 101), ("r2", 110)):  # both sampling rates round up to 0.2
+        configure_size(site, size, 3.3)
+        approve(site, make_sampled_plan(), 3.3, run)
+        assert not site.review(make_sampled_plan(), run).accepts
+        for left in (10, 6):
+            plan, done = (make_sampled_plan(left), 0) if varied == "rounds" else (make_sampled_plan(), 40 - left)
+            answers.append([one.reason.replace(run, "") for one in site.review(plan, run, rounds_done=done).objections])
+        site.budgets.ledger.unreserve("f", run)
+    assert answers[:2] == answers[2:]
+    assert [bool(one) for one in answers] == [True, False] * 2
+
+
+def test_an_approved_run_that_just_fits_can_be_shortened_and_resumed(site):
+    plan = make_sampled_plan()
+    cost = epsilon([PoissonSampledGaussian(noise_multiplier=2.0, sampling_probability=20 / 110, steps=200)], 1e-5)
+    configure_size(site, 110, 1.002 * cost)
+    approve(site, plan, 1.002 * cost)
+    site.train(plan, [1, 2])
+    for done in (2, 3):  # the site may have missed a round
+        site.budgets.ledger.unreserve("f", "r1")
+        assert not site.review(plan, rounds_done=done).objections
+    assert not site.review(make_sampled_plan(39), rounds_done=2, calibrated_rounds=40).objections
+
+
+class Limited(Stays):
+    """Stays below 5 measurements raise, and those above 1,000 do not fit. Each measurement takes 10 kB."""
+
+    def forward(self, series):
+        if series.shape[1] < 5:
+            raise ValueError("too short")
+        if series.shape[1] > 1000:
+            raise torch.OutOfMemoryError
+        torch.empty(series.shape[:2].numel() * 10_000, dtype=torch.uint8)
+        return super().forward(series)
+
+
+def make_limited(lengths):
+    return replace(make_stays(lengths), model=Limited)
+
+
+def test_a_record_that_does_not_fit_stays_out_of_the_review_and_counts_as_zero(site, timed, caplog):
+    task, plan = make_limited([4000] + [10] * 99), make_plan()
+    assert describe(site, task, "r1") == (4096, ())
+    assert "dp_sgd_example_too_large" in caplog.messages
+    job = TrainingJob(
+        run="r1", round=1, site="a", seed=0, rounds=4, training=plan.training, privacy=plan.example_privacy
+    )
+    task.train_privately(task.initial(0), job)
+    assert caplog.messages.count("dp_sgd_example_skipped") == 1
+
+
+def test_the_largest_record_does_not_set_the_batch_that_is_timed(site, monkeypatch):
+    sizes = []
+
+    def time_steps(task, job, *_):
+        sizes.append(task.rehearsals.limit_batch_size(job, None))
+        return torch_timing._Speed(0, 0, 1, 0)
+
+    monkeypatch.setattr(torch_timing, "_time_steps", time_steps)
+    monkeypatch.setattr(physical_batch, "free_bytes", lambda _device: 20_000_000)
+    for run, first in (("r1", 10), ("r2", 900)):
+        describe(site, make_limited([first] + [10] * 99), run)
+    assert sizes[0] == sizes[1] > 1
+
+
+@pytest.mark.parametrize(
+    ("lengths", "accepts"),
+    [
+        ([2] * 50 + [10] + [2] * 49, False),
+        ([10] * 30 + [2] * 70, True),
+        ([*range(5, 35)] + [2] * 70, True),
+        ([2] * 40 + [10] * 20 + [2000] * 40, True),
+    ],
+)
+def test_one_record_with_a_rare_shape_does_not_pass_the_rehearsal_for_all(site, lengths, accepts):
+    site.configure(make_limited(lengths))
+    with nullcontext() if accepts else pytest.raises(CannotLearn, match="raises ValueError"):
+        assert site.review(make_plan(evaluation={"every": 0})).accepts
+
+
+class Positions(torch.nn.Module):
+    """Has a layer for each position in a stay."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.ModuleList(torch.nn.Linear(8, 2) for _ in range(12))
+
+    def forward(self, series):
+        return sum(layer(one) for layer, one in zip(self.layers, series.unbind(1), strict=False))
+
+
+def test_a_warning_does_not_show_the_length_of_the_median_record(site):
+    tasks = [replace(make_stays([1, 2, median, 8, 9]), model=Positions) for median in (4, 5)]
+    first, second = (describe(site, task, run) for task, run in zip(tasks, ("r1", "r2"), strict=True))
+    assert first == second
+    assert "'layers'" in first[1][0]
+
+
+def test_evaluation_is_tried_on_no_rare_shape():
+    lengths, stays = set(), make_stays([4000] + [10] * 99).train_data()
+
+    def loss(model, batch):
+        lengths.add(batch[0].shape[1])
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    task = make_task(model=Stays, test_data=lambda: stays, loss=loss, example_losses=None)
+    rehearse_evaluation(Evaluator.for_task(task), Stays(), task.test_batches(stays, CPU))
+    find_pooled_metrics(task, Stays(), task.test_batches(stays, CPU))
+    assert lengths == {10}
