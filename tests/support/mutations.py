@@ -1046,13 +1046,13 @@ MUTATIONS = {
         "typical.is_common", "test_no_count_of_equal_shapes_decides_whether_a_time_is_sent", " + noise", ""
     ),
     "rehearsal-imitates-first-record": Mutation(
-        "TaskDpSgd._rehearse", "test_a_review_does_not_show_the_first_record", "put_typical_first(data)", "data"
+        "TaskDpSgd._rehearse", "test_a_review_does_not_show_the_first_record", "keep_typical(data)", "data"
     ),
     "head-from-first-record": Mutation(
-        "torch_layers.inspect_model", "test_the_head_is_that_of_a_typical_record", "put_typical_first(data)", "data"
+        "torch_layers.inspect_model", "test_the_head_is_that_of_a_typical_record", "keep_typical(data)", "data"
     ),
     "metrics-tried-on-first-record": Mutation(
-        "typical.put_typical_first", "test_metrics_are_tried_on_the_shapes_of_a_typical_record", "not typical", "True"
+        "typical.keep_typical", "test_metrics_are_tried_on_the_shapes_of_a_typical_record", "not indices", "True"
     ),
     "review-uses-exact-size": Mutation(
         "typical.round_size", "test_sites_of_nearly_the_same_size_give_the_same_answers", "round_up(size)", "size"
@@ -1068,6 +1068,60 @@ MUTATIONS = {
         "test_the_server_cannot_try_other_noise_against_the_budget",
         "request = replace(request, calibrated_rounds=first_rounds)",
         "pass",
+    ),
+    "rounds-show-exact-size": Mutation(
+        "Assessor._hide_size",
+        "test_the_rounds_that_would_fit_do_not_show_the_exact_size",
+        "round_use(one.use, terms)",
+        "one.use",
+    ),
+    "resumed-run-is-rounded": Mutation(
+        "Assessor._hide_size",
+        "test_an_approved_run_that_just_fits_can_be_shortened_and_resumed",
+        "work.trained >= trained",
+        "False",
+    ),
+    "large-record-refuses-review": Mutation(
+        "BatchSearch.run",
+        "test_a_record_that_does_not_fit_stays_out_of_the_review_and_counts_as_zero",
+        "self.runner.is_sharded",
+        "True",
+    ),
+    "large-record-fails-sharded-round": Mutation(
+        "BatchSearch.run",
+        "test_a_sharded_model_is_refused_for_a_record_that_would_fail_its_round",
+        "self.runner.is_sharded",
+        "False",
+    ),
+    "largest-record-sets-timed-batch": Mutation(
+        "torch_timing._measure_speed",
+        "test_the_largest_record_does_not_set_the_batch_that_is_timed",
+        "_resize_batch(task, job, runner, copies)",
+        "job",
+    ),
+    "rare-shape-passes-rehearsal": Mutation(
+        "typical.keep_typical",
+        "test_one_record_with_a_rare_shape_does_not_pass_the_rehearsal_for_all",
+        "indices[:1] * len(data.examples)",
+        "list(range(len(data.examples)))",
+    ),
+    "extreme-size-passes-rehearsal": Mutation(
+        "typical.list_typical",
+        "test_one_record_with_a_rare_shape_does_not_pass_the_rehearsal_for_all",
+        "by_size[-1 - margin]",
+        "by_size[-1]",
+    ),
+    "warning-shows-median-length": Mutation(
+        "rehearsal._try_model",
+        "test_a_warning_does_not_show_the_length_of_the_median_record",
+        "unused[0].partition('.')[0]",
+        "unused[0]",
+    ),
+    "predictions-tried-on-first-record": Mutation(
+        "observed_predictions.find_pooled_metrics", "test_evaluation_is_tried_on_no_rare_shape", "keep_typical(", "("
+    ),
+    "evaluation-tried-on-first-record": Mutation(
+        "torch_rehearsal.rehearse_evaluation", "test_evaluation_is_tried_on_no_rare_shape", "keep_typical(", "("
     ),
     "review-pays-for-records": Mutation(
         "Assessor._read_work", "test_only_a_job_pays_for_records", "pays=False", "pays=True"
