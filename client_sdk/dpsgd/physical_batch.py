@@ -92,20 +92,22 @@ class BatchSearch:
     optimizer_bytes: int = 0
     size: int | None = None
     _clipper: Clipper = field(init=False)
+    _may_be_killed: bool = field(init=False, default=False)
 
     def run(self, single: Any) -> None:
         """Set ``size``, given a synthetic batch of one. Raise CannotLearn if that one does not fit.
 
-        The size suits the largest of a few examples that fits. The server must not learn of one that does not.
+        The size suits the largest of a few examples that fits. One that does not is kept from the server, unless it
+        would fail a charged round: ranks cannot skip it together, and a process that Linux kills cannot skip it at all.
         """
         for index in self._list_larger(single):
             try:
                 return self._fit(self._imitate(index, single))
             except CannotLearn:
-                if self.runner.is_sharded:  # it would fail a charged round, since the ranks cannot skip it together
+                if self.runner.is_sharded or self._may_be_killed:
                     raise
                 reason = f"the training example at index {index} does not fit into memory"
-                hint = "shorten it: it counts as zero, and fails the round if it exhausts the host's memory"
+                hint = "shorten it: it counts as zero"
                 log_event(log, "dp_sgd_example_too_large", logging.WARNING, reason=reason, hint=hint)
         return self._fit(single)
 
@@ -141,6 +143,7 @@ class BatchSearch:
             if isinstance(self._clipper, VmapClipper):  # plain autograd may need less
                 self.size = 1
                 return False
+            self._may_be_killed = self.data.device.type == "cpu" and first < math.inf  # no allocation has failed
             raise explain_machine_fault(MemoryError(f"{free / 1e6:.0f} MB are free"))
         spare -= min(self._count_optional_bytes(), spare / 2)
         share = _GPU_SHARE if self.data.device.type == "cuda" else _HOST_SHARE

@@ -1792,6 +1792,12 @@ MUTATIONS = {
         "find_vmap_obstacle", "test_the_trial_notices_a_listed_function_that_mixes_different_examples", "*others, ", ""
     ),
     "ctc-target-out-of-range": Mutation("check_ctc_targets", "test_a_ctc_target_out_of_range_counts_as_zero"),
+    "large-record-kills-a-round": Mutation(
+        "BatchSearch.run",
+        "test_a_record_for_which_linux_could_kill_a_charged_round_is_refused",
+        " or self._may_be_killed",
+        "",
+    ),
 }
 GUARDS = {mutation.test for mutation in MUTATIONS.values()}
 

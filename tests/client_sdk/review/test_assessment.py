@@ -856,6 +856,16 @@ def test_a_record_that_does_not_fit_stays_out_of_the_review_and_counts_as_zero(s
     assert caplog.messages.count("dp_sgd_example_skipped") == 1
 
 
+def test_a_record_for_which_linux_could_kill_a_charged_round_is_refused(site, monkeypatch):
+    monkeypatch.setattr(physical_batch, "free_bytes", lambda _device: 5_000_000)
+    monkeypatch.setattr(physical_batch.BatchSearch, "_find_swap_bytes", lambda _search: 0)
+    site.configure(make_limited([10] * 100))
+    assert site.review(make_plan(evaluation={"every": 0}), "r1").accepts
+    site.configure(make_limited([900] + [10] * 99))
+    with pytest.raises(CannotLearn, match="memory"):
+        site.review(make_plan(evaluation={"every": 0}), "r2")
+
+
 def test_the_largest_record_does_not_set_the_batch_that_is_timed(site, monkeypatch):
     sizes = []
 
