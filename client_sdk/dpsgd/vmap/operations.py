@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ _FACTORIES = frozenset({"empty", "zeros", "ones", "full", "clone", "empty_like",
 _AUTOGRAD = frozenset({"grad", "backward", "requires_grad_", "register_hook", "retain_grad", "custom_function_call"})
 _RECURRENT = frozenset({"lstm", "gru", "rnn_tanh", "rnn_relu"})
 _ASSIGNMENTS = frozenset({"__setitem__", "__iand__", "__ior__", "__ipow__"})
+_SHARED_WRITE = "writes to memory that the examples share, such as a buffer or a weight"
 
 _Rows = Mapping[int, Sequence[Tensor]]  # what each example gets in place of a tensor, by that tensor's ID
 
@@ -116,7 +117,7 @@ class MappedOperations(TorchFunctionMode):
 
     def _require_writable(self, name: str, tensor: Tensor) -> None:
         if self._is_shared(tensor):
-            self._group.refuse(f"{name} writes to memory that the examples share, such as a buffer or a weight")
+            self._group.refuse(f"{name} {_SHARED_WRITE}")
         if self._read_only and self._group.unwrap(tensor).untyped_storage() in self._read_only:
             self._group.refuse(f"{name} writes to a view that had to be copied for each example, or to its base")
 
@@ -181,19 +182,21 @@ class MappedOperations(TorchFunctionMode):
         tensors = {id(leaf): leaf for leaf in batch_leaves((args, kwargs)) if isinstance(leaf, Tensor)}
         with group.suspend():
             own = {key: group.unwrap(tensor) for key, tensor in tensors.items() if not self._is_shared(tensor)}
-            if name.startswith("as_strided") and any(map(_is_slice, own.values())):
+            if _addresses_neighbours(name, own.values()):
                 group.refuse(f"{name} addresses the memory around a slice")
             rows = {key: group.list_rows(tensor) for key, tensor in tensors.items()}
             rows |= {key: tuple(row.clone() for row in rows[key]) for key in own}
             given = {key: rows[key][0] for key in tensors}  # to the first example
             before = {key: (_describe_memory(tensor), read_version(tensor)) for key, tensor in given.items()}
             # Some kernels write without changing the version, as batch_norm does with its statistics.
-            shared = [(one, one.detach().clone()) for key, one in given.items() if key not in own and _is_plain(one)]
+            common = {key: tensor for key, tensor in given.items() if key not in own}
+            shared = [(tensor, tensor.detach().clone()) for tensor in common.values() if _is_plain(tensor)]
             results = self._call_each(name, func, args, kwargs, rows)
-            if any(read_version(one) != before[key][1] for key, one in given.items() if key not in own) or not all(
-                torch.equal(tensor, saved) or _is_equal(tensor, saved) for tensor, saved in shared
-            ):
-                group.refuse(f"{name} writes to memory that the examples share, such as a buffer or a weight")
+            if any(read_version(tensor) != before[key][1] for key, tensor in common.items()):
+                group.refuse(f"{name} {_SHARED_WRITE}")
+            unequal = [(tensor, saved) for tensor, saved in shared if not torch.equal(tensor, saved)]
+            if not all(_is_equal(*pair) for pair in unequal):
+                group.refuse(f"{name} {_SHARED_WRITE}")
             group.require_agreement([describe_batch(_describe, result) for result in results])
             if isinstance(results[0], Exception):
                 raise results[0]
@@ -201,7 +204,7 @@ class MappedOperations(TorchFunctionMode):
                 group.refuse(f"{name} changes the shape, the storage or requires_grad of a tensor in place")
             for key, values_B in own.items():
                 copies_B = torch.stack(rows[key])
-                if any(read_version(row) != before[key][1] for row in rows[key]) or not _is_equal(copies_B, values_B):
+                if _is_written(rows[key], before[key][1], copies_B, values_B):
                     self._require_writable(name, tensors[key])
                     values_B.copy_(copies_B)
             return map_batch(partial(self._join, tensors, rows), *results)
@@ -275,8 +278,13 @@ def _is_plain(tensor: Tensor) -> bool:
     return tensor.layout == torch.strided and not tensor.is_nested
 
 
-def _is_slice(values_B: Tensor) -> bool:
-    return values_B.untyped_storage().nbytes() != values_B.nbytes
+def _addresses_neighbours(name: str, stacks: Iterable[Tensor]) -> bool:
+    """Return whether a call could read values of the example that the copy of a slice lacks."""
+    return name.startswith("as_strided") and any(one.untyped_storage().nbytes() != one.nbytes for one in stacks)
+
+
+def _is_written(copies: Sequence[Tensor], version: int, copies_B: Tensor, values_B: Tensor) -> bool:
+    return any(read_version(copy) != version for copy in copies) or not _is_equal(copies_B, values_B)
 
 
 def _is_equal(one: Tensor, other: Tensor) -> bool:

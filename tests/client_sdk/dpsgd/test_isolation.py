@@ -266,14 +266,14 @@ def test_a_call_for_one_example_cannot_reach_the_memory_of_others():
 
 def align(model, x, index):
     """Scale the series by the CTC loss of its index among four classes. The second target is padding."""
-    scores = model.first(x).reshape(2, 1, 4).log_softmax(2)
-    return x * F.ctc_loss(scores, torch.stack([index, index - 100], 1), [2], [1], blank=1)
+    scores = model.first(x).reshape(2, 1, 4).log_softmax(2).repeat(2, 1, 1)
+    return x * F.ctc_loss(scores, torch.stack([index.abs(), index - 100], 1), [2], [1], blank=1)
 
 
 @pytest.mark.parametrize("clipper", [SingleExampleClipper, VmapClipper])
 def test_a_ctc_target_out_of_range_counts_as_zero(clipper):
     def skip_invalid(model, x, index):
-        return align(model, x, index.clamp(0, 3)) if 0 <= index < 4 else x * torch.nan
+        return align(model, x, index) if index < 4 else x * torch.nan
 
     torch.testing.assert_close(sum_clipped(align, clipper)[0], sum_clipped(skip_invalid, clipper)[0])
 
@@ -281,7 +281,7 @@ def test_a_ctc_target_out_of_range_counts_as_zero(clipper):
 def test_ghost_clipping_rejects_a_ctc_target_out_of_range():
     model = Model()
     with pytest.raises(IndexError, match="ctc_loss"):
-        GhostClipper(model)(lambda: compute_loss(align, model, DATA.load([2])), 1, ClipBound(1.0))
+        GhostClipper(model)(lambda: compute_loss(align, model, DATA.load([4])), 1, ClipBound(1.0))
 
 
 def test_an_error_of_a_distribution_stays_with_its_example():
