@@ -27,9 +27,10 @@ TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 # The tests that depend most on the versions of libraries, and whole federations for the server's dependencies.
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
-# The tests that need torchvision and timm, and those that compare sharded DP-SGD with one process.
+# The tests that need torchvision and timm, and those of DP-SGD that depend most on the version of PyTorch.
 NEWEST_TESTS := tests/examples/templates/test_images.py tests/client_sdk/cluster/test_dpsgd.py \
-    tests/client_sdk/cluster/test_torch_versions.py tests/client_sdk/dpsgd/test_encoder_cache.py tests/client_sdk/dpsgd/test_vmap.py
+    tests/client_sdk/cluster/test_torch_versions.py tests/client_sdk/dpsgd/test_encoder_cache.py tests/client_sdk/dpsgd/test_vmap.py \
+    tests/client_sdk/dpsgd/test_isolation.py tests/client_sdk/dpsgd/test_operator_sweep.py
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 NEED_DATA := fine_tuning joining layer_choice modes private_language_model private_robust private_tuning real_tables robust_accuracy robust_few_sites
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
@@ -221,7 +222,7 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(PYTHON) -m venv .venv-newest
 	grep -v '^torch==' constraints.txt > .venv-newest/constraints.txt
 	.venv-newest/bin/pip install --quiet --disable-pip-version-check --no-compile -c .venv-newest/constraints.txt \
-	    -r tests/newest.txt $(TEST_TOOLS) -e '.[server,torch,cluster,sklearn]'
+	    -r tests/newest.txt $(TEST_TOOLS) expecttest -e '.[server,torch,cluster,sklearn]'
 	@touch $@
 
 $(PY314):

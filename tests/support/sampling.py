@@ -11,6 +11,7 @@ CASES = 2
 NEVER_SAMPLED = (
     "tests/compatibility/",
     "tests/client_sdk/cluster/state/",
+    "tests/client_sdk/dpsgd/test_operator_sweep.py",
     "tests/client_sdk/dpsgd/test_sensitivity.py",
     "tests/client_sdk/ledger/",
     "tests/client_sdk/policy/",
