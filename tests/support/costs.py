@@ -19,9 +19,9 @@ WAITING_SECONDS = 0.5  # the same limit for the average case's elapsed time
 SERVICES = {"postgres", "seaweedfs"}  # fixtures
 # ``make test`` does not install these, so a module that imports one has no quick test.
 OTHER_LIBRARIES = re.compile(
-    r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|expecttest|grimp|huggingface\w*|lifelines|lightning|'
-    r"matplotlib|mlflow|monai|nbclient|nbformat|obstore|onnx\w*|openpyxl|peft|PIL|playwright|ray|statsmodels|"
-    r"tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
+    r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|expecttest|grimp|huggingface\w*|'
+    r"lifelines|lightning|matplotlib|mlflow|monai|nbclient|nbformat|obstore|onnx\w*|openpyxl|peft|PIL|playwright|ray|"
+    r"statsmodels|tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
     re.MULTILINE,
 )
 

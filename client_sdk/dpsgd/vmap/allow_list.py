@@ -17,7 +17,7 @@ from torch.nn import functional
 from .group import is_batched
 
 # Functions of torch and methods of Tensor.
-_ELEMENTWISE = """
+ELEMENTWISE = """
     abs add addcmul clamp clamp_max clamp_min clip cos div erf erfinv exp expm1 floor floor_divide lerp lgamma log log1p
     log2 logaddexp maximum minimum mul nan_to_num neg pow reciprocal relu remainder round rsqrt sigmoid sign sin sqrt
     square sub tanh true_divide where xlogy masked_fill eq ge gt le lt ne isfinite isinf isnan logical_and logical_not
@@ -40,7 +40,7 @@ _COPIES = """
     fill_ full_like new_empty new_full new_ones new_zeros ones_like zero_ zeros_like
 """
 # Functions of torch.nn.functional.
-_ACTIVATIONS = """
+ACTIVATIONS = """
     celu elu gelu glu hardsigmoid hardswish hardtanh leaky_relu log_softmax logsigmoid mish prelu relu relu6 selu silu
     softmax softplus
 """
@@ -51,7 +51,7 @@ _LAYERS = """
     linear max_pool1d max_pool2d max_pool3d multi_head_attention_forward normalize one_hot pad pairwise_distance
     rms_norm scaled_dot_product_attention unfold
 """
-_LOSSES = """
+LOSSES = """
     binary_cross_entropy binary_cross_entropy_with_logits cross_entropy huber_loss kl_div l1_loss mse_loss nll_loss
     smooth_l1_loss triplet_margin_loss
 """
@@ -65,8 +65,8 @@ def _find(owners: Sequence[Any], *texts: str) -> dict[Any, str]:
     return {function: name for function, name in found if isinstance(function, _FUNCTIONS)}
 
 
-LISTED = _find([torch, Tensor], _ELEMENTWISE, _REDUCTIONS, _PRODUCTS, _SHAPES, _INDEXING, _COPIES)
-LISTED |= _find([functional], _ACTIVATIONS, _LAYERS, _LOSSES)
+LISTED = _find([torch, Tensor], ELEMENTWISE, _REDUCTIONS, _PRODUCTS, _SHAPES, _INDEXING, _COPIES)
+LISTED |= _find([functional], ACTIVATIONS, _LAYERS, LOSSES)
 del LISTED[torch.detach_], LISTED[Tensor.detach_]  # they fail under vmap
 # For NaN, the vectorised loop of their CPU kernels disagrees with the loop for the last values of a tensor.
 _NAN_BY_POSITION = _find([functional], "celu elu hardswish hardtanh relu6 selu")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.vmap.allow_list import _ACTIVATIONS, _ELEMENTWISE, _LOSSES, LISTED
+from foedus.client_sdk.dpsgd.vmap.allow_list import ACTIVATIONS, ELEMENTWISE, LISTED, LOSSES
 from foedus.client_sdk.dpsgd.vmap.group import divide_group, open_group, unobserved
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
 from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # the samples include depreca
 NAMES = sorted(set(LISTED.values()) - {"cuda"})  # the same operator as in `to`
 # These take no single real number.
 OTHERS = ("triplet", "addcmul", "bitwise", "glu", "lerp", "masked", "where", "nll", "cross", "__and", "__or", "__i")
-ELEMENTWISE = sorted({name for name in (_ELEMENTWISE + _ACTIVATIONS + _LOSSES).split() if not name.startswith(OTHERS)})
+BY_VALUE = sorted({name for name in (ELEMENTWISE + ACTIVATIONS + LOSSES).split() if not name.startswith(OTHERS)})
 NUM_SAMPLES = 4  # of PyTorch's, for each form of a function
 # Functions that take the samples of another.
 ALIKE = {
@@ -270,7 +270,7 @@ def test_an_index_out_of_range_reaches_no_other_example(name, fallbacks):
 
 @pytest.mark.slow
 @pytest.mark.sample("elu", "relu6")
-@pytest.mark.parametrize("name", ELEMENTWISE)
+@pytest.mark.parametrize("name", BY_VALUE)
 def test_a_special_value_has_one_result_at_every_place(name):
     """CPU kernels have one loop for whole vectors and another for the rest, which may disagree at a kink or on NaN."""
     one, checked = torch.ones(1), 0
