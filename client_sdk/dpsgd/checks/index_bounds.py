@@ -99,7 +99,7 @@ def _list_valid_arguments(name: str, args: Sequence[Any]) -> Iterator[tuple[int,
     elif name in ("max_unpool2d", "max_unpool3d"):
         yield 1, _clamp(args[1], math.prod(args[2]))
     elif name == "masked_scatter":
-        yield 1, args[1] & (torch.broadcast_tensors(args[0], args[1])[1].sum() <= args[2].numel())
+        yield 1, args[1] & (torch.broadcast_tensors(args[0], args[1])[1].sum() <= args[2].numel())  # type: ignore[no-untyped-call]
     elif name in ("binary_cross_entropy", "bernoulli"):  # bernoulli(p), or else tensor.bernoulli_(p)
         for place in (0, 1) if name != "bernoulli" else (len(args) - 1,):
             if isinstance(args[place], Tensor):

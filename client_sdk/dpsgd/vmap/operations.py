@@ -248,7 +248,7 @@ class MappedOperations(TorchFunctionMode):
                 return tensors[key]
         joined_B = torch.stack(leaves)
         for key, given in rows.items():
-            if any(map(torch._C._is_alias_of, leaves, given)):
+            if any(map(torch._C._is_alias_of, leaves, given)):  # type: ignore[attr-defined]
                 self._read_only |= {joined_B.untyped_storage(), self._group.unwrap(tensors[key]).untyped_storage()}
         return self._group.wrap(joined_B)
 
