@@ -229,7 +229,9 @@ def run_attestation_command(federation):
 
 
 def start_new_dataset(federation):
-    """The task keeps its records, which are declared to be other patients. That fills the list of unchecked gaps."""
+    """The task gets another hospital's records. It names no person, which fills the list of unchecked gaps."""
+    config = Path("site-5/site.toml")
+    config.write_text(config.read_text().replace("cleveland", "hungary"))
     federation.json("site", "approve", "heart", "--equal-rows", "patients", "--yes", "--home", "site-5")
     with Path("site-5/policy.toml").open("a") as policy:
         policy.write("\n[datasets.heart]\nmax_epsilon = 8.0\n")
