@@ -47,6 +47,7 @@ OWN_SAMPLES = {
         (MATRIX, (torch.arange(3), LABELS), MATRIX[:, 0]),
         (MATRIX, slice(1, None), MATRIX[0]),
     ],
+    "adaptive_max_pool2d": [(VALUES[None], 2)],
     "cross_entropy": [(MATRIX, LABELS)],
     "dropout": [(VALUES, 0.5, False)],
     "dropout1d": [(VALUES, 0.5, False)],
