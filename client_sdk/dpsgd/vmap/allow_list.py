@@ -74,8 +74,16 @@ _NAN_BY_POSITION = _find([functional], "celu elu hardswish hardtanh relu6 selu")
 
 def is_listed(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -> bool:
     """Return whether a call may run on the whole group. ``tensors`` are those among its arguments."""
-    if func not in LISTED or kwargs.get("out") is not None or not all(map(_has_stock_kernels, tensors)):
+    if func not in LISTED:
         return False
+    if kwargs.get("out") is not None:
+        return False
+    if not all(map(_has_stock_kernels, tensors)):
+        return False
+    return _has_safe_arguments(func, args, kwargs, tensors)
+
+
+def _has_safe_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -> bool:
     if func is functional.embedding:  # an index out of range would read the next example's table
         return not is_batched(args[1]) and kwargs["max_norm"] is None
     if func is functional.batch_norm:  # like max_norm, running statistics are written in place

@@ -49,7 +49,11 @@ class OperatorGuard(TorchDispatchMode):
             self._shared[id(tensor)] = tensor
 
     def _is_shared(self, tensor: Tensor) -> bool:
-        return id(tensor) in self._shared or isinstance(tensor, nn.Parameter) or not tensor.dim()
+        if id(tensor) in self._shared:
+            return True
+        if isinstance(tensor, nn.Parameter):
+            return True
+        return not tensor.dim()  # a group's values have a dimension for its examples
 
     def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         tensors = list_tensors([*args, *(kwargs or {}).values()])

@@ -118,7 +118,9 @@ class MappedOperations(TorchFunctionMode):
     def _require_writable(self, name: str, tensor: Tensor) -> None:
         if self._is_shared(tensor):
             self._group.refuse(f"{name} {_SHARED_WRITE}")
-        if self._read_only and self._group.unwrap(tensor).untyped_storage() in self._read_only:
+        if not self._read_only:
+            return
+        if self._group.unwrap(tensor).untyped_storage() in self._read_only:
             self._group.refuse(f"{name} writes to a view that had to be copied for each example, or to its base")
 
     def _read(self, name: str, tensor: Tensor) -> Tensor:
