@@ -1028,7 +1028,7 @@ MUTATIONS = {
         "data_survey._note_keys", "test_the_approval_page_names_earlier_studies_of_the_same_records"
     ),
     "review-times-first-record": Mutation(
-        "torch_timing.estimate_training_seconds", "test_a_review_does_not_show_the_first_record", "[index]", "[0]"
+        "torch_timing.estimate_training_seconds", "test_a_review_does_not_show_the_first_record", "indices[:1]", "[0]"
     ),
     "review-times-rare-shapes": Mutation(
         "torch_timing.estimate_training_seconds",
@@ -1735,13 +1735,13 @@ MUTATIONS = {
         "False",
     ),
     "index-reads-the-next-table": Mutation(
-        "allow_list.is_listed",
+        "allow_list._has_safe_arguments",
         "test_only_calls_that_are_not_listed_run_for_each_example",
         "not is_batched(args[1])",
         "True",
     ),
     "nan-by-position": Mutation(
-        "allow_list.is_listed",
+        "allow_list._has_safe_arguments",
         "test_a_special_value_has_one_result_at_every_place",
         "func in _NAN_BY_POSITION",
         "False",
@@ -1761,8 +1761,8 @@ MUTATIONS = {
     "write-to-a-copied-view": Mutation(
         "MappedOperations._require_writable",
         "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
-        "self._read_only and",
-        "False and",
+        "not self._read_only",
+        "True",
     ),
     "hidden-tensor-of-the-group": Mutation(
         "MappedOperations._share",
@@ -1889,11 +1889,11 @@ def _run_tests(copy, arguments):
     return failed, done
 
 
-def _try_fault(copies, mutation, test):
+def _try_fault(copies, fault, test):
     """Run a mutation's test with its fault, in a copy that no other fault is using."""
+    path, text = fault
     copy = copies.get()
     try:
-        path, text = mutate(ROOT, mutation)
         target = copy / path.relative_to(ROOT)
         original = target.read_text()
         target.write_text(text)
@@ -1907,6 +1907,7 @@ def _try_fault(copies, mutation, test):
 def try_faults(chosen, jobs):
     """Yield the name of each mutation, and whether its test notices it."""
     tests = {name: find_test(ROOT, mutation) for name, mutation in chosen.items()}
+    faults = [mutate(ROOT, mutation) for mutation in chosen.values()]  # an outdated one fails before any test runs
     os.environ["PYTHONSAFEPATH"] = "1"
     if sys.platform == "linux":
         fork_server.install(LIBRARIES)
@@ -1920,7 +1921,7 @@ def try_faults(chosen, jobs):
         copies = queue.SimpleQueue()
         for copy in folders:
             copies.put(copy)
-        outcomes = pool.map(partial(_try_fault, copies), chosen.values(), tests.values())
+        outcomes = pool.map(partial(_try_fault, copies), faults, tests.values())
         with closing(outcomes):  # cancels the remaining faults after an interrupt
             for name, (failed, done) in zip(chosen, outcomes, strict=True):
                 print(f"{'caught' if failed else 'MISSED'}  {name}  {tests[name]}", flush=True)
