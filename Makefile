@@ -214,7 +214,7 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 
 .venv-floors/.installed: $(BUILT_FROM) tests/floors.txt
 	$(PYTHON) -m venv .venv-floors
-	.venv-floors/bin/pip install --quiet --disable-pip-version-check -c tests/floors.txt $(TEST_TOOLS) lightning pillow trl \
+	.venv-floors/bin/pip install --quiet --disable-pip-version-check --no-compile -c tests/floors.txt $(TEST_TOOLS) lightning pillow trl \
 	    -e '.[server,cluster,huggingface,sklearn,tables,dashboard,metrics]'
 	@touch $@
 
