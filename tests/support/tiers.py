@@ -25,7 +25,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "slow: an exhaustive sweep or a long run")
     config.addinivalue_line("markers", "sample(*ids): keep this test, or only these cases of it, out of the slow tier")
     config.addinivalue_line("markers", "quick(*ids): run this test, or these cases, in the quick tier despite the cost")
-    config.addinivalue_line("markers", "middle: needs a library or program that make test does not install")
+    config.addinivalue_line("markers", "middle: keep out of the quick tier, as when make test lacks its library")
     config.stash[LISTED] = set(read_table(config.rootpath / NOT_QUICK))
 
 

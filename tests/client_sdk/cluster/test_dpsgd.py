@@ -137,6 +137,7 @@ def test_the_comparison_notices_wrong_sums(case: Case) -> None:
 
 @pytest.mark.sample(*map(str, BY_TWO))
 @pytest.mark.parametrize("case", [*BY_TWO, *BY_FOUR, *MORE_NOISE], ids=str)
+@pytest.mark.middle  # it pays for a launch that other tests share
 def test_noise_is_the_same_on_replicas_and_has_its_deviation(case: Case) -> None:
     assert are_same(case)
     drawn = np.concatenate([noise.flatten() for noise, *_ in pieces(case).values()])

@@ -23,6 +23,7 @@ def test_what_numpy_cannot_hold_is_as_corrupt_as_any_rubbish(tmp_path, dtype, sh
         read_arrays(path)
 
 
+@pytest.mark.middle
 def test_bfloat16_is_refused_although_another_library_has_taught_it_to_numpy(tmp_path):
     ml_dtypes = pytest.importorskip("ml_dtypes")
     write_arrays(tmp_path / "parcel", {"values": np.zeros(1, ml_dtypes.bfloat16)})
