@@ -141,3 +141,15 @@ def test_two_lists_of_proofs_are_answered_by_nobody() -> None:
     run.deal()
     run.to(MaskingPhase.AGREEMENTS)
     assert shown_two_lists(run) == [None] * 6
+
+
+def test_products_are_not_answered_before_the_proofs_are_confirmed() -> None:
+    run, _ = start()
+    run.deal()
+    run.to(MaskingPhase.AGREEMENTS)
+    boxes = tuple(box_for(run, dealer, TEN.ids[0], Kind.DEAL) for dealer in TEN.ids[1:])
+    site = run.sites[TEN.ids[0]]
+    assert site.receive(frame(Kind.BOXES, run.described.sid, ShareDelivery((), boxes).to_bytes())) is None
+    assert site.refusal is not None
+    assert site.refusal.code == "bad-message"
+    assert "unexpected secure aggregation message 'boxes' in stage agreed" in site.refusal.reason

@@ -202,3 +202,12 @@ def test_a_site_that_has_acknowledged_a_selection_joins_no_attempt_with_other_si
     second = sketch_server(TEN, described, sites=list(first.sites.values()), updates=first.updates)
     second.offer()
     requires(second.sites[HONEST[5]], second.collection.close()[HONEST[5]], "policy")
+
+
+def test_after_the_sum_there_is_no_other_attempt() -> None:
+    run = at(MaskingPhase.SUMS)
+    again = replace(run.described, attempt=2)
+    site = run.sites[HONEST[0]]
+    assert site.join(sketch_server(TEN, again).collection.offer(), local(again)) is None
+    assert site.refusal is not None
+    assert site.refusal.code == "already-revealed"
