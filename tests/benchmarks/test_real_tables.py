@@ -70,10 +70,10 @@ def test_every_model_learns_a_table_in_dollars(tmp_path):
     table.to_csv(tmp_path / "UCI_Credit_Card.csv")
     command = [sys.executable, str(BENCHMARKS / "real_tables.py"), str(tmp_path), "--tasks", "credit"]
     made = subprocess.run(
-        [*command, "--epsilons", "8", "--adapt", "--json"], capture_output=True, text=True, check=False
+        [*command, "--epsilons", "8", "--seeds", "1", "--json"], capture_output=True, text=True, check=False
     )
     assert made.returncode == 0, made.stderr
     scores = [row["score"] for row in json.loads(made.stdout)["rows"]]
-    assert len(scores) == 7
+    assert len(scores) == 9
     assert min(scores) > 0.85
-    assert all("ranking" in row["verdicts"][0]["right"] for row in json.loads(made.stdout)["rows"][4:])
+    assert all("ranking" in row["verdicts"][0]["right"] for row in json.loads(made.stdout)["rows"][5:])

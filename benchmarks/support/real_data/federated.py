@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +17,6 @@ import torch
 from foedus.client_sdk.tables.options import ReadOptions
 from foedus.client_sdk.tabular.rows import read_file
 from foedus.client_sdk.tabular.task import TabularTask
-from foedus.planning.tabular.model import TabularModel
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
@@ -25,10 +26,12 @@ from .study import Study, name_sites
 from .tasks import Kind, Task
 
 
-def build_network(kind: Kind, num_features: int, scaler: str) -> nn.Module:
-    """Return an MLP. For survival, it predicts the log scale and the log shape of a Weibull distribution."""
+def build_network(kind: Kind, num_features: int, scaler: str, *, is_linear: bool = False) -> nn.Module:
+    """Return an MLP or one layer. For survival, it predicts the log scale and log shape of a Weibull distribution."""
     num_outputs = 2 if kind == "survival" else 1
     layers = [nn.Linear(num_features, 64), nn.ReLU(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, num_outputs)]
+    if is_linear:
+        layers = [nn.Linear(num_features, num_outputs)]
     if scaler == "layer":
         layers.insert(0, foedus.Standardize(num_features))
     return nn.Sequential(*layers)
@@ -65,29 +68,32 @@ def make_dataset(task: Task, rows: pd.DataFrame, scale_by: pd.DataFrame | None) 
     return TensorDataset(*map(torch.tensor, columns))
 
 
-def _make_site(kind: Kind, data: TensorDataset, held_out: TensorDataset, scaler: str) -> foedus.TorchTask:
+def _make_site(
+    kind: Kind, data: TensorDataset, held_out: TensorDataset, scaler: str, *, is_linear: bool
+) -> foedus.TorchTask:
     return foedus.TorchTask(
         name="study",
-        model=lambda: build_network(kind, data.tensors[0].shape[1], scaler),
+        model=lambda: build_network(kind, data.tensors[0].shape[1], scaler, is_linear=is_linear),
         loss=lambda model, batch: compute_losses(kind, model, batch).mean(),
-        example_losses=partial(compute_losses, kind),
         train_data=lambda: data,
         test_data=lambda: held_out,
     )
 
 
-def train_network(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, scaler: str, aggregator: str) -> Study:
-    """Train with the quickstart's plan, on raw columns for the scaler "layer"."""
+def prepare_network(
+    task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, scaler: str, aggregator: str, is_linear: bool
+) -> Study:
+    """Return a study with the quickstart's plan, on raw columns for the scaler "layer"."""
     scale_by = train if scaler == "exact" else None
-    held_out = task.select("validation")
+    held_out = task.select("held-out")
     sites = {}
     for name, rows in train.groupby(name_sites(train)):
         data = (make_dataset(task, part, scale_by) for part in (rows, held_out[name_sites(held_out) == name]))
-        sites[name] = _make_site(task.kind, *data, scaler)
+        sites[name] = _make_site(task.kind, *data, scaler, is_linear=is_linear)
     plan: dict[str, Any] = {"rounds": "auto"}
     if math.isfinite(epsilon):
         plan["privacy"] = {"target_epsilon": epsilon}
-    history = foedus.simulate(sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
+    simulate = partial(foedus.simulate, sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
 
     def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
         module = next(iter(sites.values())).load_module(model).eval()
@@ -95,11 +101,11 @@ def train_network(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *,
             outputs = module(torch.tensor(task.encode(new, scale_by)))
         return convert_outputs(task.kind, outputs.double()).numpy()
 
-    return Study(task.kind, history, sites, held_out, predict)
+    return Study(task.kind, simulate, sites, held_out, predict)
 
 
-def train_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool) -> Study:
-    """Train with a tabular plan, which holds out a fifth of the rows for its own evaluation."""
+def prepare_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool) -> Study:
+    """Return a study with a tabular plan, which holds out a fifth of the rows for its own evaluation."""
     features = [*task.numbers, *task.categories]
     tabular = {"target": "y", "features": features, "model": "linear"}
     output = "predicted_y"
@@ -111,20 +117,29 @@ def train_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *,
     plan = {"name": "study", "seed": seed, "tabular": tabular}
     if math.isfinite(epsilon):
         plan["privacy"] = {"target_epsilon": epsilon}
-    files, sites, held_out = [], {}, []
-    with tempfile.TemporaryDirectory() as folder:
-        for name, rows in train.groupby(name_sites(train)):
-            files.append(Path(folder, f"{name}.csv"))
-            rows[[*features, "y"]].to_csv(files[-1], index=False)
-            read = read_file(files[-1], ["y", *features], None, ReadOptions())
-            sites[name] = TabularTask(lambda _, read=read: read)
-            held_out.append(rows[read.held_out_R])
-        history = foedus.simulate_tabular(plan, files)
+    sites, held_out = {}, []
+    tables = dict(list(train.groupby(name_sites(train))))
+
+    @contextmanager
+    def write_files() -> Iterator[list[Path]]:
+        with tempfile.TemporaryDirectory() as folder:
+            for name, rows in tables.items():
+                rows[[*features, "y"]].to_csv(Path(folder, f"{name}.csv"), index=False)
+            yield [Path(folder, f"{name}.csv") for name in tables]
+
+    with write_files() as files:
+        for file in files:
+            read = read_file(file, ["y", *features], None, ReadOptions())
+            sites[file.stem] = TabularTask(lambda _, read=read: read)
+            held_out.append(tables[file.stem][read.held_out_R])
+
+    def simulate() -> foedus.History:
+        with write_files() as files:
+            return foedus.simulate_tabular(plan, files)
 
     def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
         with tempfile.NamedTemporaryFile(suffix=".csv") as file:
             new[features].to_csv(file.name, index=False)
             return foedus.predict(model, file.name).columns[output]
 
-    used = list(TabularModel.from_model(history.model).preprocessing.feature_names)
-    return Study(task.kind, history, sites, pd.concat(held_out), predict, {"target": "y", "features": used})
+    return Study(task.kind, simulate, sites, pd.concat(held_out), predict)

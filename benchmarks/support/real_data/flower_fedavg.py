@@ -18,9 +18,9 @@ LEARNING_RATES = (0.003, 0.01, 0.03, 0.1, 0.3)
 
 
 def predict_flower(task: Task, train: pd.DataFrame, new: pd.DataFrame) -> np.ndarray:
-    """Run one epoch of SGD per round on standardised columns. The validation split selects the rate and the round."""
+    """Run one epoch of SGD per round on standardised columns. The held-out rows select the rate and the round."""
     sites = [make_dataset(task, rows, train) for _, rows in train.groupby("site")]
-    validation = make_dataset(task, task.select("validation"), train)
+    validation = make_dataset(task, task.select("held-out"), train)
     runs = [_run(task, sites, validation, rate) for rate in LEARNING_RATES]
     _, model = min(runs, key=lambda run: run[0])
     with torch.no_grad():

@@ -15,8 +15,8 @@ POOLED_RATES = (0.001, 0.01)
 
 
 def predict_pooled_network(task: Task, train: pd.DataFrame, new: pd.DataFrame) -> np.ndarray:
-    """Train the same network on the pooled, standardised records. The validation split selects the rate and epoch."""
-    data, validation = (make_dataset(task, rows, train) for rows in (train, task.select("validation")))
+    """Train the same network on the pooled, standardised records. The held-out rows select the rate and epoch."""
+    data, validation = (make_dataset(task, rows, train) for rows in (train, task.select("held-out")))
     torch.manual_seed(0)
     model = train_pooled(
         lambda: build_network(task.kind, data.tensors[0].shape[1], "exact"),

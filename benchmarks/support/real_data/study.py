@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import foedus
@@ -11,6 +13,8 @@ import numpy as np
 import pandas as pd
 from foedus.client_sdk.adaptation.engine import adapt
 from foedus.core.parameters import use_parameters
+from foedus.models.modelfile import ModelFile, write_model
+from foedus.planning.tabular.model import PREPROCESSING, TabularModel
 from foedus.server.api.calibration import LARGE, NEGLIGIBLE
 from sklearn.metrics import log_loss
 
@@ -23,19 +27,30 @@ USEFUL = {"binary": 0.6, "regression": 0.2, "survival": 0.6}
 
 @dataclass(frozen=True, eq=False)
 class Study:
-    """A finished run, with the ``sites`` by name and the rows on which they evaluated."""
+    """The ``sites`` by name, the rows on which they evaluate, and functions that train a model and apply it."""
 
     kind: Kind
-    history: foedus.History
+    simulate: Callable[[], foedus.History]
     sites: Mapping[str, Any]
     held_out: pd.DataFrame
     predict: Callable[[foedus.Model, pd.DataFrame], np.ndarray]
-    parameters: Mapping[str, Any] = field(default_factory=dict)
 
-    def check_verdict(self) -> dict[str, Any]:
+    def train(self, path: Path | None) -> tuple[foedus.Model, dict[str, Any]]:
+        """Return the federated model and its checked verdict. They are kept at ``path``, and read from there later."""
+        if path and path.exists():
+            return ModelFile.open(path).view(), json.loads(path.with_suffix(".json").read_text())
+        history = self.simulate()
+        verdict = self.check_verdict(history)
+        if path:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.with_suffix(".json").write_text(json.dumps(verdict))
+            write_model(path, history.model)
+        return history.model, verdict
+
+    def check_verdict(self, history: foedus.History) -> dict[str, Any]:
         """Return the verdict, the exact figures of the same rows, and the claims that these contradict."""
-        verdict = self.history.verdict
-        rows = self.held_out.assign(prediction=self.predict(self.history.model, self.held_out))
+        verdict = history.verdict
+        rows = self.held_out.assign(prediction=self.predict(history.model, self.held_out))
         exact = compute_metrics(self.kind, rows, rows.prediction)
         score = exact["score"]
         holds = {"ranking": None, "calibration": None}
@@ -58,19 +73,18 @@ class Study:
             "wrong": [claim for claim, value in holds.items() if value is not None and not value],
         }
 
-    def measure_adapted(self, new: pd.DataFrame) -> dict[str, Any]:
-        """Return the scores within sites of the adapted models, and of the same architecture trained alone."""
-        predictions = {"adapted": np.zeros(len(new)), "alone": np.zeros(len(new))}
-        chosen = []
+    def predict_adapted(self, model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
+        """Predict each record with the model that its site has adapted."""
+        parameters = {}
+        if PREPROCESSING in model.frozen:
+            parameters = {"target": "y", "features": list(TabularModel.from_model(model).preprocessing.feature_names)}
+        predictions = np.zeros(len(new))
         for name, task in self.sites.items():
-            with use_parameters(self.parameters):
-                result = adapt(task, self.history.model)
+            with use_parameters(parameters):
+                adapted = adapt(task, model).model
             is_own = (name_sites(new) == name).to_numpy()
-            predictions["adapted"][is_own] = self.predict(result.model, new[is_own])
-            predictions["alone"][is_own] = self.predict(result.models["alone"], new[is_own])
-            chosen.append(result.comparison.chosen)
-        scores = {name: compute_metrics(self.kind, new, one)["within_sites"] for name, one in predictions.items()}
-        return scores | {"chosen": chosen}
+            predictions[is_own] = self.predict(adapted, new[is_own])
+        return predictions
 
 
 def name_sites(rows: pd.DataFrame) -> pd.Series:

@@ -14,6 +14,7 @@ from statsmodels.datasets import fair, randhie
 Kind = Literal["binary", "regression", "survival"]
 
 SPLITS = {"train": 0.52, "validation": 0.13, "test": 0.35}
+SIZES = {"full": 1.0, "small": 0.15}  # the share of their records that the sites keep
 _DISEASE_GROUPS = {
     "ARF/MOSF w/Sepsis": "sepsis",
     "MOSF w/Malig": "sepsis",
@@ -39,6 +40,8 @@ _DIABETES_NUMBERS = (
     "age time_in_hospital num_lab_procedures num_procedures num_medications number_outpatient number_emergency "
     "number_inpatient number_diagnoses"
 )
+_GUSTO_NUMBERS = "age sysbp pulse height weight ste dia htn pan fam prevcvd prevcabg ttr"
+_GUSTO_REGIONS = (1, 2, 5, 12, 16)
 _DISCHARGED_DEAD = (11, 19, 20, 21)
 
 
@@ -50,11 +53,20 @@ class Task:
     table: pd.DataFrame
     numbers: list[str]
     categories: list[str] = field(default_factory=list)
+    share: float = 1.0
 
     def select(self, split: str) -> pd.DataFrame:
-        """Return the rows of a split, which is the same in every run."""
+        """Return the rows of a split, which is the same in every run.
+
+        Sites have the rows "train" and "held-out". At full size, "validation" is the same as "held-out". In a smaller
+        study, it has all rows that are neither at a site nor for testing.
+        """
         splits = np.random.default_rng(0).choice(list(SPLITS), len(self.table), p=list(SPLITS.values()))
-        return self.table[splits == split]
+        is_kept = np.random.default_rng(2).random(len(self.table)) < self.share
+        masks = {"train": is_kept & (splits == "train"), "held-out": is_kept & (splits == "validation")}
+        masks["test"] = splits == "test"
+        masks["validation"] = masks["held-out"] if is_kept.all() else ~is_kept & ~masks["test"]
+        return self.table[masks[split]]
 
     def encode(self, rows: pd.DataFrame, scale_by: pd.DataFrame | None = None) -> np.ndarray:
         """Return the numbers and one-hot flags. The numbers are raw, or imputed and standardised by ``scale_by``."""
@@ -111,6 +123,13 @@ def _load_credit(folder: Path) -> Task:
     return Task("binary", table.assign(site=banks, y=table.iloc[:, -1]), list(table.columns[1:-1]))
 
 
+def _load_gusto(folder: Path) -> Task:
+    table = _read_csv(folder, "gusto.csv")
+    table = table[table.regl.isin(_GUSTO_REGIONS)].fillna({"tx": "unknown"})
+    table = table.assign(site=table.regl, y=table.day30)
+    return Task("binary", table, _GUSTO_NUMBERS.split(), ["sex", "Killip", "miloc", "pmi", "smk", "tx"])
+
+
 def _load_visits(_folder: Path) -> Task:
     """Predict visits to a doctor. Each rate of coinsurance is a site."""
     data = randhie.load_pandas()
@@ -128,13 +147,14 @@ TASKS: dict[str, Callable[[Path], Task]] = {
     "support-death": lambda folder: _load_support(folder, "binary", "hospdead"),
     "diabetes-death": _load_diabetes,
     "credit": _load_credit,
+    "gusto": _load_gusto,
     "costs": lambda folder: _load_support(folder, "regression", "totcst"),
     "support-survival": lambda folder: _load_support(folder, "survival", "d.time"),
 }
 HELD_OUT = {"readmission": _load_readmission, "visits": _load_visits, "affairs": _load_affairs}
 
 
-def load_task(name: str, folder: Path) -> Task:
+def load_task(name: str, folder: Path, size: str = "full") -> Task:
     """Return a task without the rows that lack an outcome or a site."""
     task = (TASKS | HELD_OUT)[name](folder)
-    return replace(task, table=task.table.dropna(subset=["y", "site"]))
+    return replace(task, table=task.table.dropna(subset=["y", "site"]), share=SIZES[size])
