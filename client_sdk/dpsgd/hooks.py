@@ -217,8 +217,9 @@ class Capture(TorchFunctionMode):
         # Edges instead of tensors keep the caller's function modes active while checkpoints are recomputed.
         inputs = [get_gradient_edge(tensor) for tensor in (self._anchor, *(untapped if self._size == 1 else ()))]
         outputs: Any = [get_gradient_edge(loss)]
+        seed = None if type(loss) is Tensor else [torch.ones_like(loss)]  # PyTorch imports sympy to check a given one
         # A batch that fails still runs its backward pass, which other ranks take part in.
-        _, *grads = torch.autograd.grad(outputs, inputs, [torch.ones_like(loss)], allow_unused=True)
+        _, *grads = torch.autograd.grad(outputs, inputs, seed, allow_unused=True)
         if untapped and self._size > 1:
             raise UnbatchableError(f"the gradient of {names[0]!r} cannot be attributed to the examples of a batch")
         gradients, self._gradients = self._gradients, {}

@@ -8,14 +8,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+
+from .eager_optimizers import EagerOptimizer
 
 BETA1, BETA2 = 0.9, 0.999
 DAMPING = 0.8
 EPS = 1e-12
 
 
-class DampedAdam(Optimizer):
+class DampedAdam(EagerOptimizer):
     """Adam that pulls the second moment of each value towards the mean over its tensor.
 
     A site starts every round without optimizer state. Adam then moves the weight of a rare feature at full speed, on

@@ -10,13 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import Optimizer
 
 from ...algorithms.auto_schedule import AutomaticTraining
 from ...algorithms.interface.correction import Term
 from ...errors import ConfigError
 from ...plan import LocalTraining
 from .damped_adam import DampedAdam
+from .eager_optimizers import SGD, Adam, AdamW
 
 OptimizerFactory = Callable[[dict[str, nn.Parameter], LocalTraining], Optimizer]
 GroupSettings = Sequence[Mapping[str, Any]]  # such as "lr" and "momentum", by group number

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.functional import one_hot, scaled_dot_product_attention
+from torch.nn.functional import cross_entropy, nll_loss, one_hot, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
 from ....core.memory import is_out_of_memory
@@ -106,6 +106,8 @@ class MappedOperations(TorchFunctionMode):
             return func(args[0], tuple(range(args[0].dim())))
         if func is scaled_dot_product_attention:
             return self._attend(*args, **kwargs)
+        if func in (cross_entropy, nll_loss) and _is_plain_class_loss(args, kwargs):
+            return self._compute_class_loss(func, *args, **kwargs)
         return func(*args, **kwargs)
 
     def _is_shared(self, tensor: Tensor) -> bool:
@@ -148,6 +150,19 @@ class MappedOperations(TorchFunctionMode):
             num_classes = 1 + int(self._read("item", tensor.max()))
         with self._group.suspend():
             return self._group.wrap(one_hot(self._group.unwrap(tensor), num_classes))
+
+    def _compute_class_loss(self, func: Any, scores: Tensor, labels: Tensor, reduction: str, **kwargs: Any) -> Tensor:
+        """Join the examples' rows for the loss's own kernel. ``vmap`` would run it in Python, and import sympy."""
+        group = self._group
+        scores_BNC, labels_BN = group.unwrap(scores), group.unwrap(labels)
+        with group.suspend():
+            losses = func(scores_BNC.flatten(0, 1), labels_BN.flatten(), reduction="none", **kwargs)
+            losses = losses.view(labels_BN.shape)
+            if reduction != "none":
+                losses = losses.sum(1)
+            if reduction == "mean":
+                losses = losses / (labels_BN != kwargs["ignore_index"]).sum(1)
+            return group.wrap(losses)
 
     def _attend(
         self,
@@ -297,6 +312,15 @@ def _has_own_generator(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     if name in _RECURRENT:  # cuDNN has one for dropout
         return any(isinstance(value, float) and value > 0 for value in args)
     return kwargs.get("generator") is not None
+
+
+def _is_plain_class_loss(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a loss gets rows of scores with one class index each, and no class weights."""
+    if len(args) != 2 or any(kwargs.get(key) is not None for key in ("weight", "size_average", "reduce")):
+        return False
+    scores, labels = args
+    is_matched = scores.dim() == 2 and labels.shape == scores.shape[:1] and labels.dtype == torch.int64
+    return is_matched and kwargs.get("reduction") in ("none", "sum", "mean")
 
 
 def _is_mask(index: Any, tensor: Tensor) -> bool:
