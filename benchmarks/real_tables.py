@@ -133,10 +133,12 @@ def summarise(runs: list[dict[str, float]]) -> dict[str, Any]:
 
 
 def format_cell(row: dict[str, Any], template: str) -> str:
+    if "error" in row:
+        return "failed"
     try:
         return template.format_map(row)
     except KeyError:
-        return "failed" if "error" in row else ""
+        return ""
 
 
 def format_table(rows: list[dict[str, Any]], title: str, template: str) -> str:
