@@ -60,12 +60,16 @@ class SiteMessage(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ..., study_decision: _Optional[_Union[StudyDecision, _Mapping]] = ..., study_review: _Optional[_Union[StudyReview, _Mapping]] = ..., ledger_state: _Optional[_Union[LedgerState, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., code_report: _Optional[_Union[CodeReport, _Mapping]] = ...) -> None: ...
 
 class CodeReport(_message.Message):
-    __slots__ = ("work", "code")
+    __slots__ = ("work", "code", "differing_columns", "accepts_columns")
     WORK_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
+    DIFFERING_COLUMNS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     code: TaskCode
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ...) -> None: ...
+    differing_columns: _containers.RepeatedScalarFieldContainer[str]
+    accepts_columns: bool
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ..., differing_columns: _Optional[_Iterable[str]] = ..., accepts_columns: bool = ...) -> None: ...
 
 class TaskCode(_message.Message):
     __slots__ = ("sha256", "libraries")
@@ -335,7 +339,7 @@ class ServerMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., ledger_receipt: _Optional[_Union[LedgerReceipt, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "changes_sites", "adds_site", "seats_server", "level", "must_upgrade")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "scale", "changes_sites", "adds_site", "seats_server", "level", "must_upgrade")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
@@ -349,6 +353,7 @@ class StudyProposal(_message.Message):
     LABELS_JSON_FIELD_NUMBER: _ClassVar[int]
     BEST_NUMBERING_FIELD_NUMBER: _ClassVar[int]
     BASE_STATE_FIELD_NUMBER: _ClassVar[int]
+    SCALE_FIELD_NUMBER: _ClassVar[int]
     CHANGES_SITES_FIELD_NUMBER: _ClassVar[int]
     ADDS_SITE_FIELD_NUMBER: _ClassVar[int]
     SEATS_SERVER_FIELD_NUMBER: _ClassVar[int]
@@ -367,12 +372,13 @@ class StudyProposal(_message.Message):
     labels_json: str
     best_numbering: str
     base_state: str
+    scale: _containers.RepeatedScalarFieldContainer[float]
     changes_sites: bool
     adds_site: bool
     seats_server: bool
     level: int
     must_upgrade: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., scale: _Optional[_Iterable[float]] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReviewRequest(_message.Message):
     __slots__ = ("id", "plan_json", "num_sites", "model_sha256", "queries_json", "small_sums")
