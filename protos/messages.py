@@ -277,10 +277,12 @@ class TaskCode:
 
 @dataclass(frozen=True, slots=True)
 class CodeReport:
-    """The code with which a site works on a run, from ``work`` on."""
+    """The code with which a site works on a run, from ``work`` on, and its columns that differ from the scale."""
 
     work: Work
     code: TaskCode
+    differing_columns: tuple[str, ...] = ()
+    accepts_columns: bool = False  # the site's administrator has accepted that they differ
 
 
 @dataclass(frozen=True, slots=True)
@@ -616,6 +618,7 @@ class StudyProposal:
     labels_json: str = field(default="", repr=False)  # the run's class names
     best_numbering: str = ""  # among the reviews so far
     base_state: str = field(default="", repr=False)  # the fingerprints of the frozen base
+    scale: tuple[float, ...] = field(default=(), repr=False, kw_only=True)  # of the initial model, if it has one
     changes_sites: bool = False  # an exact query has other sites than the earlier ones
     adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
     seats_server: bool = False  # the roster names the server for the committee

@@ -196,9 +196,11 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             fields = asdict(message) | {"objections": objections_to_pb(message.objections)}
             fields["code"] = code_to_pb(message.code)
             return session_pb2.SiteMessage(study_review=session_pb2.StudyReview(**fields))
-        case CodeReport(work, code):
+        case CodeReport(work, code, columns, accepts):
             return session_pb2.SiteMessage(
-                code_report=session_pb2.CodeReport(work=work_to_pb(work), code=code_to_pb(code))
+                code_report=session_pb2.CodeReport(
+                    work=work_to_pb(work), code=code_to_pb(code), differing_columns=columns, accepts_columns=accepts
+                )
             )
         case LedgerState():
             return session_pb2.SiteMessage(ledger_state=session_pb2.LedgerState(**asdict(message)))
@@ -273,7 +275,9 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
         case "study_review":
             return _review_from_pb(message.study_review)
         case "code_report":
-            return CodeReport(work_from_pb(message.code_report.work), code_from_pb(message.code_report.code))
+            coded = message.code_report
+            columns = tuple(printable(name[:64]) for name in coded.differing_columns[:10])
+            return CodeReport(work_from_pb(coded.work), code_from_pb(coded.code), columns, coded.accepts_columns)
         case "ledger_state":
             state = message.ledger_state
             return LedgerState(state.number, require_size(state.sealed, LEDGER_STATE_BYTES, "the site's ledger state"))
@@ -535,6 +539,7 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         labels_json=message.labels_json,
         best_numbering=message.best_numbering,
         base_state=message.base_state,
+        scale=tuple(message.scale),
         changes_sites=message.changes_sites,
         adds_site=message.adds_site,
         seats_server=message.seats_server,

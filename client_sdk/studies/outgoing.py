@@ -32,6 +32,7 @@ class When(Enum):
     GOSSIP = "gossip"
     TUNED = "automatic DP-SGD settings"
     SCALED = "a Standardize layer without a scale"
+    UNATTENDED = "a site without approvals or a budget"
     SPLIT = "split learning"
     SIZE_SENT = "training without secure aggregation"
     SIZE_KEPT = "secure aggregation"
@@ -125,6 +126,11 @@ NOISE_LEVEL = (
     *_exact("the site's size to within 19%, in a mean or median over all sites", When.TUNED, When.SIZE_KEPT),
 )
 TRAINING_METRICS = _exact("training metrics", When.SIZE_SENT, When.NO_DP_SGD)
+COLUMNS = (
+    *_charged("the columns whose noisy histograms differ grossly from the scale", When.SCALED, When.DP_SGD),
+    *_exact("the columns whose slightly noisy histograms differ grossly from the scale", When.SCALED, When.NO_DP_SGD),
+    *_exact("the columns that differ grossly from a kept scale, with slight noise", When.UNATTENDED, When.NO_DP_SGD),
+)
 OVERLAP = _exact("whether held-out records were also trained on", When.EXACT_METRICS, When.NO_DP_SGD)
 FIT = (
     *_exact("whether all cells of a column fit its definition", When.EXACT_DICTIONARY, detail="dictionary"),
@@ -162,6 +168,8 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("Hello", "unix_seconds watermarks", CONTROL),
     ("TaskOffer", "name code_sha256", SETUP),
     ("TaskCode", "sha256 libraries", SETUP),
+    ("CodeReport", "differing_columns", COLUMNS),
+    ("CodeReport", "accepts_columns", POLICY),
     ("Heartbeat", "progress queued", TIMING),
     ("TimedActivity", "kind started_seconds_ago ended_seconds_ago", TIMING),
     ("TimedTransfer", "num_bytes seconds", TIMING),

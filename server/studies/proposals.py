@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 
 from ...core.class_names import format_names
 from ...core.configuration import validate_json
+from ...errors import FoedusError
 from ...planning.tabular.plan import TabularPlan
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.features import describe_missing_features
@@ -163,6 +165,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             calibrated_rounds=run.announced_rounds,
             labels_json=format_names(fed.studies.find_labels(run.id)),
             base_state=fed.studies.find_base_state(run.id),
+            scale=_read_kept_scale(fed, run),
             best_numbering=_find_best_numbering(fed, run),
         )
 
@@ -180,6 +183,15 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             _save_decision(fed, session.site, StudyDecision(run.id, sha256, "waiting", TOO_OLD))
         else:
             _send(fed, session, run.id, sha256, partial(build, session))
+
+
+def _read_kept_scale(fed: Federation, run: Run) -> tuple[float, ...]:
+    """Return the scale that a run keeps, with which an administrator compares the site's columns before approving."""
+    with suppress(FoedusError):  # the run reports a missing model itself
+        initial = fed.model_file(run.initial_sha256)
+        if not initial.layout.needs_scale:
+            return tuple(initial.read_scale().tolist())
+    return ()
 
 
 def _seats_server(fed: Federation) -> bool:
