@@ -20,6 +20,7 @@ from torch._functorch.pyfunctorch import temporarily_pop_interpreter_stack
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.rng import read_python_generators
 from .guard import OperatorGuard
+from .kept import PassTensors
 
 _functorch: Any = torch._C._functorch
 _current: ContextVar[ExampleGroup | None] = ContextVar("foedus_example_group", default=None)
@@ -94,6 +95,7 @@ def open_group(size: int) -> Iterator[ExampleGroup]:
         yield group
     finally:
         _current.reset(token)
+        group.tensors.unwrap_kept()
 
 
 class ExampleGroup:
@@ -103,12 +105,14 @@ class ExampleGroup:
         size: Their number.
         is_mapping: Whether the running code is under the group's ``vmap``.
         guard: Ends the pass if an operator bypasses ``MappedOperations``.
+        tensors: Those that the task's code has received, and may keep.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.is_mapping = False
         self.guard = OperatorGuard(self.refuse)
+        self.tensors = PassTensors()
         self._level = 0
         self._failures: list[Exception] = []
 
@@ -175,7 +179,7 @@ class ExampleGroup:
 
     def wrap(self, values_B: Tensor) -> Tensor:
         """Return the batched tensor in which each example sees its own row."""
-        batched: Tensor = _functorch._add_batch_dim(values_B, 0, self._level)
+        batched: Tensor = self.tensors.add(_functorch._add_batch_dim(values_B, 0, self._level))
         return batched
 
     def unwrap(self, tensor: Tensor) -> Tensor:

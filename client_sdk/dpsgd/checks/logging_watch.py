@@ -1,0 +1,84 @@
+"""Notice a task that logs its examples' values. It needs a pass for each, since ``vmap`` runs Python once per group."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from ...training.batch_types import batch_leaves
+from ...training.trainer import Loss
+from ..hooks import force_eager
+from ..provenance import list_inputs, list_tensors
+
+_READS = frozenset({"item", "tolist", "numpy", "__array__", "__int__", "__float__", "__repr__", "__format__"})
+
+
+class _Mark(NamedTuple):
+    tensor: weakref.ref[Tensor]
+    is_output: bool  # it depends on a weight as well as on the example
+
+
+class LoggingWatch(TorchFunctionMode):
+    """Follows an example's tensors through a plain pass, and through a second one if the first has kept any.
+
+    A tensor that each pass replaces, such as a hook's latest activation, is not a log.
+
+    Attributes:
+        finding: How the task logs, if it does.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.finding: str | None = None
+        self._marks: dict[int, _Mark] = {}
+        self._first: dict[int, _Mark] | None = None
+
+    def wrap(self, loss: Loss) -> Loss:
+        """Return a loss whose calls are watched."""
+
+        def watched(model: Any, batch: Any) -> Tensor:
+            self._marks |= {id(one): _Mark(weakref.ref(one), False) for one in list_tensors(batch_leaves(batch))}
+            with force_eager(), self:
+                return loss(model, batch)
+
+        return watched
+
+    def end_pass(self) -> bool:
+        """Return whether another pass is needed. Call this once the model is restored and the batch is freed."""
+        if self._first is None:
+            self._first, self._marks = self._marks, {}
+            return self.finding is None and _is_any_alive(self._first)
+        if self.finding is None and _is_any_alive(self._first):
+            gc.collect()  # a reference cycle is not a log
+            if _is_any_alive(self._first):
+                self.finding = "the model or the loss collects its examples' tensors, as for logging"
+        return False
+
+    def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = kwargs or {}, getattr(func, "__name__", "")
+        result, inputs = func(*args, **kwargs), list_inputs(name, args, kwargs)
+        if _find_marks(self._first or {}, inputs):
+            self.finding = "the model or the loss reads a tensor of an earlier example, as for a running total"
+        marks, num_weights = _find_marks(self._marks, inputs), sum(isinstance(one, nn.Parameter) for one in inputs)
+        is_layer = 0 < num_weights < len(inputs)  # its input has no mark if it comes from the cache of frozen layers
+        if not marks and not is_layer:
+            return result
+        is_output = is_layer or any(mark.is_output for mark in marks)
+        if name in _READS and is_output and not isinstance(result, bool):  # a flag only decides a branch
+            self.finding = f"the model or the loss reads an output with {name.strip('_')}(), as for logging"
+        for tensor in list_tensors([result]):
+            if all(tensor is not one for one in inputs):  # a buffer that is written in place will be restored
+                self._marks[id(tensor)] = _Mark(weakref.ref(tensor), is_output)
+        return result
+
+
+def _find_marks(marks: dict[int, _Mark], tensors: list[Tensor]) -> list[_Mark]:
+    return [marks[id(one)] for one in tensors if id(one) in marks and marks[id(one)].tensor() is one]
+
+
+def _is_any_alive(marks: dict[int, _Mark]) -> bool:
+    return any(mark.tensor() is not None for mark in marks.values())
