@@ -74,7 +74,7 @@ class TaskDpSgd:
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         terms = self.task.private_terms(job)
-        with self.borrow_module(received) as (module, base):
+        with self.borrow_module(received, job) as (module, base):
             data = self.task.training_batches(job, self.task.checked_device, private=True)
             people = self.task.find_units(data.examples, data.check)
             tuning = self.read_tuning(terms, job)
@@ -86,11 +86,11 @@ class TaskDpSgd:
         parts = [sums[tensor.name].flatten().float() for tensor in received.layout.of(Role.TRAINABLE)]
         return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
 
-    def borrow_module(self, received: Model) -> AbstractContextManager[tuple[nn.Module, bytes]]:
+    def borrow_module(self, received: Model, job: TrainingJob) -> AbstractContextManager[tuple[nn.Module, bytes]]:
         """Load a module for one round; see ``borrow_module``."""
         if get_data_rules().one_example_at_a_time:
             return nullcontext((self.task.load_module(received), b""))
-        return borrow_module(self.task._cached.encoder_outputs, received, self.task.load_module)
+        return borrow_module(self.task._cached.encoder_outputs, received, job, self.task.load_module)
 
     def require_rehearsal(self, job: TrainingJob, data: Batches | None = None) -> None:
         """Take a step on synthetic values if one is due, and raise its error."""

@@ -50,7 +50,7 @@ class TaskTraining:
     def _run(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
         if terms is None:
             return self._train(self.task.load_module(received), received, job, None)
-        with TaskDpSgd(self.task).borrow_module(received) as (module, base):
+        with TaskDpSgd(self.task).borrow_module(received, job) as (module, base):
             return self._train(module, received, job, terms, base)
 
     def _train(

@@ -104,11 +104,11 @@ def make_task(model=Classifier, batched=True, train_data=make_data, **changes):
     )
 
 
-def train(task, received=None, **settings):
+def train(task, received=None, run="r", round=2, **settings):
     """Return the update of one job, and the number of rows that the encoder computed in its steps."""
     training = LocalTraining(**{"steps": STEPS, "batch_size": NUM, "learning_rate": 0.5} | settings)
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
-    job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
+    job = TrainingJob(run=run, round=round, site="s", seed=3, training=training, privacy=privacy)
     received = received or task.initial(1)
     dp_sgd_parameters(task, job)  # the rehearsal takes a step of its own
     COMPUTED.clear()
@@ -246,6 +246,26 @@ def test_later_rounds_neither_build_nor_probe_the_model():
     np.testing.assert_allclose(train(task, received)[0], first, rtol=0, atol=1e-6)
     assert not builds
     assert COMPUTED.total() == 0
+
+
+@pytest.mark.parametrize("job", [{"run": "next"}, {"round": 1}], ids=["other run", "same name"])
+def test_a_new_run_trains_the_module_that_is_built_now(job):
+    signs = [1.0]
+
+    class Signed(Classifier):
+        def __init__(self):
+            super().__init__()
+            self.sign = signs[-1]
+
+        def forward(self, x, y):
+            return self.sign * super().forward(x, y)
+
+    task = make_task(Signed, batched=False)
+    first, _ = train(task)
+    signs.append(-1.0)
+    expected, _ = train(make_task(Signed, batched=False))
+    assert np.abs(expected - first).max() > 1e-3
+    np.testing.assert_allclose(train(task, **job)[0], expected, rtol=0, atol=1e-6)
 
 
 def test_a_withdrawn_record_has_no_effect():
