@@ -21,6 +21,7 @@ from ...errors import ConfigError
 from ..cluster_settings import Precision
 from ..data_rules import get_data_rules
 from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
+from ..dpsgd.checks.logging_watch import LoggingWatch
 from ..dpsgd.clipping import disable_tf32
 from ..dpsgd.empty_means import skip_empty_means
 from ..dpsgd.encoder_cache.runner import EncoderCache
@@ -217,6 +218,15 @@ class SeparateEvaluation:
         if loss is None or metrics is not pooled or batches.batch_size == 1:
             yield from map(self.evaluate, indices)
             return
+        watch = LoggingWatch()
+        while indices:
+            yield self.evaluate(indices[0], replace(self.evaluator, loss=watch.wrap(loss)))
+            indices = indices[1:]
+            if not watch.end_pass():
+                break
+        if watch.finding:
+            yield from map(self.evaluate, indices)
+            return
         subset: Any = Subset(self.examples, indices)  # type: ignore[arg-type]
         data = Batches(subset, batches.batch_size, batches.collate, batches.device)
 
@@ -251,11 +261,11 @@ class SeparateEvaluation:
         observer.calls = prediction
         return observer.attach({"loss": total}, 1)
 
-    def evaluate(self, index: int) -> Mapping[str, float]:
+    def evaluate(self, index: int, evaluator: Evaluator | None = None) -> Mapping[str, float]:
         """Return the metrics of an example, or none if it raises."""
         run, warn = partial(self._attempt_twice, index), partial(self._on_error, "loss_not_evaluated")
         try:
-            return self.evaluator._drop_failing_loss(run, warn)
+            return (evaluator or self.evaluator)._drop_failing_loss(run, warn)
         except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
             self._on_error("example_not_evaluated", error)
             return {}

@@ -53,16 +53,14 @@ class MappedOperations(TorchFunctionMode):
         if not group.is_mapping or name in METADATA:
             return func(*args, **kwargs)
         if name == "__get__" and (attribute := getattr(func.__self__, "__name__", "")) not in VIEW_ATTRIBUTES:
-            return _get_attribute(attribute, func, args[0])
+            return group.tensors.add(_get_attribute(attribute, func, args[0]))
         if name in _AUTOGRAD:
             group.refuse(f"the model or the loss calls autograd itself ({name})")
-        if not group.guard.is_active:
-            return self._run(name, func, args, kwargs)
-        group.guard.switch(False)
+        was_active = group.guard.switch(False)
         try:
-            return self._run(name, func, args, kwargs)
+            return group.tensors.add(self._run(name, func, args, kwargs))
         finally:
-            group.guard.switch(True)
+            group.guard.switch(was_active)
 
     def _run(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         group, tensors = self._group, list_tensors([*args, *kwargs.values()])

@@ -312,7 +312,7 @@ def test_private_evaluation_matches_the_loop(name, metrics):
     )
     evaluator, data = Evaluator.for_task(task), Batches(draw_records(), COUNT, default_collate, CPU)
     found = list(evaluator.evaluate_separately(Network(), data))
-    assert name != "mixes the batch" or len(calls) == 2
+    assert name != "mixes the batch" or len(calls) == 3
     loop = SeparateEvaluation(evaluator, Network(), replace(data, batch_size=1), lambda *_: None)
     for own, expected in zip(found, map(loop.evaluate, range(COUNT)), strict=True):
         assert type(own) is type(expected)
