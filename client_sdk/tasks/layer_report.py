@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 
+from ...algorithms.private_training.interface import PrivateTraining
+from ...algorithms.tuning.algorithm import DROWNED
 from ...core.logs import log_event
 from ...core.parameters import use_parameters
 from ...errors import FoedusError
 from ...models.base_state import BaseState, use_base_state
-from ...models.head_only import freeze_layout
+from ...models.head_only import freeze_layout, is_large_network
 from ...plan import Plan
 from ...planning.layers import watches_noise
 from ...protos.messages import LayerReport
@@ -19,6 +22,36 @@ from ..task import Task, TrainingJob
 from .placement import find_torch_task
 
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class LayerSizes:
+    """The rounded size of a site's training set, and the numbers of values in its model's body and head."""
+
+    num_units: int
+    body_size: int
+    is_deep: bool
+    head: str = ""
+    head_size: int = 0
+    is_wide: bool = False
+
+    def compare_noise(self, method: PrivateTraining, num_sites: int) -> LayerReport:
+        """Return whether a run's noise would drown the body, and the head if that could train instead."""
+        terms = method.calibrate(self.num_units, 1)
+        is_drowned = self.is_deep and method.compare_noise(terms, self.body_size, num_sites) > DROWNED
+        can_learn = self.is_wide and method.compare_noise(terms, self.head_size, num_sites) <= DROWNED
+        return LayerReport(self.head if can_learn or terms.privacy.layers == "head" else "", is_drowned)
+
+
+def survey_layers(task: Task) -> LayerSizes | None:
+    """Return the sizes of a large network, from which the approval page forecasts the effect of the noise."""
+    torch_task = find_torch_task(task)
+    if torch_task is not None and not hasattr(task, "ranks"):  # a cluster's model may not fit in this process
+        from .torch_layers import measure_layers  # needs PyTorch
+
+        with suppress(Exception):  # the review reports the task's errors
+            return measure_layers(torch_task) if is_large_network(task.layout()) else None
+    return None
 
 
 def report_layers(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> LayerReport:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from torch import nn
 
 from ...algorithms.private_training.selection import select_private_training
-from ...algorithms.tuning.algorithm import DROWNED
 from ...models.head_only import LEAST_BODY_VALUES
 from ...models.layout import Layout
 from ...protos.messages import LayerReport
@@ -16,7 +15,9 @@ from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.tuning.observation import find_only_output
 from ..task import TrainingJob
+from ..training.datasets import for_poisson_sampling
 from ..training.loading import Batches
+from .layer_report import LayerSizes
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
 from .typical import keep_typical, round_size
@@ -29,11 +30,18 @@ LEAST_HEAD_INPUTS = 128
 def inspect_layers(task: TaskInterface, job: TrainingJob, num_sites: int) -> LayerReport:
     """Compare a run's noise with the model's size. Only the number and the shapes of the records are used."""
     data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
+    return measure_layers(task, data).compare_noise(select_private_training(job), num_sites)
+
+
+def measure_layers(task: TaskInterface, data: Batches | None = None) -> LayerSizes:
+    """Return the sizes of a task's model and of ``data``, which is by default its training set."""
+    if data is None:
+        data = for_poisson_sampling(task.batches(task.train_data(), 1, task.checked_device))
     module = task.fresh().to(task.checked_device)
     state = ModelState(module, parameters=False)  # the model function may return the same module every time
     try:
         runner = AutocastRunner(module, task.precision, data.device)
-        return inspect_model(task, runner, task.layout(), data, job, num_sites)
+        return _measure(task, runner, task.layout(), data)
     finally:
         state.restore()
 
@@ -42,23 +50,21 @@ def inspect_model(
     task: TaskInterface, runner: Runner, layout: Layout, data: Batches, job: TrainingJob, num_sites: int
 ) -> LayerReport:
     """Like ``inspect_layers``, for a model that is built. On a cluster, the call is collective."""
-    people = task.find_units(data.examples, data.check)
-    method = select_private_training(job)
-    terms = method.calibrate(round_size(len(data.examples if people is None else people)), job.round)
-    module = runner.model
+    return _measure(task, runner, layout, data).compare_noise(select_private_training(job), num_sites)
+
+
+def _measure(task: TaskInterface, runner: Runner, layout: Layout, data: Batches) -> LayerSizes:
+    people, module = task.find_units(data.examples, data.check), runner.model
     head = find_only_output(runner, task.private_losses, keep_typical(data), layout, task.head)
     linear = None if head is None else module.get_submodule(head.path)
     body = _list_dense_parameters(module, linear)
     size = sum(parameter.numel() for parameter in body)
     is_deep = size >= LEAST_BODY_VALUES and sum(parameter.ndim > 1 for parameter in body) >= LEAST_DEPTH
-    report = LayerReport(is_drowned=is_deep and method.compare_noise(terms, size, num_sites) > DROWNED)
+    sizes = LayerSizes(round_size(len(data.examples if people is None else people)), size, is_deep)
     if head is None or linear is None:
-        return report
+        return sizes
     head_size = sum(parameter.numel() for parameter in linear.parameters())
-    can_learn = head.width >= LEAST_HEAD_INPUTS and method.compare_noise(terms, head_size, num_sites) <= DROWNED
-    if can_learn or terms.privacy.layers == "head":
-        return replace(report, head=head.path)
-    return report
+    return replace(sizes, head=head.path, head_size=head_size, is_wide=head.width >= LEAST_HEAD_INPUTS)
 
 
 def _list_dense_parameters(module: nn.Module, head: nn.Module | None) -> list[nn.Parameter]:

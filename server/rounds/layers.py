@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Collection
 from pathlib import Path
 
-from ...errors import RunStateError
 from ...models.head_only import freeze_body
 from ...models.modelfile import Model, ModelFile, write_model
 from ...planning.layers import choose_layers, describe_drowning, describe_head_only, watches_noise
@@ -33,7 +32,6 @@ async def settle_layers(fed: Federation, run: Run, sites: Collection[str]) -> No
 
     Raises:
         ConfigError: The plan asks for the head, and the sites have found none.
-        RunStateError: The run was paused, because it would spend budgets and is unlikely to learn.
     """
     reviews = list_reviews(fed, run.id)
     reports = {site: reviews[site].layers if site in reviews else LayerReport() for site in sites}
@@ -42,15 +40,8 @@ async def settle_layers(fed: Federation, run: Run, sites: Collection[str]) -> No
         await _train_only_head(fed, run, choice.head)
         return
     warning = describe_drowning(fed.layout(run.initial_sha256))
-    if not choice.is_drowned or fed.runs.has_notice(run.id, warning.code):
-        return
-    pauses = any(review.has_budget for review in reviews.values() if review.accepts)
-    if pauses:
-        reason = f"{warning.text} The run is paused and has spent nothing. Use 'foedus run resume {run.id}' to go on"
-        fed.hold(run.id, reason)
-    record_notice(fed, run.id, warning)  # second, so that a crash cannot skip the pause
-    if pauses:
-        raise RunStateError(f"run {run.id} is paused")
+    if choice.is_drowned and not fed.runs.has_notice(run.id, warning.code):
+        record_notice(fed, run.id, warning)  # only evidence from the rounds pauses a run
 
 
 async def _train_only_head(fed: Federation, run: Run, head: str) -> None:

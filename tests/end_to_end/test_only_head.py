@@ -1,7 +1,5 @@
 """Real sites with a budget and one approval train only the head of a network that the noise would drown."""
 
-import asyncio
-
 import deep_site
 import foedus
 import numpy as np
@@ -14,7 +12,6 @@ from foedus.errors import ConfigError
 from foedus.models.layout import Role, names
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
-from foedus.server.api.client import Client
 from foedus.server.api.operator import fetch, operations
 from reviewed_sites import list_charges
 
@@ -118,11 +115,14 @@ async def test_sites_with_clusters_choose_and_train_the_head(tmp_path):
     assert deep_site.score(model) > 0.6  # guessing gives 0.1
 
 
-async def test_a_drowned_network_without_a_head_pauses_before_any_charge(tmp_path):
+async def test_a_drowned_network_without_a_head_is_announced_before_the_approval_and_then_runs(tmp_path):
     async with Consortium(tmp_path) as world:
-        await start_sites(world, BUDGET, SIZES[2:], has_head=False)
+        await start_sites(world, BUDGET, SIZES[2:], approves=True, has_head=False)
         run = await submit(world, deep_site.make(has_head=False).initial(0), rounds=2, evaluation={"every": 0})
-        assert "LoRA" in (await wait_for(world, run, "paused")).reason
-        assert not any(map(list_charges, world.homes.values()))
-        await asyncio.to_thread(Client(world.local.home.operator).resume, run)
+        for home in world.homes.values():
+            await world.until(lambda home=home: [one for one in list_studies(home) if one.cautions], seconds=200)
+            (study,) = list_studies(home)
+            assert "the noise will drown the gradients of 1,139,386 weights" in study.cautions[0]
+            approve_study(home, run, study.sha256)
         await wait_for(world, run)
+        assert "LoRA" in world.notices(run)["body_drowned"].text
