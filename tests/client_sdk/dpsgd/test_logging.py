@@ -1,0 +1,124 @@
+"""A task can log its examples' values under DP-SGD, and they do not reach the gradients of other examples."""
+
+import pytest
+import torch
+from foedus import TorchTask
+from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
+from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.task import DpSgdParameters
+from foedus.client_sdk.tasks.torch_evaluation import Evaluator
+from foedus.client_sdk.training.loading import CPU, Batches
+from foedus.errors import ConfigError
+from foedus.plan import ExamplePrivacy
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import default_collate
+
+COUNT = 9
+INPUTS, LABELS = torch.randn(COUNT, 4, generator=torch.Generator().manual_seed(1)), torch.arange(COUNT) % 3
+DATA = Batches(list(zip(INPUTS, LABELS, strict=True)), COUNT, default_collate, CPU)
+MODEL = nn.Linear(4, 3)
+OUTPUTS = MODEL(INPUTS).detach()
+LOSSES = cross_entropy(OUTPUTS, LABELS, reduction="none")
+HITS = OUTPUTS.argmax(1) == LABELS
+
+
+def add(log, value):
+    log[:] = [sum(log) + value]
+
+
+# Each way to log, with the sum that all examples give.
+LOGS = {
+    "detached": (lambda log, loss, *_: log.append(loss.detach()), LOSSES.sum()),
+    "attached": (lambda log, loss, *_: log.append(loss), LOSSES.sum()),
+    "data": (lambda log, loss, *_: log.append(loss.data), LOSSES.sum()),
+    "item": (lambda log, loss, *_: log.append(loss.item()), LOSSES.sum()),
+    "labels": (lambda log, _loss, _out, y: log.append(y), LABELS.sum()),
+    "total": (lambda log, loss, *_: add(log, loss.detach()), LOSSES.sum()),
+    "classes": (lambda log, _loss, out, _y: add(log, out.argmax(1).item()), OUTPUTS.argmax(1).sum()),
+    "hits": (lambda log, _loss, out, y: log.extend((out.argmax(1) == y).tolist()), HITS.sum()),
+}
+
+
+def make_loss(note, log):
+    def compute(model, batch):
+        out = model(batch[0])
+        loss = cross_entropy(out, batch[1])
+        note(log, loss, out, batch[1])
+        return loss
+
+    return compute
+
+
+def choose(loss):
+    return choose_path(MODEL, DATA, Losses(loss, None), None)
+
+
+def sum_clipped(loss, path):
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=0.7), COUNT, COUNT, 1, 1.0)
+    return DpSgd(MODEL, DATA, loss, None, terms, path.build(MODEL), path.at_once).sum_first_step()
+
+
+def read_sum(log):
+    return sum(torch.as_tensor(one).item() for one in log)
+
+
+@pytest.mark.parametrize("name", LOGS)
+def test_training_logs_each_example_once(name):
+    (note, expected), log = LOGS[name], []
+    loss, silent = make_loss(note, log), make_loss(lambda *_: None, None)
+    path = choose(loss)
+    assert path.name == LOOP
+    log.clear()
+    torch.testing.assert_close(sum_clipped(loss, path), sum_clipped(silent, choose(silent)))
+    assert read_sum(log) == pytest.approx(float(expected), rel=1e-5)
+
+
+@pytest.mark.parametrize("name", LOGS)
+def test_private_evaluation_logs_each_example_once(name):
+    (note, expected), log = LOGS[name], []
+    task = TorchTask(name="t", model=lambda: MODEL, loss=make_loss(note, log), train_data=list)
+    results = Evaluator.for_task(task).evaluate_separately(MODEL, DATA)
+    assert [result["loss"] for result in results] == pytest.approx(LOSSES.tolist(), rel=1e-5)
+    assert read_sum(log) == pytest.approx(float(expected), rel=1e-5)
+
+
+def test_two_logs_keep_the_same_length():
+    def note(log, loss, _out, y):
+        log["labels"].append(y)
+        log["losses"].append(loss.item())
+
+    log = {"labels": [], "losses": []}
+    choose(make_loss(note, log))
+    assert len(log["labels"]) == len(log["losses"]) > 0
+
+
+def test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example():
+    def note(log, loss, out, y):
+        log.update(loss=loss, out=out.data, y=y, norm=MODEL.weight.norm().detach())
+        assert not torch.isnan(loss).item()
+
+    latest = {}
+    loss = make_loss(note, latest)
+    path = choose(loss)
+    assert path.name == VMAP
+    sum_clipped(loss, path)
+    (row,) = torch.isclose(OUTPUTS, latest["out"], atol=1e-6).all(1).nonzero()[:, 0].tolist()
+    assert latest["y"].tolist() == [LABELS[row]]
+    assert latest["loss"].item() == pytest.approx(LOSSES[row].item(), rel=1e-5)
+    assert latest["norm"].item() == pytest.approx(MODEL.weight.norm().item())
+
+
+@pytest.mark.parametrize("keep", [torch.Tensor.detach, torch.Tensor.item], ids=["tensor", "number"])
+def test_a_loss_that_reads_its_log_is_refused(keep):
+    log = [1.0]
+
+    def normalised(model, batch):
+        loss = cross_entropy(model(batch[0]), batch[1])
+        scale = log[-1]
+        log.append(keep(loss))
+        return loss / scale
+
+    with pytest.raises(ConfigError, match="changes from call to call"):
+        choose(normalised)
