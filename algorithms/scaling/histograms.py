@@ -43,6 +43,7 @@ NUM_BINS = _FINE.start + _FINE.size
 _CERTAIN, _SIGNIFICANT, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.0, 1.5  # in deviations of the noise
 _SECOND_MODE, _TAIL = 0.25, 0.01  # the least counts, relative to the fullest bin, of a distant and an adjacent bin
 _STRAY = 30.0  # times the median distance from a common value
+_GAP = 3.0  # the ratio of two quantiles with only 4% of the values between them
 _CLIPPED, _IGNORED = 1.5, 5.0  # the distances of such values from the outer deciles, in interdecile ranges
 
 
@@ -73,6 +74,13 @@ def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
     return centres_F, scales_F
 
 
+def find_shares(counts_FH: Floats, values_F: Floats) -> Floats:
+    """Return each column's count in the coarse bin of a value, relative to its fullest coarse bin."""
+    coarse_FB = _COARSE.read(counts_FH)
+    found_F = (coarse_FB * _COARSE.read(encode_rows(values_F[None]))).sum(axis=1)
+    return np.asarray(found_F / np.maximum(coarse_FB.max(axis=1), 1e-100))
+
+
 def _estimate_column(counts_H: Floats, noise: float) -> tuple[float, float]:
     flags_B = _FLAGS.read(counts_H)
     flags_B = np.where(flags_B > _LIKELY * noise / _FLAGS.weight, flags_B, 0.0)
@@ -91,7 +99,7 @@ def _estimate_column(counts_H: Floats, noise: float) -> tuple[float, float]:
     if not shares_C.any():
         return 0.0, 0.0
     if shares_C.max() < 0.5 * shares_C.sum():
-        values_C, shares_C = _limit_outliers(values_C, shares_C)
+        values_C, shares_C = _limit_outliers(values_C, _drop_larger_unit(values_C, shares_C))
         centre = float(np.average(values_C, weights=shares_C))
         return centre, _measure_distance(values_C, shares_C, centre)
     # Beside a common value, such as a detection limit, the small and distant bins are what the column is about.
@@ -184,6 +192,16 @@ def _summarise_around_mode(values_C: Floats, shares_C: Floats) -> tuple[float, f
 
 def _measure_distance(values_C: Floats, shares_C: Floats, origin: float) -> float:
     return float(np.sqrt(np.average((values_C - origin) ** 2, weights=shares_C)))
+
+
+def _drop_larger_unit(values_C: Floats, shares_C: Floats) -> Floats:
+    """Remove a minority of the values beyond a gap. In a mean over sites, one site's unit would set the scale."""
+    sizes_C, levels = np.abs(values_C), np.arange(0.5, 0.88, 0.01)
+    below, above = (_find_quantiles(sizes_C, shares_C, list(levels + step)) for step in (0, 0.04))
+    gaps = np.flatnonzero((above > _GAP * below) & (below > 0))
+    if not len(gaps):
+        return shares_C
+    return np.where(sizes_C < np.sqrt(below[gaps[0]] * above[gaps[0]]), shares_C, 0.0)
 
 
 def _limit_outliers(values_C: Floats, shares_C: Floats) -> tuple[Floats, Floats]:
