@@ -356,8 +356,8 @@ class Client:
             timeout: Longest wait for the run in seconds. By default there is no limit.
             trackers: Trackers to keep up to date in the background. They receive the earlier rounds too.
             reconnect_seconds: How long to keep trying after the connection is lost.
-            warn: Receives a line if a tracker fails, if the run waits for a site that has approved it, or if it
-                finished with a ``reason``, such as missing sites.
+            warn: Receives a line if a tracker fails, if the run is paused or waits for a site that has approved it, or
+                if it finished with a ``reason``, such as missing sites.
 
         Raises:
             RoundFailed: The run failed or was stopped. ``show`` still returns its history.
@@ -365,17 +365,19 @@ class Client:
             ConnectionFailed: The server did not come back in time.
         """
         id = self.resolve(run)
-        shown: set[str] = set()
+        shown: dict[str, set[str]] = {}  # since the run entered its state
 
         async def follow(notify: Callable[[], None]) -> None:
+            nonlocal shown
             with suppress(TimeoutError):
                 events = self._follow(id, reconnect_seconds, notify, log.warning)
                 async with asyncio.timeout(timeout), aclosing(events):
                     async for event in events:
-                        reason = event.run.reason
-                        if NOTHING_SPENT in reason and reason not in shown and not event.run.ended:
-                            shown.add(reason)
-                            warn(f"run {event.run.id} is {reason}")
+                        state, line = event.run.state, _describe_hold(event.run)
+                        shown = {state: shown.get(state, {""})}
+                        if line not in shown[state]:
+                            shown[state].add(line)
+                            warn(line)
 
         with feed_trackers(trackers, lambda: self.show(id), warn) as notify:
             while True:  # another operator may extend or resume the run just after it ends
@@ -665,6 +667,13 @@ class Client:
                     lost = time.monotonic()
                     warn(f"{error}; reconnecting for up to {reconnect_seconds:g} s")
             await asyncio.sleep(RETRY_SECONDS)
+
+
+def _describe_hold(run: RunSummary) -> str:
+    """Return why a run cannot go on until a person acts, or ""."""
+    if run.state == "paused":
+        return f"run {run.id} is paused: {run.reason}"
+    return f"run {run.id} is {run.reason}" if NOTHING_SPENT in run.reason and not run.ended else ""
 
 
 def raise_if_failed(run: RunSummary) -> None:

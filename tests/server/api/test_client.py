@@ -111,6 +111,23 @@ def test_timeout_pause_resume_and_stop(client, task):
         client.wait(run)
 
 
+def test_wait_reports_each_pause_at_once(client, task):
+    run, lines = client.submit(WAITING, task), []
+
+    def answer(line):
+        lines.append(line)
+        if len(lines) == 2:
+            client.stop(run)
+            return
+        client.resume(run)
+        client.pause(run)
+
+    client.pause(run)
+    with pytest.raises(RoundFailed, match="stopped"):
+        client.wait(run, 60, warn=answer)
+    assert lines == [f"run {run.id} is paused: paused by an operator"] * 2
+
+
 def test_sites_are_listed_without_operators(client):
     assert [(site.name, site.connected, site.tasks) for site in client.sites()] == [(n, True, ("toy",)) for n in "ab"]
     assert {member.role for member in client.members()} == {"site", "operator"}
