@@ -1,5 +1,8 @@
 """The layer and its estimates, against scikit-learn and the columns' true distributions."""
 
+import io
+import pickle
+
 import foedus
 import numpy as np
 import pandas as pd
@@ -88,3 +91,43 @@ def test_column_with_a_common_value_is_scaled_by_the_others(common, others, num_
 def test_half_precision_is_refused():
     with pytest.raises(ConfigError, match="cannot hold raw columns"):
         foedus.Standardize(1).half()(torch.ones(1, 1))
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.*deprecated")
+@pytest.mark.parametrize("options", [{}, {"dim": 1, "padding_value": 0}])
+def test_torchscript_gives_the_same_output(options):
+    series = torch.tensor(draw(600, 0)[0]).reshape(100, 6, 6)
+    layer = foedus.Standardize(list("abcdef"), **options).fit(series)
+    series[1, :, 2] = 0
+    file = io.BytesIO()
+    torch.jit.save(torch.jit.script(layer), file)
+    scripted = torch.jit.load(io.BytesIO(file.getvalue()))
+    torch.testing.assert_close(scripted(series), layer(series))
+    with pytest.raises(torch.jit.Error, match="expects 6 columns"):
+        scripted(series[:, :1, :1])
+
+
+def test_only_steps_that_are_padding_in_every_channel_are_missing():
+    layer = foedus.Standardize(2, padding_value=-1).fit([[4, 40], [6, 60], [5, 50], *[[-1, -1]] * 5])
+    assert layer.center.tolist() == pytest.approx([5, 50], rel=0.05)
+    padded, measured = layer(torch.tensor([[-1, -1], [-1, 50]]))
+    assert padded.tolist() == [0, 0]
+    assert measured[0] < -4
+
+
+def test_names_give_the_number_of_columns():
+    layer = foedus.Standardize(pd.Index(["age", "weight"]))
+    assert (layer.num_features, layer.names, list(layer.state_dict())) == (2, ("age", "weight"), ["foedus_scale"])
+
+
+@pytest.mark.parametrize("names", ["age", [], [1, 2], {"age", "weight"}, ["age", ""]])
+def test_invalid_names_are_refused(names):
+    with pytest.raises(ConfigError, match="a list of their names"):
+        foedus.Standardize(names)
+
+
+def test_pickle_without_the_newer_attributes_loads():
+    layer = foedus.Standardize(1).fit([[1.5], [2.5], [3.5]])
+    expected = layer(torch.ones(1))
+    del layer.names, layer.padding_value
+    assert pickle.loads(pickle.dumps(layer))(torch.ones(1)) == expected
