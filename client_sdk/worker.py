@@ -460,4 +460,5 @@ class SiteWorker(BaseWorker):
     def _make_executor(self, job: Job, task: SiteTask) -> JobExecutor:
         training = build_training_job(job, self._site, self._home.checkpoints, self.add_progress, SystemClock())
         bases = BaseFetcher(job, task, self._home, self._connect, self.add_progress)
-        return JobExecutor(job, task, training, self._budgets, self._reporter, self.add_progress, bases)
+        report = partial(self.code.report_columns, job.work, task.code_sha256)
+        return JobExecutor(job, task, training, self._budgets, self._reporter, self.add_progress, bases, None, report)

@@ -66,7 +66,7 @@ class ModelCard:
 
 
 def tabulate_classes(labels: Sequence[str]) -> Table:
-    """Return the table of a model's class names."""
+    """Return the table of a model's class names, or of its columns' names."""
     return Table(("Index", "Name"), [(str(index), name) for index, name in enumerate(labels)])
 
 

@@ -37,6 +37,7 @@ from ..policy.history import read_model_uses
 from ..policy.review import review_plan
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.code_report import describe_code
+from ..storage.columns import ColumnStore
 from ..storage.outbox import Outbox
 from ..storage.run_labels import LabelStore
 from ..studies.cost import Cost, RunWork
@@ -121,6 +122,9 @@ class Assessor:
             failure = read_notes(self.budgets.home, run).failure  # until this review has ended
             notes = ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json, failure)
             save_notes(self.budgets.home, run, notes)
+            columns = ColumnStore(self.budgets.home, run)
+            if message.scale and columns.read().differing is None:  # for the comparison that precedes the approval
+                columns.update(scale=message.scale, parameters=plan.training.parameters)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
             self._require_data_again(task, policy, request, control)

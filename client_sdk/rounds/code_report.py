@@ -13,7 +13,7 @@ from pathlib import Path
 from ... import __version__
 from ...errors import Objection, SiteVeto
 from ...protos.code import LIBRARIES
-from ...protos.messages import Assignment, CodeReport, Phase, TaskCode
+from ...protos.messages import Assignment, CodeReport, Phase, TaskCode, Work
 from .job import Refused
 
 MAX_REMEMBERED = 20
@@ -47,6 +47,13 @@ class CodeReporter:
             fix = "install the same code at all sites"
             objection = Objection("code/differs", reason, fix=fix, remedy="time", code=SiteVeto.__name__)
             raise Refused(objection.code, str(objection), (objection,))
+
+    def report_columns(self, work: Work, code_sha256: str, columns: tuple[str, ...], is_accepted: bool) -> None:
+        """Report the columns that differ from the model's scale. Each job repeats this, in case a report is lost."""
+        report = CodeReport(work, describe_code(code_sha256), columns, is_accepted)
+        self._latest[work.run, work.phase] = report
+        if self._is_enabled:
+            self.send(report)
 
 
 def describe_code(code_sha256: str) -> TaskCode:

@@ -14,16 +14,19 @@ from typing import TypeVar
 
 from ...algorithms.extras import decode_extras, list_uploads, split_extras
 from ...core.logs import log_event
+from ...core.protections import MODES
 from ...errors import BaseUnavailable, FoedusError, PolicyRefused, TaskFailed
 from ...models.modelfile import Model, ModelFile, write_round_model
 from ...plan import Evaluation, Protection
 from ...protos.messages import ActivityKind
 from ..isolation.call import Call, Control
-from ..isolation.site_tasks import SiteTask, call_task
+from ..isolation.site_tasks import SiteTask, call_task, read_layout
 from ..ledger.entries import Use
+from ..storage.columns import ColumnStore
 from ..storage.state_store import StateStore
 from ..task import JobOrigin, LocalResult, Measurement, TrainingJob
 from .budget import PrivacyBudgets
+from .columns import ColumnCheck
 from .download import BaseFetcher
 from .encoding import find_compressor, needs_dither
 from .health import is_fault
@@ -48,6 +51,7 @@ class JobExecutor:
         on_progress: reports progress, which keeps the round open.
         bases: fetches frozen tensors that have become unavailable since the model was downloaded.
         default_evaluation: the private evaluation that replaces the assignment's exact one, if the budget forbids that.
+        report_columns: tells the server which columns differ from the scale, and whether the administrator accepts it.
     """
 
     job: Job
@@ -58,6 +62,7 @@ class JobExecutor:
     on_progress: Callable[[int], None]
     bases: BaseFetcher
     default_evaluation: Evaluation | None = None
+    report_columns: Callable[[tuple[str, ...], bool], None] = lambda _columns, _is_accepted: None
 
     async def plan_use(self) -> Use:
         """Check the job against the privacy budget and return its data use (see ``PrivacyBudgets.plan_use``)."""
@@ -110,6 +115,7 @@ class JobExecutor:
 
     async def run_step(self, use: Use, received: StoredModel, build_call: Callable[[JobSettings], Call[R]]) -> R:
         """Charge ``use``, and make a call that trains for a single step. Its progress counts seconds."""
+        await self._check_columns(use, received)
         await self._check_health()
         call = build_call(await self._charge(use))
         with self.job.timer.measure(ActivityKind.TRAIN):
@@ -129,6 +135,7 @@ class JobExecutor:
         assignment = self.job.assignment
         if model.buffers is not None:
             await asyncio.to_thread(self.accounts.require_private_buffers, use)
+        await self._check_columns(use, model)
         await self._check_health()
         await asyncio.to_thread(self.accounts.charge, await self._attach_split(use), repeatable=repeatable)
         await self.reporter.report(use.run)
@@ -166,12 +173,15 @@ class JobExecutor:
         assignment = self.job.assignment
         # Local buffers are stored before the call ends, so an interruption may leave a part of the result behind.
         repeatable = assignment.privacy is not None and not assignment.local_buffers
+        await self._check_columns(use, call.model)
         await self._check_health()
         call = replace(call, job=await self._charge(use, repeatable=repeatable))
         async with self._use_charge(use, repeatable=repeatable):
             with self.job.timer.measure(ActivityKind.TRAIN):
                 result = await self._call(call, call.model, replace(self.job.control, report=self.training.report))
         await self._close_charge(use, repeatable=repeatable)
+        if result.histograms:  # only now, because an open charge would also cover other histograms
+            await asyncio.to_thread(self._columns.update, histograms=result.histograms, differing=None)
         return result
 
     @asynccontextmanager
@@ -197,6 +207,25 @@ class JobExecutor:
             raise
         if repeatable:  # examples that went missing during the job have counted as zero
             await self._check_health(has_result=True)
+
+    async def _check_columns(self, use: Use, model: StoredModel) -> None:
+        """Compare the columns with the model's scale. Wait for the administrator if there is one, or else report."""
+        assignment, policy, control = self.job.assignment, self.accounts.policy, self._control_pass()
+        if not (await run_task_code(read_layout, self.task, control, assignment.training)).num_columns:
+            return
+        is_private = bool(use.events) or assignment.privacy is not None or self._evaluation.privacy is not None
+        is_private |= policy.has_budget(assignment.task) or MODES[self._protection].hides_model
+        check = ColumnCheck(self._columns, self.task, control, policy.approve_studies, may_release=not is_private)
+        record = await run_task_code(check.update, model, assignment.training.parameters)
+        try:
+            check.require(record)
+        except TaskFailed as fault:
+            self.accounts.faults[assignment.task] = f"{fault}: {fault.hint}. {' '.join(record.comparison)}"
+            raise
+        if record.decision and not policy.has_budget(assignment.task):  # otherwise ``_check_health`` does this
+            self.accounts.faults.pop(assignment.task, None)
+        if record.differing and record.decision != "corrected":
+            self.report_columns(record.differing, record.decision == "accepted")
 
     async def _check_health(
         self, failed: Use | None = None, *, is_thorough: bool = False, has_result: bool = False
@@ -286,6 +315,10 @@ class JobExecutor:
     @property
     def _evaluation(self) -> Evaluation:
         return self.default_evaluation or self.job.assignment.evaluation_settings
+
+    @property
+    def _columns(self) -> ColumnStore:
+        return ColumnStore(self.accounts.home, self.job.work.run)
 
     @property
     def _states(self) -> StateStore:

@@ -12,6 +12,7 @@ import numpy as np
 
 from ...algorithms.compression.uploads import UpdateCompressor
 from ...algorithms.extras import encode_extras
+from ...algorithms.scaling.measuring_round import HISTOGRAMS
 from ...algorithms.tuning.run_structure import require_right_guess
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
@@ -121,6 +122,7 @@ class Summary:
     privacy_json: str = ""
     omitted: dict[str, str] = field(default_factory=dict)
     extras: str = field(default="", repr=False)
+    histograms: str = field(default="", repr=False)  # of the columns, as they are sent
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +154,7 @@ class TrainUpdate(Call[Summary]):
                 file.write(block)
         if self.state_output is not None:
             self.state.save_next(state, self.state_output)
-        return Summary(result.num_examples, dict(result.metrics), result.num_steps, digest.hexdigest())
+        return replace(_summarise(result), sha256=digest.hexdigest())
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,7 @@ class TrainModel(Call[Summary]):
         result = _train(task, received, replace(self.job.to_job(control), broadcast=broadcast), self.metric)
         received.layout.require(result.model.layout, "the trained model")
         write_round_model(self.output, replace(result.model, frozen=received.frozen), durable=False)
-        return Summary(result.num_examples, dict(result.metrics), result.num_steps, extras=encode_extras(result.extras))
+        return replace(_summarise(result), extras=encode_extras(result.extras))
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,6 +360,11 @@ class FingerprintSample(Call[str]):
         get_layout(task, self.training)  # as in training, the model function is the first that may draw a split
         with use_parameters(self.training.parameters):
             return str(task.fingerprint_sample()) if hasattr(task, "fingerprint_sample") else ""
+
+
+def _summarise(result: LocalResult) -> Summary:
+    histograms = encode_extras({name: values for name, values in result.extras.items() if name == HISTOGRAMS})
+    return Summary(result.num_examples, dict(result.metrics), result.num_steps, histograms=histograms)
 
 
 def _train(task: Task, received: Model, job: TrainingJob, metric: str) -> LocalResult:

@@ -16,6 +16,7 @@ from ...planning.consents import NO_DP
 from ...protos.bounds import printable
 from ..approval import load_policy
 from ..home import SiteHome
+from ..storage.columns import ColumnStore
 from ..storage.data_samples import SampleStore
 from .entries import Decision, Verdict
 from .overview import Study, find_study, list_studies
@@ -26,7 +27,13 @@ MIN_DIGEST_LENGTH = 16  # hexadecimal digits
 
 
 def approve_study(
-    home: SiteHome, id: str, sha256: str, epsilon: float | None = None, *, accept_exposure: bool = False
+    home: SiteHome,
+    id: str,
+    sha256: str,
+    epsilon: float | None = None,
+    *,
+    accept_exposure: bool = False,
+    accept_columns: bool = False,
 ) -> Decision:
     """Approve the version of a study that the administrator has seen. A later approval replaces this one.
 
@@ -34,6 +41,7 @@ def approve_study(
         sha256: ``Study.sha256`` as it was shown, or at least its first 16 digits.
         epsilon: The ε that the study may spend, apart from exact metrics. The default is ``Study.noisy_epsilon``.
         accept_exposure: Consent to ``Study.exposures``. A study that has any cannot be approved without it.
+        accept_columns: Accept columns that differed grossly from the model's scale in the latest comparison.
     """
     study = find_study(list_studies(home), id)
     if not study.sha256:
@@ -56,6 +64,7 @@ def approve_study(
             f"study {study.id} exposes the site's update at ε = {share or math.inf:.3g}, which exceeds dp_sgd_epsilon",
             hint="approve less with --epsilon, or raise that key under [secure] and [committee] in policy.toml",
         )
+    ColumnStore(home, study.id).approve(accept=accept_columns)
     SampleStore(home, study.id).clear()
     return _decide(home, study.id, "approved", study.sha256, share, exposures=" ".join(study.exposures))
 

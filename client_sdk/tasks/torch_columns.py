@@ -6,9 +6,10 @@ Shape suffixes: F columns, H bins.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial, reduce
 from itertools import islice
 from typing import Any
 
@@ -20,6 +21,7 @@ from ...algorithms.interface import Vector
 from ...algorithms.scaling.budget import MAX_UNITS, plan_histograms
 from ...algorithms.scaling.histograms import NUM_BINS, Floats, encode_rows
 from ...algorithms.scaling.measuring_round import HISTOGRAMS, choose_scale, measures_columns
+from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...privacy.events import PoissonSampledGaussian
 from ...privacy.mechanisms.gaussian import deviation, fresh_secret
@@ -30,6 +32,7 @@ from ..dpsgd.hooks import force_eager
 from ..dpsgd.mechanism import GaussianNoise
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.sampling import MicroBatch, PoissonSampler, micro_batches
+from ..held_out.seed import split_seed
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.batch_types import to_device
 from ..training.loading import Batches
@@ -68,6 +71,31 @@ def fit_own_scale(task: TaskInterface, model: Model) -> Model:
     return model.with_scale(choose_scale(model.scale, sum_FH.astype(np.float32))[0])
 
 
+def read_sample(
+    task: TaskInterface, module: nn.Module, size: int, check: Callable[[], None], *, held_out: bool = False
+) -> list[list[Floats]]:
+    """Return the rows that each layer of the module receives, for each example of a random sample."""
+    device, sample = task.checked_device, []
+    with isolated_randomness(0, device), split_seed():
+        examples = task.test_data() if held_out else task.train_data()
+        if examples is None:
+            return []
+        data = replace(task.batches(examples, 1, device), check=check)
+        with _open_reader(task, module.to(device)) as read:
+            for load in islice(_list_loads(data), size):
+                with suppress(Exception):  # training reports an example that fails, or counts it as zero
+                    sample.append(read(to_device(load(), device)))
+    return sample
+
+
+def sum_histograms(sample: Sequence[Sequence[Floats]], *, noisy: bool) -> Floats | Vector:
+    """Return the histograms of a sample that is not empty: exact, or with the noise of a study without DP-SGD."""
+    if not noisy:
+        return _encode([np.concatenate(calls) for calls in zip(*sample, strict=True)])
+    sum_FH = reduce(np.add, (_normalise(_encode(inputs)) for inputs in sample))
+    return _add_noise(sum_FH, plan_histograms(1, len(sum_FH), None), 1)
+
+
 def _release(
     task: TaskInterface, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
 ) -> tuple[Vector, int]:
@@ -76,8 +104,8 @@ def _release(
     if terms is None:
         num_examples = data.plan(job).num_examples
         num_read = 0
-        for batch in _sample_batches(data):
-            sum_FH += _normalise(encode(to_device(batch, data.device)))
+        for load in _list_loads(data):
+            sum_FH += _normalise(encode(to_device(load(), data.device)))
             num_read += 1
         return _add_noise(sum_FH, plan_histograms(1, len(sum_FH), None), max(1, num_read)), num_examples
     event = terms.histograms
@@ -97,14 +125,15 @@ def _release(
     return _add_noise(sum_FH, event, event.sampling_probability * terms.num_examples), terms.num_examples
 
 
-def _sample_batches(data: Batches) -> Iterator[Any]:
-    """Yield single examples from all over a dataset, or from the start of a stream or a sampler."""
+def _list_loads(data: Batches) -> Iterator[Callable[[], Any]]:
+    """Yield functions that load single examples from all over a dataset, or from the start of a stream or a sampler."""
     if data.order is not None:
-        yield from islice(replace(data, batch_size=1), MAX_UNITS)
+        for batch in islice(replace(data, batch_size=1), MAX_UNITS):
+            yield partial(lambda loaded: loaded, batch)
         return
     for index in np.random.default_rng().permutation(len(data.examples))[:MAX_UNITS].tolist():
         data.check()
-        yield data.load([index])
+        yield partial(data.load, [index])
 
 
 def _encode_parts(
@@ -137,14 +166,27 @@ def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -
 @contextmanager
 def _open_encoder(task: TaskInterface, model: Model) -> Iterator[_Encode]:
     """Yield a function that returns the histograms of what the task's loss passes to the layers for a batch."""
-    module = task.load_module(model)
+    with _open_reader(task, task.load_module(model)) as read:
+        yield lambda batch: _encode(read(batch))
+
+
+def _encode(inputs: Sequence[Floats]) -> Floats:
+    return np.concatenate([encode_rows(rows_RF) for rows_RF in inputs])
+
+
+@contextmanager
+def _open_reader(task: TaskInterface, module: nn.Module) -> Iterator[Callable[[Any], list[Floats]]]:
+    """Yield a function that returns the rows that the task's loss passes to each layer for a batch."""
     layers = list_layers(module)
+    if not layers:
+        raise ConfigError("the model's Standardize layer is compiled", hint="apply TorchScript after the training")
     seen: dict[nn.Module, list[Floats]] = {}
 
     def record(layer: Standardize, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        seen.setdefault(layer, []).append(read_rows(layer, *args, **kwargs).copy())  # a loop may call it at each step
+        rows_RF = read_rows(layer, *args, **kwargs).copy()  # first, because a layer that raises is not seen
+        seen.setdefault(layer, []).append(rows_RF)  # a loop may call it at each step
 
-    def encode(batch: Any) -> Floats:
+    def read(batch: Any) -> list[Floats]:
         seen.clear()
         try:
             with torch.no_grad(), check_indices(task.checked_device):
@@ -154,13 +196,12 @@ def _open_encoder(task: TaskInterface, model: Model) -> Iterator[_Encode]:
                 raise
         finally:
             state.restore()
-        inputs = (seen.get(layer, [np.zeros((0, layer.num_features))]) for layer in layers)
-        return np.concatenate([encode_rows(np.concatenate(calls)) for calls in inputs])
+        return [np.concatenate(seen.get(layer, [np.zeros((0, layer.num_features))])) for layer in layers]
 
     with ExitStack() as stack, module_mode(module, training=False), isolated_randomness(0, task.checked_device):
         stack.enter_context(force_eager())
         for layer in layers:
             stack.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
         state = ModelState(module, task.loss)
-        yield encode
+        yield read
         state.verify()

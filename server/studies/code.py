@@ -6,11 +6,13 @@ import json
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+from ...algorithms.scaling.comparison import warn_of_mismatch
 from ...core.notice import Notice
 from ...errors import PolicyRefused
 from ...protos.messages import CodeReport, StudyReview, TaskCode
 from ..federation import Federation
 from ..monitoring.notice_sources.code import check_code, describe_differences
+from ..notices import record_notice
 from ..sessions import LiveSession
 from ..storage.records import Run
 from ..storage.site_code import REQUIRED, find_code, forget_code, load_code, save_code
@@ -25,10 +27,13 @@ def record_reviewed_code(fed: Federation, site: str, review: StudyReview) -> Non
 
 
 def record_code_report(fed: Federation, session: LiveSession, report: CodeReport) -> None:
-    """Record the code of a job. A repeated report may concern a run or an attempt that is gone."""
+    """Record a job's code and differing columns. A repeated report may concern a run or an attempt that is gone."""
     work = report.work
     if fed.participations.find(work, session.site) is None or fed.runs.find(work.run).state.terminal:
         return
+    if report.differing_columns:
+        notice = warn_of_mismatch(session.site, report.differing_columns, is_accepted=report.accepts_columns)
+        record_notice(fed, work.run, notice)
     # A change between a round's training and its evaluation must not be attributed to that training.
     if work.phase.trains or find_code(fed.runs.store, work.run, session.site, work.round) is None:
         save_code(fed.runs.store, work.run, work.round, {session.site: report.code})

@@ -23,6 +23,7 @@ from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
 from ....planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
 from ...task import Task
+from ..column_check import list_column_names
 from .folder_card import write_folder_card
 from .library_files import write_lightning_checkpoint, write_transformers_config
 from .modules import find_torch_task, is_instance
@@ -105,7 +106,8 @@ def export_model(
             if trained.layout.is_adapted:
                 mark_folder(scratch)
             source = None if isinstance(model, Model) else Path(model)
-            write_folder_card(scratch, source, target.name, read_class_names(trained), warn, trained.layout.is_adapted)
+            labels, columns = read_class_names(trained), list_column_names(task) if task else ()
+            write_folder_card(scratch, source, target.name, labels, warn, trained.layout.is_adapted, columns)
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None

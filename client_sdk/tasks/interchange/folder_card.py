@@ -9,7 +9,7 @@ from pathlib import Path
 
 from .... import __version__
 from ....core.files import sha256_file, write
-from ....models.card import ModelCard, Table, extend_card, locate_card, read_card, tabulate_classes
+from ....models.card import ModelCard, Sections, Table, extend_card, locate_card, read_card, tabulate_classes
 from ....models.modelfile import NOT_PRIVATE
 
 README = "README.md"
@@ -23,6 +23,7 @@ def write_folder_card(
     labels: Sequence[str],
     warn: Callable[[str], None],
     is_adapted: bool = False,
+    columns: Sequence[str] = (),
 ) -> None:
     """Write a new folder's README: the card of the model file ``source``, if it has one, and the files' digests."""
     text = ""
@@ -36,7 +37,10 @@ def write_folder_card(
     (folder / README).unlink(missing_ok=True)  # peft's empty template
     files = sorted(path for path in folder.rglob("*") if path.is_file())
     digests = Table(("File", "SHA-256"), [(path.relative_to(folder).as_posix(), sha256_file(path)) for path in files])
-    sections = {"Exported files": (f"Exported by foedus {__version__}.", digests)}
+    sections: Sections = {
+        "Input columns": [tabulate_classes(columns)],
+        "Exported files": (f"Exported by foedus {__version__}.", digests),
+    }
     write(folder / README, extend_card(text, _describe_library(folder), sections), durable=False)
 
 

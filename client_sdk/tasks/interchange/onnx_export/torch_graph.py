@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -18,6 +19,7 @@ from .....errors import ConfigError
 from .....models.interchange.matching import format_names
 from ....training.loading import CPU
 from ....training.rng import isolated_randomness
+from ...column_check import list_column_names
 from ...torch_task import BUILD_SEED, TorchTask
 from .samples import Forward, find_dynamic_axes, make_cases, require_callable
 from .signature import describe_pretrained, observe_signature, parse_signatures
@@ -26,6 +28,7 @@ from .verification import GRAPH, OPSET, Case, summarise_error, verify_graph
 with explain_imports():
     from onnx_ir.passes.common import ClearMetadataAndDocStringPass, NameFixPass
 
+COLUMNS_KEY = "foedus.columns"
 _LIBRARIES = ("torch.", "transformers.", "peft.")  # their constants follow from a model's config
 
 
@@ -65,6 +68,8 @@ def write_torch_graph(
     ClearMetadataAndDocStringPass()(program.model)  # stack traces, with this machine's paths and source lines
     for value in (*graph.inputs, *graph.initializers.values(), *(out for node in graph for out in node.outputs)):
         value.metadata_props.clear()
+    if names := list_column_names(task):
+        program.model.metadata_props[COLUMNS_KEY] = json.dumps(names)
     program.save(folder / GRAPH)
     del program, graph
     labels = getattr(getattr(module, "config", None), "id2label", None)

@@ -1,0 +1,120 @@
+"""The comparison of a site's columns with the model's scale, before a job is charged. See docs/design/scaling.md.
+
+What the server sees follows from noisy histograms and from the administrator's approval. Each release of histograms is
+compared with one scale, so the server cannot search them. The exact comparison only reaches the site's log and files.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from ...algorithms.scaling.comparison import MAX_LISTED, compare_columns
+from ...algorithms.scaling.histograms import NUM_BINS
+from ...core.logs import log_event
+from ...core.parameters import use_parameters
+from ..isolation.call import Call, Control, Interrupted
+from ..isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
+from ..storage.columns import ColumnRecord, ColumnStore
+from ..task import Task
+from ..tasks.column_check import ColumnComparison, compare_task, list_column_names
+from .health import report_fault
+from .task_calls import StoredModel
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class CompareColumns(Call[ColumnComparison]):
+    """Compare a sample of the task's training set with a scale. It does not use the server's weights."""
+
+    scale: tuple[float, ...]
+    parameters: dict[str, Any] = field(default_factory=dict)
+    noisy: bool = False
+
+    def perform(self, task: Task, control: Control) -> ColumnComparison:
+        with use_parameters(self.parameters):
+            return compare_task(task, self.scale, control.check, noisy=self.noisy)
+
+
+@dataclass(frozen=True, slots=True)
+class NameColumns(Call[tuple[str, ...]]):
+    """Return the names of the task's columns. It reads no record."""
+
+    parameters: dict[str, Any]
+
+    def perform(self, task: Task, _control: Control) -> tuple[str, ...]:
+        with use_parameters(self.parameters):
+            return list_column_names(task, only_declared=False)
+
+
+def compare_exactly(store: ColumnStore, task: SiteTask, control: Control, *, noisy: bool = False) -> tuple[str, ...]:
+    """Store and log the exact comparison, and return ``ColumnComparison.noisy``. Errors of the task are only logged."""
+    record = store.read()
+    try:
+        result = call_task(task, CompareColumns(record.scale, record.parameters, noisy), control)
+    except Interrupted:
+        raise
+    except Exception as error:  # noqa: BLE001  (a failed job would reveal the record that causes it)
+        log_event(log, "columns_not_compared", logging.WARNING, run=store.run, reason=type(error).__name__)
+        return ()
+    store.update(comparison=tuple(result.sentences.values()))
+    if result.sentences:
+        log_event(log, "columns_differ", logging.WARNING, run=store.run, reason=" ".join(result.sentences.values()))
+    return result.noisy
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnCheck:
+    """The check for one job. It runs task code, so call it in a thread.
+
+    Attributes:
+        waits: An administrator approves the site's studies, and so can end a wait.
+        may_release: Nothing at the site or in the job has a privacy budget, so new histograms cost nothing.
+    """
+
+    store: ColumnStore
+    task: SiteTask
+    control: Control
+    waits: bool
+    may_release: bool
+
+    def update(self, model: StoredModel, parameters: dict[str, Any]) -> ColumnRecord:
+        """Make the comparisons that are due, and return the record."""
+        record = self.store.read()
+        if record.differing is None:
+            scale = tuple(model.read().scale.tolist())
+            if not all(scale[1::2]) or not np.isfinite(scale).all():  # a round may still measure it
+                return record
+            self.store.update(scale=scale, parameters=parameters)
+            differing = self._compare_first(record.histograms, scale, parameters)[:MAX_LISTED]
+            is_waiting = self.waits and bool(differing)
+            return self.store.update(histograms="", differing=differing, is_waiting=is_waiting, is_current=True)
+        if not record.is_current:
+            retire_workers({get_name(self.task): self.task})  # a worker may hold the data from before the correction
+            compare_exactly(self.store, self.task, self.control)
+            return self.store.update(is_current=True)
+        return record
+
+    def require(self, record: ColumnRecord) -> None:
+        """Raise ``report_fault``'s error while the site waits for its administrator."""
+        if self.waits and record.is_waiting:
+            cause = f"the site's values of {', '.join(record.differing or ())} differ grossly from the model's scale"
+            command = f"'foedus site studies approve {self.store.run}'"
+            raise report_fault(self.task, cause, f"its administrator corrects or accepts them, and runs {command}")
+
+    def _compare_first(self, histograms: str, scale: tuple[float, ...], parameters: dict[str, Any]) -> tuple[str, ...]:
+        noisy = self.may_release and not self.waits and not histograms
+        released = compare_exactly(self.store, self.task, self.control, noisy=noisy)
+        if not histograms:
+            return released
+        counts = np.frombuffer(base64.b64decode(histograms), "<f4")
+        if counts.size != len(scale) // 2 * NUM_BINS:  # the parameters have changed the model
+            return ()
+        mismatches = compare_columns(counts, scale)
+        names = call_task(self.task, NameColumns(parameters), self.control) if mismatches else ()
+        return tuple(names[one.column] for one in mismatches)

@@ -1,0 +1,221 @@
+"""The comparison of a site's columns with the scale, what the server learns from it, and the search for padding."""
+
+import json
+import math
+from dataclasses import replace
+from unittest.mock import Mock
+
+import foedus
+import numpy as np
+import pytest
+import torch
+from foedus.algorithms.extras import encode_extras
+from foedus.algorithms.scaling.comparison import compare_columns
+from foedus.algorithms.scaling.histograms import encode_rows
+from foedus.algorithms.scaling.measuring_round import choose_scale
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.rounds.columns import ColumnCheck, compare_exactly
+from foedus.client_sdk.rounds.health import is_fault
+from foedus.client_sdk.storage.columns import ColumnStore
+from foedus.client_sdk.tasks.column_check import describe_mismatches, describe_padding
+from foedus.errors import ConfigError, TaskFailed
+from laboratory_task import COLUMNS, build, draw, to_micromoles
+from torch import nn
+from torch.utils.data import TensorDataset
+
+FEATURES, LABELS = draw(600, 0)
+PLAIN = {"rounds": 2, "training": {"steps": 5}}
+
+
+def release(features, seed, noise=0.01):
+    counts = encode_rows(features.astype(float))
+    return (counts + np.random.default_rng(seed).normal(0, noise, counts.shape)).astype("float32")
+
+
+def pool(histograms, how=np.median):
+    return choose_scale(np.zeros(2 * len(histograms[0]), "float32"), how(histograms, axis=0))[0]
+
+
+def scale_column(column, factor):
+    return lambda features: features * np.where(np.arange(6) == column, factor, 1)
+
+
+def swap(one, other):
+    return lambda features: features[:, [{one: other, other: one}.get(column, column) for column in range(6)]]
+
+
+def make_children(features):
+    age = np.random.default_rng(0).exponential(7, len(features)).clip(0, 18)
+    return np.column_stack([age, features[:, 1:] * [0.4, 0.9, 1, 0.75, 1]])
+
+
+@pytest.mark.parametrize("how", [np.median, np.mean])
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (to_micromoles, [1]),
+        (scale_column(1, 1 / 88.4), [1]),
+        (scale_column(2, 10), [2]),
+        (scale_column(0, 12), [0]),
+        (swap(1, 2), [1, 2]),
+        (swap(2, 4), [2, 4]),
+        (make_children, []),
+        (scale_column(1, 6), []),
+        (scale_column(3, math.nan), []),
+        (scale_column(5, 0), []),
+    ],
+    ids=["µmol", "smaller", "g/L", "months", "swap", "far swap", "children", "dialysis", "missing", "women"],
+)
+def test_only_the_site_with_a_fault_differs(change, expected, how):
+    for seed in range(5):
+        sites = [draw(500, [seed, site])[0] for site in range(4)]
+        histograms = [release(one, [seed, site]) for site, one in enumerate([change(sites[0]), *sites[1:]])]
+        found = [[one.column for one in compare_columns(own, pool(histograms, how))] for own in histograms]
+        assert found == [expected, [], [], []]
+
+
+def test_swap_of_similar_columns_is_named():
+    own, scale = release(swap(0, 4)(FEATURES), 0), pool([release(FEATURES, 1)])
+    assert "may be swapped with pressure" in compare_columns(own, scale)[0].describe(COLUMNS)
+
+
+@pytest.mark.parametrize("share", [0.3, 0.5, 0.7])
+def test_column_with_two_modes_does_not_differ(share):
+    random = np.random.default_rng(0)
+    doses = [
+        np.where(random.random((500, 1)) < one, 500, 5) * random.lognormal(0, 0.2, (500, 1)) for one in (0.4, share)
+    ]
+    assert compare_columns(release(doses[1], 0), pool([release(doses[0], 1)])) == []
+
+
+def test_noise_alone_does_not_differ():
+    scale = pool([release(FEATURES, 0)])
+    assert not any(compare_columns(release(FEATURES[:20], seed, noise=1), scale) for seed in range(100))
+
+
+class Site:
+    def __init__(self, folder, features, released=None, *, waits=True, may_release=False):
+        self.store = ColumnStore(SiteHome(folder), "r1")
+        task = InstalledTask(build(features, LABELS), "0" * 64)
+        self.check = ColumnCheck(self.store, task, NO_CONTROL, waits, may_release)
+        if released is not None:
+            self.store.update(histograms=encode_extras({"": release(released, 0)}))
+
+    def receive(self, features=FEATURES):
+        model = self.check.task.task.initial(0).with_scale(pool([release(features, 1)]))
+        record = self.check.update(Mock(read=lambda: model), {})
+        self.check.require(record)
+        return record
+
+
+@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize("released", [FEATURES, None], ids=["measured", "kept"])
+def test_exact_comparison_never_reaches_the_server(tmp_path, released, waits):
+    record = Site(tmp_path, to_micromoles(FEATURES), released, waits=waits).receive()
+    assert (record.differing, record.is_waiting) == ((), False)
+    assert "creatinine" in record.comparison[0]
+
+
+def test_server_cannot_compare_a_second_scale(tmp_path):
+    site = Site(tmp_path, FEATURES, FEATURES)
+    site.receive()
+    assert site.receive(to_micromoles(FEATURES)).differing == ()
+
+
+def test_only_an_approval_ends_the_wait(tmp_path):
+    wrong = Site(tmp_path, to_micromoles(FEATURES), to_micromoles(FEATURES))
+    with pytest.raises(TaskFailed, match="values of creatinine differ") as caught:
+        wrong.receive()
+    assert is_fault(caught.value)
+    assert "±" not in f"{caught.value} {caught.value.hint}"
+    with pytest.raises(ConfigError, match=r"creatinine is \d\d.* ± .* expects 1"):
+        wrong.store.approve(accept=False)
+
+    corrected = Site(tmp_path, FEATURES)
+    compare_exactly(corrected.store, corrected.check.task, NO_CONTROL)
+    with pytest.raises(TaskFailed):
+        corrected.receive()
+    corrected.store.approve(accept=False)
+    assert corrected.receive().decision == "corrected"
+
+
+@pytest.mark.parametrize("features", [FEATURES, to_micromoles(FEATURES)])
+def test_decision_follows_the_administrator_and_not_the_records(tmp_path, features):
+    site = Site(tmp_path, features, to_micromoles(FEATURES))
+    with pytest.raises(TaskFailed):
+        site.receive()
+    site.store.approve(accept=True)
+    assert site.receive().decision == "accepted"
+
+
+def test_site_without_any_budget_reports_against_a_kept_scale(tmp_path):
+    site = Site(tmp_path, to_micromoles(FEATURES), waits=False, may_release=True)
+    assert site.receive().differing == ("creatinine",)
+
+
+def test_simulation_names_the_site_also_if_it_keeps_the_scale():
+    tasks = {site: build(*draw(200, index)) for index, site in enumerate(["north", "south", "east"])}
+    first = foedus.simulate(tasks, **PLAIN)
+    assert not [notice for notice in first.notices if notice.code.startswith("columns_")]
+    west = build(to_micromoles(FEATURES[:200]), LABELS[:200])
+    later = foedus.simulate(tasks | {"west": west}, model=first.model, **PLAIN)
+    assert [one.code for one in later.notices if "creatinine" in one.text] == ["columns_differ_west"]
+    assert "creatinine" in describe_mismatches(west, first.model, held_out=True)[0]
+
+
+def test_extra_column_gives_the_layers_error():
+    wider = build(np.column_stack([FEATURES, FEATURES[:, 0]]), LABELS)
+    with pytest.raises(ConfigError, match=r"expects 6 columns .* \(1, 7\)"):
+        foedus.simulate({"north": build(FEATURES, LABELS), "west": wider}, **PLAIN)
+
+
+def make_series(values, **options):
+    return foedus.TorchTask(
+        name="stays",
+        model=lambda: nn.Sequential(foedus.Standardize(values.shape[-1], **options), nn.Linear(values.shape[-1], 1)),
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        train_data=lambda: TensorDataset(values),
+    )
+
+
+def draw_stays(padding):
+    values = torch.tensor([7.4, 37.0]) + torch.tensor([0.07, 0.7]) * torch.randn(200, 24, 2)
+    return values.where((torch.arange(24) < torch.randint(6, 25, (200, 1)))[..., None], padding)
+
+
+def test_zero_padding_is_noticed_unless_it_is_declared():
+    stays = draw_stays(0.0)
+    for padded in (stays, stays.flip(1), stays[..., :1], stays[:, torch.randperm(24)]):
+        assert "pad with NaN" in describe_padding(make_series(padded)).questions[0]
+    for value in (0, math.nan):
+        assert not describe_padding(make_series(stays, padding_value=value)).questions
+    notices = foedus.simulate(make_series(stays), sites=2, **PLAIN).notices
+    assert "zero_padding" in [notice.code for notice in notices]
+
+
+def test_counts_tables_and_nan_are_not_padding():
+    counts = torch.poisson(torch.full((200, 48, 2), 0.4))
+    for values in (counts, counts[..., :1], counts[:, 0], draw_stays(math.nan)):
+        assert not describe_padding(make_series(values)).questions
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize("keys", [PLAIN, {"rounds": 3, "privacy": {"target_epsilon": 8}}], ids=["plain", "private"])
+def test_declared_padding_does_not_count(keys):
+    model = foedus.simulate(make_series(draw_stays(0.0), padding_value=0), sites=2, **keys).model
+    centres, scales = model.scale.reshape(-1, 2).T
+    assert centres == pytest.approx([7.4, 37], rel=0.02)
+    assert (scales < [0.3, 2]).all()
+
+
+@pytest.mark.slow
+def test_exported_model_names_its_columns(tmp_path):
+    onnx = pytest.importorskip("onnx")
+    task = build(FEATURES, LABELS)
+    task = replace(task, model=lambda: nn.Sequential(foedus.Standardize(COLUMNS, padding_value=0), nn.Linear(6, 2)))
+    folder = foedus.export_model(task.initial(0), tmp_path / "out", task, onnx=True)
+    metadata = {one.key: one.value for one in onnx.load(folder / "model.onnx").metadata_props}
+    assert json.loads(metadata["foedus.columns"]) == COLUMNS
+    assert "| 1 | creatinine |" in (folder / "README.md").read_text()

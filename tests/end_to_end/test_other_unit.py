@@ -1,0 +1,125 @@
+"""One of four strict sites exports creatinine in µmol/L. The sites are real processes with a budget for one study."""
+
+import time
+
+import laboratory_task
+import pytest
+import torch
+from click.testing import CliRunner
+from foedus.cli import root
+from foedus.client_sdk.analytics.consent import select_profile
+from foedus.client_sdk.storage.columns import ColumnStore
+from foedus.client_sdk.studies.decisions import approve_study
+from foedus.models.modelfile import ModelFile
+from foedus.simulations.local import LocalFederation
+from laboratory_task import SITES, build, draw, export, to_micromoles
+from reviewed_sites import find_study, list_charges
+from sklearn.metrics import roc_auc_score
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+
+PLAN = {"name": "risk", "task": "risk", "protection": "auto", "aggregator": {"name": "robust"}}
+PRIVATE = PLAN | {"rounds": 6, "privacy": {"target_epsilon": 8.0}}
+
+
+def until(condition, seconds=400):
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.3)
+    return result
+
+
+def start(federation, *, strict):
+    federation.start_server()
+    homes = {}
+    for site in SITES:
+        path = federation.folder / f"{site}.npz"
+        export(path, site, *[to_micromoles] * (site == "west"))
+        entry, policy = f"{laboratory_task.__file__}:make", {"approve_studies": strict}
+        homes[site] = home = federation.add_site(site, entry, {"path": str(path)}, policy=policy)
+        if strict:
+            home.policy.write_text(home.policy.read_text() + "\n[datasets.risk]\nmax_epsilon = 8.0\n")
+            select_profile(home, "secure")
+    federation.sign_roster()
+    for site in SITES:
+        federation.start_site(site)
+    until(lambda: sum(site.connected for site in federation.client.sites()) == len(SITES))
+    return homes
+
+
+def approve(home, run, *options):
+    words = ["site", "studies", "approve", run, "--digest", find_study(home, run).sha256, "--accept-exposure"]
+    return CliRunner().invoke(root, [*words, *options, "--home", str(home.path)])
+
+
+def wait_for_proposal(home, run):
+    until(lambda: find_study(home, run).state == "waiting")
+
+
+def test_study_waits_until_the_unit_is_corrected(tmp_path):
+    with LocalFederation(tmp_path) as federation:
+        homes, task = start(federation, strict=True), build(*draw(100, 0))
+        client = federation.client
+        run = client.submit(PRIVATE, task).id
+        for home in homes.values():
+            wait_for_proposal(home, run)
+            approve_study(home, run, find_study(home, run).sha256, accept_exposure=True)
+
+        reason = until(lambda: "differ grossly" in (text := client.status(run).reason) and text)
+        print(reason)
+        assert "west (" in reason
+        assert "creatinine" in reason
+        assert "±" not in reason
+        refused = approve(homes["west"], run)
+        print(refused.output)
+        assert refused.exit_code != 0
+        assert "creatinine is 9" in refused.output or "creatinine is 10" in refused.output
+        for site, home in homes.items():
+            trained = [one.use.round for one in list_charges(home, run) if one.use.purpose == "training"]
+            assert trained == [1] or (trained == [1, 2] and site != "west")
+
+        export(tmp_path / "west.npz", "west")
+        approved = approve(homes["west"], run)
+        assert approved.exit_code == 0, approved.output
+        until(lambda: client.status(run).ended, 700)
+        shown = client.show(run)
+        print(shown.verdict, shown.notices)
+        assert (shown.state, shown.verdict.status) == ("finished", "improved")
+        assert not shown.verdict.missing_sites
+        assert not [notice for notice in shown.notices if notice.code.startswith(("columns_", "run_short"))]
+        for home in homes.values():
+            charges = list_charges(home, run)
+            assert [one.use.round for one in charges if one.use.purpose == "training"] == [1, 2, 3, 4, 5, 6]
+            assert max(one.epsilon for one in charges) <= 8
+        client.fetch(run, "last", tmp_path / "model.safetensors")
+    features, labels = draw(5000, 99)
+    module = task.load_module(ModelFile.open(tmp_path / "model.safetensors").read())
+    risks = module(torch.tensor(features)).softmax(1)[:, 1].detach()
+    assert roc_auc_score(labels, risks) > 0.8
+    assert float(risks.mean()) == pytest.approx(labels.mean(), abs=0.1)
+
+
+def test_runs_without_approvals_name_the_site_and_a_later_approval_is_refused(tmp_path):
+    plan = {"name": "risk", "task": "risk", "rounds": 3, "protection": "auto", "training": {"steps": 10}}
+    with LocalFederation(tmp_path) as federation:
+        homes, model = start(federation, strict=False), tmp_path / "model.safetensors"
+        client = federation.client
+        for initial in (build(*draw(100, 0)), model):  # the second study keeps the scale
+            run = client.wait(client.submit(plan, initial))
+            (notice,) = (notice for notice in run.notices if notice.code.startswith("columns_"))
+            assert (run.state, notice.code, notice.level) == ("finished", "columns_differ_west", "warning")
+            assert "creatinine" in notice.text
+            assert "±" not in notice.text
+            client.fetch(run, "last", model)
+        assert "columns_differ" in federation.log("west")
+        assert ModelFile.open(model).read_scale()[2] < 2  # west has not shifted the centre of creatinine
+
+        west = homes["west"]
+        west.policy.write_text(west.policy.read_text().replace("approve_studies = false", "approve_studies = true"))
+        third = client.submit(plan, model).id
+        wait_for_proposal(west, third)
+        until(lambda: ColumnStore(west, third).read().scale)
+        assert "--accept-columns" in approve(west, third).output
+        assert approve(west, third, "--accept-columns").exit_code == 0
+        assert client.wait(third).state == "finished"
