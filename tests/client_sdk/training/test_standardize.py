@@ -130,4 +130,4 @@ def test_pickle_without_the_newer_attributes_loads():
     layer = foedus.Standardize(1).fit([[1.5], [2.5], [3.5]])
     expected = layer(torch.ones(1))
     del layer.names, layer.padding_value
-    assert pickle.loads(pickle.dumps(layer))(torch.ones(1)) == expected
+    assert pickle.loads(pickle.dumps(layer))(torch.ones(1)) == expected  # noqa: S301
