@@ -34,6 +34,7 @@ from ..server.api.inputs import PlanSource, load_plan
 from ..server.rounds.pausing import was_paused
 from ..server.storage.records import RunState
 from .class_names import add_labels, agree_on_labels
+from .columns import report_mismatches, report_padding
 from .doubts import report_doubts
 from .engines import (
     Runtime,
@@ -175,7 +176,7 @@ def run(
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
         labels, label_notices = agree_on_labels(admitted, initial.layout.labels)
-        row_notices = report_equal_rows(plan, admitted)
+        row_notices = report_equal_rows(plan, admitted) + report_padding(admitted)
         log_warnings(row_notices)
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
@@ -195,7 +196,8 @@ def run(
             history = _run_in_process(plan, admitted, plain, runtime, fleet, vectorised)
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
-    notices = [*history.notices, *row_notices]
+    with use_parameters(plan.training.parameters), use_labels(labels), use_form(initial.layout):
+        notices = [*report_mismatches(admitted, history.model), *history.notices, *row_notices]
     if runtime is not Runtime.LOCAL_FEDERATION:
         log_warnings(label_notices)
         notices += label_notices

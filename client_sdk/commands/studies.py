@@ -85,20 +85,30 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
 @click.option("--epsilon", type=float, help="The ε that the whole study may spend; by default, what it asks for.")
 @click.option("--digest", help="Skip the confirmation prompt, if the study still has this digest from 'show'.")
 @click.option("--accept-exposure", is_flag=True, help="With --digest, accept the exposure that 'show' states.")
+@click.option("--accept-columns", is_flag=True, help="Accept columns that differ grossly from the model's scale.")
 @home_option
 @json_option
 def approve(
-    study: str, epsilon: float | None, digest: str | None, accept_exposure: bool, home: Path, as_json: bool
+    study: str,
+    epsilon: float | None,
+    digest: str | None,
+    accept_exposure: bool,
+    accept_columns: bool,
+    home: Path,
+    as_json: bool,
 ) -> None:
     """Approve a study's plan, its code and a share of the budget.
 
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
     Before a run spends a budget, this tries the task's loss on real examples again.
     """
+    from ..review.data_survey import compare_again
     from ..studies.decisions import approve_study, choose_epsilon
     from ..studies.display import format_decision, format_epsilon
 
     site_home, found = _find(home, study)
+    with divert_output():
+        compare_again(site_home, found.id, found.task)
     if found.max_epsilon is not None and found.task:
         known = found.questions
         _try_examples(site_home, found.task)
@@ -116,7 +126,9 @@ def approve(
         click.confirm(question, abort=True, err=True)
         digest = found.sha256
         accept_exposure = bool(found.exposures)
-    decision = approve_study(site_home, found.id, digest, epsilon, accept_exposure=accept_exposure)
+    decision = approve_study(
+        site_home, found.id, digest, epsilon, accept_exposure=accept_exposure, accept_columns=accept_columns
+    )
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
 

@@ -27,7 +27,9 @@ from ..ledger.entries import Charge
 from ..ledger.ledger import Ledger, open_ledger
 from ..ledger.paid_records import Records, read_records, write_records
 from ..policy import Policy, check_code, check_hours
+from ..rounds.columns import compare_exactly
 from ..rounds.task_calls import FingerprintSplit
+from ..storage.columns import ColumnStore
 from ..surveys import SurveyStore, needs_survey
 from ..task_source import code_sha256
 
@@ -62,6 +64,15 @@ def try_again(home: SiteHome, name: str, trial: Call[str]) -> None:
         if task is not None:
             _try_examples(home, policy, task, trial)
             _note_keys(home, policy, task, NO_CONTROL)
+
+
+def compare_again(home: SiteHome, run: str, name: str) -> None:
+    """Compare the columns with a run's scale, if the site knows one, before the administrator approves the run."""
+    store = ColumnStore(home, run)
+    if store.read().scale:
+        with suppress(ConfigError), open_task(home, load_policy(home), name) as task:
+            if task is not None:
+                compare_exactly(store, task, NO_CONTROL)
 
 
 def read_keys(home: SiteHome, policy: Policy, task: SiteTask, control: Control = NO_CONTROL) -> Records | None:

@@ -165,7 +165,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             calibrated_rounds=run.announced_rounds,
             labels_json=format_names(fed.studies.find_labels(run.id)),
             base_state=fed.studies.find_base_state(run.id),
-            scale=_read_kept_scale(fed, run),
+            scale=_read_scale(fed, run.initial_sha256) or _read_scale(fed, model_sha256),
             best_numbering=_find_best_numbering(fed, run),
         )
 
@@ -185,12 +185,12 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             _send(fed, session, run.id, sha256, partial(build, session))
 
 
-def _read_kept_scale(fed: Federation, run: Run) -> tuple[float, ...]:
-    """Return the scale that a run keeps, with which an administrator compares the site's columns before approving."""
-    with suppress(FoedusError):  # the run reports a missing model itself
-        initial = fed.model_file(run.initial_sha256)
-        if not initial.layout.needs_scale:
-            return tuple(initial.read_scale().tolist())
+def _read_scale(fed: Federation, model_sha256: str) -> tuple[float, ...]:
+    """Return a model's scale, if any. An administrator compares the site's columns with it before approving."""
+    with suppress(FoedusError):  # the model may be encrypted, and the run reports a missing one itself
+        model = fed.model_file(model_sha256)
+        if not model.layout.needs_scale:
+            return tuple(model.read_scale().tolist())
     return ()
 
 
