@@ -19,6 +19,7 @@ REUSED_BLOCK_BYTES = 32 << 20  # larger allocations are mapped one by one; glibc
 SPARE_BYTES = 32 << 20  # free memory that the heap may keep for reuse
 BUSY_SPARE_BYTES = 512 << 20  # the same during ``keep_freed_memory``
 YOUNG_OBJECTS = 10_000  # net allocations between garbage collections
+_FROZEN_AT_START = 1000  # Python 3.12 freezes a few hundred objects of its own
 
 # cuBLAS, cuDNN and the driver allocate outside PyTorch's allocator, and raise a plain RuntimeError.
 _OUT_OF_MEMORY = re.compile(
@@ -103,6 +104,20 @@ def trim_large_heap() -> None:
         if statistics().free_bytes <= SPARE_BYTES:
             return
     trim_heap()
+
+
+@contextmanager
+def collect_new_garbage() -> Iterator[None]:
+    """Free the reference cycles that a block creates, without visiting the older objects, such as PyTorch's modules."""
+    was_frozen = gc.get_freeze_count() > _FROZEN_AT_START  # by the program, which must not be undone
+    if not was_frozen:
+        gc.freeze()
+    try:
+        yield
+        gc.collect()
+    finally:
+        if not was_frozen:
+            gc.unfreeze()
 
 
 def tune_collector() -> None:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ...algorithms.private_training.selection import select_private_training
 from ...core.logs import log_event
-from ...core.memory import trim_heap
+from ...core.memory import collect_new_garbage, trim_heap
 from ...errors import CannotLearn, ConfigError, TaskFailed
 from ...models.base_state import get_run_head
 from ...privacy.events import PoissonSampledGaussian
@@ -137,7 +137,7 @@ class Rehearsals:
             gc.collect()  # hooks keep the round's model alive in reference cycles
         had_stepped = self._has_stepped.get(key)
         try:
-            with collect_doubts() as doubts:
+            with collect_new_garbage(), collect_doubts() as doubts:  # its model must not stay beside the round's
                 has_stepped = perform()
         except CannotLearn as error:
             if log.hasHandlers():  # a script that calls simulate() gets the error itself
@@ -145,7 +145,6 @@ class Rehearsals:
             if had_stepped is None:
                 raise
             raise TaskFailed(f"the site can no longer train. {error}", hint=error.hint) from error.__cause__
-        gc.collect()  # the rehearsal's model must not stay beside the round's
         trim_heap()
         if had_stepped and not has_stepped:
             raise TaskFailed(

@@ -7,6 +7,7 @@ in a script.
 from __future__ import annotations
 
 import faulthandler
+import gc
 import logging
 import os
 import signal
@@ -75,6 +76,8 @@ class Host:
             if isinstance(call, LoadTask):
                 with use_data_rules(rules):  # a task may split its data on import
                     self._task = call.load()
+                gc.collect()
+                gc.freeze()  # a worker loads one task, so later collections need not visit it or its libraries
             with use_labels(tuple(message["labels"])), use_base_state(message["base_state"]), use_data_rules(rules):
                 return {"result": encode_result(call, call.perform(self._task, self._control))}
         except Interrupted:
