@@ -21,14 +21,18 @@ Floats = npt.NDArray[np.float64]
 LOG_TWO_PI = math.log(2 * math.pi)
 MIN_INTEGRABLE_NOISE = 0.05  # below this, the integration grid exhausts memory, and there is no useful privacy anyway
 MAX_MOMENTS = 256  # higher orders use only the bound that needs no moments
+NEGLIGIBLE_NATS = 100  # terms this far below the largest cannot change a sum in double precision
 
 
 def log_sum_exp(log_K: Floats) -> float:
     """Return ln Σ e^x."""
-    largest = float(np.max(log_K))
-    return largest if math.isinf(largest) else largest + math.log(float(np.sum(np.exp(log_K - largest))))
+    largest = float(log_K.max())
+    if not math.isfinite(largest):
+        return largest
+    return largest + math.log(float(np.exp(log_K[log_K >= largest - NEGLIGIBLE_NATS] - largest).sum()))
 
 
+@lru_cache(maxsize=1024)
 def log_binomials(n: int) -> Floats:
     """Return ln C(n, k) for k from 0 to n."""
     log_factorial_K = np.concatenate(([0.0], np.cumsum(np.log(np.arange(1, n + 1, dtype=np.float64)))))
