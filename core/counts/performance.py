@@ -17,7 +17,7 @@ from .intervals import Interval, average_intervals, estimate_rate
 from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
 from .predictions import tabulate_matrix
 from .ranks import Floats, compute_sketch_auc
-from .risks import estimate_excess_loss, estimate_rate_ratio, estimate_slope
+from .risks import compare_rates, estimate_excess_loss, estimate_rate_ratio, estimate_slope
 
 TP, FP, FN, TN = range(4)
 
@@ -35,10 +35,14 @@ class Performance:
         deviation_K: The standard deviation of each counter's noise.
         num_examples: The number of examples, or 0 to count the predictions. An example's pixels or tokens are not
             independent, so the intervals rest on this number.
+        tolerance: The error that an AUC from exact counts may have.
     """
 
-    def __init__(self, layout: CountLayout, values_K: Floats, deviation_K: Floats, num_examples: float) -> None:
+    def __init__(
+        self, layout: CountLayout, values_K: Floats, deviation_K: Floats, num_examples: float, tolerance: float = 0.0
+    ) -> None:
         self.layout, self.values_K, self.deviation_K = layout, values_K, deviation_K
+        self._tolerance = tolerance
         self._sections = layout.split(values_K)[0]
         num_predictions = max(1.0, _count_predictions(layout, self._sections["table"]))
         self.num_examples = num_examples or num_predictions
@@ -75,7 +79,16 @@ class Performance:
         if self.layout.noisy:
             return {index: estimate_auc(fit) for index, fit in self._fits.items()}
         pairs = zip(self._fits.items(), self._sections.get("ranks", ()), strict=True)
-        return {index: estimate_auc(fit, compute_sketch_auc(sketch)) for (index, fit), sketch in pairs}
+        return {index: estimate_auc(fit, compute_sketch_auc(one, self._tolerance)) for (index, fit), one in pairs}
+
+    @cached_property
+    def risk_curves(self) -> list[Curve]:
+        """The finest histogram of each class, if the scores may be the log-odds of probabilities."""
+        if self.layout.noisy:
+            return [curve.trim() for curve in self.curves.values()]
+        if self.layout.calibration:  # otherwise the scores may be margins
+            return [Curve.read_fine(self._scale * sketch) for sketch in self._sections.get("ranks", ())]
+        return []
 
     def estimate_class(self, metric: str, index: int) -> Interval | None:
         """Return a metric of one class, or None if it is undefined."""
@@ -115,7 +128,12 @@ class Performance:
             return None
         return estimate_rate(*self.table_C4[:, [TP, FN]].sum(axis=0), *self.noise_C4[:, [TP, FN]].sum(axis=0))
 
-    def list_classes(self) -> list[dict[str, Any]]:
+    def estimate_majority(self) -> float:
+        """Return the share of the largest class, which is the accuracy of the best constant prediction."""
+        true_C = self.table_C4[:, TP] + self.table_C4[:, FN]
+        return float(np.clip(true_C.max() / max(1.0, true_C.sum()), 0, 1))
+
+    def list_classes(self, *, with_thresholds: bool = True) -> list[dict[str, Any]]:
         """Return the row of each class, or of the most frequent ones if there are very many."""
         names = {"sensitivity": "recall"} | {name: name for name in ("specificity", "precision", "dice", "auc")}
         counts_C = self.table_C4[:, TP] + self.table_C4[:, FN]
@@ -126,8 +144,10 @@ class Performance:
             for name, metric in names.items():
                 if metric in self.layout.metrics and (found := self.estimate_class(metric, index)):
                     row[name] = found.to_json()
-            if index in self._fits:
+            if with_thresholds and index in self._fits:
                 row["thresholds"] = list_thresholds(self._fits[index])
+            if len(self.risk_curves) > 1:
+                row["rates"] = compare_rates(self.risk_curves[index], len(self.risk_curves))
             rows.append(row)
         return rows
 
@@ -151,18 +171,14 @@ class Performance:
         """Return the "excess_loss" and, with two classes, the "rate_ratio" and "slope", as far as they are known."""
         if self.layout.is_multilabel and self.layout.num_classes > 1:
             return {}
-        curves = []
-        if self.layout.noisy:
-            curves = [curve.trim() for curve in self.curves.values()]
-        elif self.layout.calibration:  # otherwise the scores may be margins
-            curves = [Curve.read_fine(self._scale * sketch) for sketch in self._sections.get("ranks", ())]
+        curves = self.risk_curves
         found = {"excess_loss": estimate_excess_loss(curves)}
         if len(curves) == 1:
             found |= {"rate_ratio": estimate_rate_ratio(curves[0]), "slope": estimate_slope(curves[0])}
         return {name: interval.to_json() for name, interval in found.items() if interval}
 
-    def to_json(self, metrics: Mapping[str, float], *, is_detailed: bool) -> dict[str, Any]:
-        """Return the intervals of the pooled ``metrics`` and, if ``is_detailed``, the classes and the calibration."""
+    def to_json(self, metrics: Mapping[str, float], *, with_thresholds: bool) -> dict[str, Any]:
+        """Return the intervals of the pooled ``metrics``, the classes and the calibration."""
         intervals = {}
         if accuracy := self.estimate_accuracy():
             intervals["accuracy"] = accuracy.to_json()
@@ -171,11 +187,13 @@ class Performance:
                 # A macro average counts an undefined rate as 0, which the interval must allow for.
                 low = max(0.0, found.low - max(0.0, found.value - value))
                 intervals[name] = Interval(value, min(low, value), max(found.high, value)).to_json()
-        result: dict[str, Any] = {"kind": self.layout.kind, "metrics": intervals}
-        if is_detailed:
-            result |= {"classes": self.list_classes(), "calibration": self.list_calibration()}
-            result["risks"] = self.assess_risks()
-        return result
+        return {
+            "kind": self.layout.kind,
+            "metrics": intervals,
+            "classes": self.list_classes(with_thresholds=with_thresholds),
+            "calibration": self.list_calibration(),
+            "risks": self.assess_risks(),
+        }
 
 
 def list_present(layout: CountLayout, table: Floats, deviation: Floats) -> list[int]:

@@ -93,14 +93,16 @@ def list_sketch_edges(width: int) -> Floats:
     return np.sinh(np.sinh((np.arange(width) / width - 0.5) * 2 * _RANGE))
 
 
-def compute_sketch_auc(sketch_2RW: Floats) -> float:
-    """Return the ROC AUC of a sum of sketches, or NaN if a class is absent."""
+def compute_sketch_auc(sketch_2RW: Floats, tolerance: float = 0.0) -> float:
+    """Return the ROC AUC of a sum of sketches, or NaN if a class is absent. An error of ``tolerance`` saves time."""
     counts_2B, width = sketch_2RW[:, 0], sketch_2RW.shape[2]
     pairs = counts_2B[0].sum() * counts_2B[1].sum()
     if pairs <= 0:
         return math.nan
     order, bins_B = _sum_order(counts_2B), np.arange(width)
     for level in range(_LEVELS):
+        if counts_2B[0] @ counts_2B[1] <= 2 * tolerance * pairs:
+            break
         mixed_B = counts_2B[0] * counts_2B[1] > _NEGLIGIBLE * pairs
         parts_BF = (bins_B[mixed_B, None] << _PART_BITS) + np.arange(1 << _PART_BITS)
         rows = _list_rows(level)

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from statistics import NormalDist
+from typing import Any
 
 import numpy as np
 
@@ -19,6 +21,10 @@ _MIN_CASES = 10  # of each class; with fewer, the slope is far from normally dis
 _RIDGE = 1e-6
 _MAX_SLOPE_ERROR = 5.0
 _HIDDEN_ERROR = 0.25  # relative to the slope; where noise hides the bins, theirs may differ by half
+# Factors between a mean risk and the observed rate. A rate is wrong if the estimate exceeds the second, and its whole
+# interval the first. It is close if its interval lies within the third.
+_TOLERATED, _LARGE, _GROSS = 1.25, 1.5, 2.0
+_FALSE_ALARM_RISK = 0.01  # of all comparisons together
 
 
 def estimate_rate_ratio(curve: Curve) -> Interval | None:
@@ -38,6 +44,35 @@ def estimate_rate_ratio(curve: Curve) -> Interval | None:
     product = (predicted**2 - Z**2 * (variances_2B.sum(axis=0) @ risks_B**2 + binning)) / square
     radius = math.sqrt(max(0.0, centre**2 - product))
     return Interval(predicted / observed, max(0.0, centre - radius), centre + radius)
+
+
+def compare_rates(curve: Curve, num_comparisons: int) -> dict[str, Any]:
+    """Return the "predicted" and the "observed" rate, and the "finding": "wrong", "close" or "unclear".
+
+    Unlike an interval of their ratio, this also works where one of them is near 0, as at a site with few cases.
+    """
+    predicted_2B = np.tile(to_probability(curve.limits_B2.mean(axis=1)), (2, 1))
+    observed_2B = np.zeros_like(predicted_2B) + np.array([[0.0], [1.0]])
+    predicted, observed = (max(0.0, float((one * curve.counts_2B).sum())) for one in (predicted_2B, observed_2B))
+    binning = _measure_binning(curve, curve.counts_2B.sum(axis=0) * np.diff(to_probability(curve.limits_B2))[:, 0])
+
+    def measure_excesses(factor: float) -> list[float]:
+        """Return by how many standard errors each count exceeds ``factor`` times the other."""
+        excesses = []
+        for weights_2B in (predicted_2B - factor * observed_2B, observed_2B - factor * predicted_2B):
+            noise = curve.noise_2 @ (weights_2B**2).sum(axis=1)
+            variance = factor * max(predicted, observed, 1.0) + noise + binning
+            excesses.append(float((weights_2B * curve.counts_2B).sum() / math.sqrt(variance)))
+        return excesses
+
+    finding = "unclear"
+    if min(measure_excesses(1 / _GROSS)) > Z:
+        finding = "close"
+    limit = NormalDist().inv_cdf(1 - _FALSE_ALARM_RISK / num_comparisons)
+    if max(measure_excesses(_TOLERATED)) > limit and max(measure_excesses(_LARGE)) > 0:
+        finding = "wrong"
+    count = max(1.0, float(curve.counts_2B.sum()), predicted, observed)
+    return {"predicted": predicted / count, "observed": observed / count, "finding": finding}
 
 
 def estimate_slope(curve: Curve) -> Interval | None:

@@ -77,12 +77,11 @@ def _compare_accuracy(pooled: Performance, sites: Collection[Performance]) -> It
     accuracy, count = pooled.estimate_accuracy(), _count_true(pooled).sum()
     if accuracy is None or count < 1:
         return
-    majority = min(1.0, _count_true(pooled).max() / count)
     by_chance = 0.0
     for site in sites:
         true_C = np.maximum(_count_true(site), 0)
         by_chance += true_C @ site.table_C4[:, [TP, FP]].sum(axis=1) / max(1.0, true_C.sum())
-    yield Skill("accuracy", accuracy, float(majority), float(by_chance / count))
+    yield Skill("accuracy", accuracy, pooled.estimate_majority(), float(by_chance / count))
 
 
 def _shuffle_auc(pooled: Performance, sites: Collection[Performance], index: int) -> float:

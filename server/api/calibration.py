@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from ...core.site_names import format_sites
 from .gain import Json
-from .skill import format_interval, get_performance, has_excess_loss
+from .skill import format_interval, get_performance, has_excess_loss, name_class
 
 # Factors by which the rate ratio and the slope differ from 1.
 NEGLIGIBLE = 1.1
@@ -19,15 +20,45 @@ def judge_calibration(round: Json) -> tuple[bool | None, list[str]]:
     figures = [f"{label} {format_interval(one)}" for label, one in known.items()]
     if has_excess_loss(round):
         figures.append(f"log loss {format_interval(risks['excess_loss'])} above that of a constant")
+    wrong = [row for row in get_performance(round).get("classes", ()) if row.get("rates", {}).get("finding") == "wrong"]
+    if wrong:
+        worst = max(wrong, key=lambda row: _measure_gap(row["rates"]))
+        figures.append(f"{_format_rates(worst['rates'])} for {name_class(round, worst['index'])}")
     listed = ", ".join(figures)
-    if has_excess_loss(round) or any(map(_is_off, known.values())):
+    if wrong or has_excess_loss(round) or any(map(_is_off, known.values())):
         fix = "Before using them as risks, recalibrate with 'foedus site adapt'."
         return False, [f"Its probabilities are miscalibrated: {listed}.", fix]
     if sum(map(_is_close, known.values())) == len(_NAMES):
+        if list_sites(round, "wrong"):
+            return None, [f"Only over all sites together are its probabilities calibrated: {listed}."]
         return True, [f"Its probabilities are calibrated: {listed}."]
     if known:
         return None, [f"Its calibration is uncertain: {listed}."]
     return None, []
+
+
+def list_sites(round: Json, finding: str) -> tuple[str, ...]:
+    """Return the sites at which the mean risk is "wrong", "close" or "unclear"."""
+    rates = get_performance(round).get("site_rates", {})
+    return tuple(sorted(site for site, one in rates.items() if one["finding"] == finding))
+
+
+def describe_miscalibrated_sites(round: Json) -> list[str]:
+    """Return a sentence about the sites at which the mean risk is wrong, unless the pooled figures say it all."""
+    sites = list_sites(round, "wrong")
+    rates = get_performance(round).get("site_rates", {})
+    if not sites or (len(sites) == len(rates) and judge_calibration(round)[0] is False):
+        return []
+    worst = _format_rates(max((rates[site] for site in sites), key=_measure_gap))
+    return [f"The model is miscalibrated at {format_sites(sites)}: {worst}{' at worst' * (len(sites) > 1)}."]
+
+
+def _measure_gap(rates: Json) -> float:
+    return float(abs(rates["predicted"] - rates["observed"]))
+
+
+def _format_rates(rates: Json) -> str:
+    return "mean risk {predicted:.2g} against an observed rate of {observed:.2g}".format(**rates)
 
 
 def _is_off(factor: Json) -> bool:

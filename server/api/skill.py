@@ -51,7 +51,7 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
     """Return whether a round's model is better than a constant predictor, and a sentence that says so."""
     skill = get_performance(round).get("skill")
     if skill is None:
-        return "unknown", "Its metrics allow no comparison with a constant predictor."
+        return "unknown", ""
     finding, rival = _judge(skill), "a constant predictor"
     figures = f"{skill['metric']} {format_interval(skill)} against {skill['constant']:.2f}"
     if skill["metric"] == "dice":
@@ -62,7 +62,7 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
     if skill["metric"] == "clipped_r2":
         figures += " for each site's mean"
     unranked = [
-        _name_class(round, row["index"]) for row in get_performance(round).get("classes", ()) if "auc" not in row
+        name_class(round, row["index"]) for row in get_performance(round).get("classes", ()) if "auc" not in row
     ]
     if unranked and skill["metric"] == "auc":
         figures += f", without {_join(unranked)} (too few examples)"
@@ -103,25 +103,25 @@ def _judge(skill: Json) -> Finding:
     return "unclear"
 
 
-def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
-    """Return the names of the classes that a round's model mostly misses, and sentences about them."""
+def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str], bool]:
+    """Return the classes that a round's model mostly misses, sentences about them, and whether there may be more."""
     performance = get_performance(round)
     rows = [row for row in performance.get("classes", ()) if "sensitivity" in row]
     is_binary = performance.get("kind") == "binary" and bool(rows)
     if is_binary and _only_needs_threshold(rows[0]):
-        return (), _suggest_threshold(rows[0]) or ["One class is rare, so choose a threshold other than 0.5."]
+        return (), _suggest_threshold(rows[0]) or ["One class is rare, so choose a threshold other than 0.5."], False
     sentences = []
     if performance.get("kind") == "multilabel":
         rare = [row for row in rows if _only_needs_threshold(row) and row["sensitivity"]["value"] < MOSTLY]
         rows = [row for row in rows if row not in rare]
         if rare:
             sentences.append(
-                f"Use a threshold below 0.5 for {_join([_name_class(round, row['index']) for row in rare])}."
+                f"Use a threshold below 0.5 for {_join([name_class(round, row['index']) for row in rare])}."
             )
     rates = {row["index"]: row["sensitivity"] for row in rows}
     if is_binary and "specificity" in rows[0]:
         rates[0] = rows[0]["specificity"]
-    low = {_name_class(round, index): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
+    low = {name_class(round, index): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
     missed = sorted((name for name in low if low[name]["high"] < _MAX_MISSED_HIGH), key=lambda name: low[name]["high"])
     if certain := [name for name in missed if low[name]["high"] < MOSTLY]:
         sentences.append(f"It mostly misses {_join(certain)}.")
@@ -131,12 +131,14 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
         sentences.append(f"Its sensitivity for {missed[0]} is {format_interval(low[missed[0]])}.")
     if missed and is_binary:
         sentences += _suggest_threshold(rows[0])
-    if unknown := [name for name in low if name not in missed]:
+    wide = [name_class(round, index) for index, rate in rates.items() if rate["low"] < 1 - _MAX_MISSED_HIGH]
+    if unknown := [name for name in dict.fromkeys([*low, *wide]) if name not in missed]:
         sentences.append(f"There are too few examples to tell whether it finds {_join(unknown)}.")
-    return tuple(missed), sentences
+    return tuple(missed), sentences, bool(unknown)
 
 
-def _name_class(round: Json, index: int) -> str:
+def name_class(round: Json, index: int) -> str:
+    """Return a class's name, or else its number."""
     return str(dict(enumerate(round["pooled"].get("labels", ()))).get(index, f"class {index}"))
 
 

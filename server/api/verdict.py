@@ -16,7 +16,7 @@ from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
 from ...plan import AUTO_SCHEDULE, Evaluation
-from .calibration import judge_calibration
+from .calibration import describe_miscalibrated_sites, judge_calibration, list_sites
 from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, map_evaluators, read_estimate
 from .skill import (
     compare_with_constant,
@@ -26,6 +26,7 @@ from .skill import (
     has_excess_loss,
     has_rare_outcome,
 )
+from .unchecked import describe_unchecked
 
 MAIN_THRESHOLD = Threshold(num_errors=2.0, share=0.01)  # for the last model's main metric
 FURTHER_SHARE = 0.1  # any other comparison is a second chance, and needs a larger gain
@@ -33,6 +34,7 @@ FURTHER_RISK = 0.01  # the probability that noise alone passes one of a kind of 
 FURTHER_METRICS = ("accuracy", "auc")  # clipping can make a model overconfident, so that its loss rises while it learns
 DIVERGENCE = Threshold(num_errors=3.0, share=0.5)  # the first loss is less than half of the last
 CHANCE_AUC, WEAK_AUC = 0.5, 0.6
+_COLUMNS_DIFFER = "columns_differ_"  # the code of a notice, followed by the site
 
 # The label and the tone of each status.
 _STYLES = {
@@ -71,6 +73,10 @@ class RunVerdict:
         calibrated: Whether the predicted probabilities match the observed rates, or None if the metrics cannot tell.
         missing_sites: The sites of the run that the figures do not cover.
         failing_sites: The sites at which the model is clearly of no use. Masked metrics cannot show them.
+        miscalibrated_sites: The sites at which the mean risk of a binary classifier is far from the observed rate.
+        mismatched_sites: The sites whose columns differ grossly from the model's scale, as with another unit.
+        unchecked: The checks that were impossible or too imprecise: "last_model" (it was not evaluated), "constant",
+            "calibration", "classes" and "sites".
     """
 
     status: str
@@ -88,6 +94,9 @@ class RunVerdict:
     calibrated: bool | None = None
     missing_sites: tuple[str, ...] = ()
     failing_sites: tuple[str, ...] = ()
+    miscalibrated_sites: tuple[str, ...] = ()
+    mismatched_sites: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
 
     @property
     def usable(self) -> bool:
@@ -104,9 +113,11 @@ class RunVerdict:
     @property
     def _flaw(self) -> str:
         flaws = {
+            "a site's columns differ": self.mismatched_sites,
             "fails at a site": self.failing_sites,
             "misses a class": self.missed_classes,
             "miscalibrated": self.calibrated is False,
+            "miscalibrated at a site": self.miscalibrated_sites,
         }
         return next((text for text, applies in flaws.items() if applies), "")
 
@@ -130,7 +141,13 @@ def decide_verdict(run: Json) -> RunVerdict | None:
         return None
     sites, participation = _describe_sites(run)
     epsilon, privacy = _describe_epsilon(run)
-    return replace(_decide_result(run), sites=sites, participation=participation, epsilon=epsilon, privacy=privacy)
+    verdict = replace(_decide_result(run), sites=sites, participation=participation, epsilon=epsilon, privacy=privacy)
+    mismatches = [notice for notice in run.get("notices", ()) if notice["code"].startswith(_COLUMNS_DIFFER)]
+    return replace(
+        verdict,
+        result=" ".join([*(notice["text"] for notice in mismatches), verdict.result]),
+        mismatched_sites=tuple(sorted(notice["code"].removeprefix(_COLUMNS_DIFFER) for notice in mismatches)),
+    )
 
 
 def read_schedule(plan: Json) -> Evaluation:
@@ -152,12 +169,13 @@ def _list_model_metrics(names: Iterable[str]) -> list[str]:
 def _decide_result(run: Json) -> RunVerdict:
     evaluated = [round for round in run["rounds"] if has_model_metrics(round["evaluation_metrics"])]
     if not evaluated:
-        return RunVerdict(status="no_metrics", result="No model was evaluated, so its quality is unknown.")
+        result = "No model was evaluated, so its quality is unknown."
+        return RunVerdict(status="no_metrics", result=result, unchecked=("last_model",))
     first, last = evaluated[0], evaluated[-1]
     if not run["plan"]["rounds"]:
         return _build(run, first, last, "evaluated", "The submitted model was evaluated")
     baseline = _name_baseline(run, first)
-    if last["number"] >= run["round"]:
+    if _is_last_evaluated(run):
         if _has_improved(run, first, last):
             return _confirm(run, first, last, "improved", _claim_gain(run, first, last))
         if _beats_random_start(run, first, last):
@@ -169,8 +187,15 @@ def _decide_result(run: Json) -> RunVerdict:
     threshold = _correct_threshold(read_schedule(run["plan"]).count(last["number"]))
     if has_gain(run, first, best, run["plan"]["evaluation"]["metric"], threshold):
         claim = f"The last model shows no gain, but that of round {best['number']} is better than {baseline}"
+        if not _is_last_evaluated(run):
+            claim = f"The model of round {best['number']} is better than {baseline}"
         return _confirm(run, first, best, "best_only", claim)
     return _build(run, first, last, *_explain_no_gain(run, first, last))
+
+
+def _is_last_evaluated(run: Json) -> bool:
+    numbers = [round["number"] for round in run["rounds"] if has_model_metrics(round["evaluation_metrics"])]
+    return bool(numbers[-1] >= run["round"])
 
 
 def _claim_gain(run: Json, first: Json, last: Json) -> str:
@@ -282,8 +307,8 @@ def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
         return "noise_only", "The gradients were pure noise, and the model shows no gain"
     if _has_diverged(run, first, last):
         return "diverged", f"The loss has grown far above that of {baseline}"
-    if last["number"] < run["round"]:
-        return "no_metrics", f"The last model was not evaluated. The latest metrics are from round {last['number']}"
+    if not _is_last_evaluated(run):
+        return "no_metrics", f"The latest metrics are from round {last['number']}"
     if first is last:
         return "inconclusive", f"Only {baseline} was evaluated"
     if not find_sign(run["plan"], metric):
@@ -331,18 +356,23 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
     elif status != "improved":
         sentences.append(f"{claim}.")
     finding, comparison = compare_with_constant(later)
-    missed, remarks = describe_missed(later)
+    missed, remarks, _ = describe_missed(later)
     calibrated, calibration = judge_calibration(later)
-    if finding == "no_better":  # recalibrating would not help
-        calibration = []
+    site_calibration = describe_miscalibrated_sites(later)
+    unchecked, limits = describe_unchecked(run, later)
+    if finding == "no_better":  # neither recalibrating nor further checks would help
+        calibration, site_calibration, limits = [], [], []
     has_skill_only = first is later and finding == "better" and status == "improved"
     if finding in ("no_better", "unclear") or has_rare_outcome(later) or has_skill_only:
         sentences = [comparison, *remarks, *calibration, *sentences]
-    elif get_performance(later):
+    else:
         sentences += [comparison, *remarks, *calibration]
     missing = _list_missing_sites(run, later)
     failing = get_performance(later).get("failing_sites", {})
-    sentences = [*_describe_gaps(later, missing, failing), *sentences]
+    sentences = [*_describe_gaps(later, missing, failing), *site_calibration, *sentences, *limits]
+    if not _is_last_evaluated(run):
+        sentences.insert(0, "The last model was not evaluated.")
+        unchecked = ("last_model", *unchecked)
     beats_constant = {"better": True, "no_better": False}.get(finding)
     if beats_constant and has_excess_loss(later):
         beats_constant = None
@@ -359,7 +389,7 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         sentences.append(f"Use 'foedus run fetch {run['id']} best'.")
     return RunVerdict(
         status=status,
-        result=" ".join(sentences),
+        result=" ".join(filter(None, sentences)),
         round=later["number"],
         metrics=metrics,
         baseline=baseline,
@@ -369,12 +399,22 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         calibrated=calibrated,
         missing_sites=missing,
         failing_sites=tuple(failing),
+        miscalibrated_sites=list_sites(later, "wrong"),
+        unchecked=unchecked,
     )
 
 
 def _list_values(run: Json, first: Json, later: Json, names: Collection[str], compared: Collection[str]) -> list[str]:
-    """Format the metrics of ``later``. Those in ``compared`` begin with their first value."""
+    """Format the metrics of ``later``. Those in ``compared`` begin with their first value.
+
+    An untrained model's accuracy is arbitrary, so an accuracy is compared with the majority class if that is known.
+    """
     performance = get_performance(later)
+    intervals = performance.get("metrics", {})
+    remarks = {}
+    if "constant" in intervals.get("accuracy", {}):
+        remarks["accuracy"] = f" against {intervals['accuracy']['constant']:.2f} for the majority class"
+    compared = {*compared} - remarks.keys()
     omitted = {performance.get("skill", {}).get("metric")}.difference(compared)  # the comparison gives it
     if has_rare_outcome(later):
         omitted.add("accuracy")
@@ -383,10 +423,9 @@ def _list_values(run: Json, first: Json, later: Json, names: Collection[str], co
         text = _format_metric(run, later, name)
         if name in compared:
             text = f"{_format_metric(run, first, name)} → {text}"
-        values.append(f"{name} {text}")
-    intervals = performance.get("metrics", {})
+        values.append(f"{name} {text}{remarks.get(name, '')}")
     for name in sorted({"accuracy", "mae"}.intersection(intervals).difference(names, omitted)):
-        values.append(f"{name} {format_interval(intervals[name])}")
+        values.append(f"{name} {format_interval(intervals[name])}{remarks.get(name, '')}")
     return values
 
 

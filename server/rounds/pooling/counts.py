@@ -24,7 +24,7 @@ from ....privacy.evaluation import compute_count_noise, select_layout
 from ...monitoring.notice_sources import pooled as notices
 from ...monitoring.notice_sources.metrics import Report
 from ..sampling import uses_median
-from .performance import assess_counts, assess_sums, limit_auc
+from .performance import AUC_TOLERANCE, assess_counts, assess_sums, limit_auc
 
 _MAX_KEPT_COUNTERS = 5_000_000  # of all sites; beyond that, only their sum is held in memory
 
@@ -68,7 +68,8 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
         total_K += weight * values_K
         squares += weight**2
         if len(sizes) * layout.size <= _MAX_KEPT_COUNTERS:
-            sites[site] = Performance(layout, weight * values_K, weight * deviation_K, weight * sizes[site])
+            own = weight * values_K, weight * deviation_K, weight * sizes[site]
+            sites[site] = Performance(layout, *own, AUC_TOLERANCE)
     if lacking and not _accepts_part(plan, len(lacking), len(sizes)):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
     num_examples = sum(min(sizes[site], plan.aggregator.max_examples) for site in sizes.keys() - lacking)
@@ -162,7 +163,10 @@ def _compute_metrics(
     defined = {name: value for name, value in summary.metrics.items() if math.isfinite(value)}
     errors = estimate_errors(layout, total.values_K, total.deviation_K) if layout.noisy else {}
     details: dict[str, Any] = {"metrics": [prefix + name for name in defined], **summary.tables}
-    details["performance"] = assess_counts(plan, total, sites, defined, is_last=round >= plan.last_round)
+    # The ROC curves of many classes are too large to keep for every round of a long run. No verdict reads them.
+    may_end = round >= plan.last_round or plan.evaluation.target is not None or plan.has_auto_schedule
+    with_thresholds = may_end or layout.num_curves == 1
+    details["performance"] = assess_counts(plan, total, sites, defined, with_thresholds=with_thresholds)
     if errors:
         details["standard_errors"] = {prefix + name: errors[name] for name in defined}
     found = notices.check_counts(plan, layout, summary, errors)

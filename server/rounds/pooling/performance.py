@@ -12,6 +12,7 @@ import numpy as np
 from ....core.counts.intervals import Interval, estimate_mean
 from ....core.counts.performance import Performance
 from ....core.counts.regression import RegressionSums, assess_r2, estimate_regression_errors
+from ....core.counts.risks import compare_rates
 from ....core.counts.skill import Skill, assess_skill
 from ....plan import EvaluationPrivacy, Plan
 from ....privacy.evaluation import compute_total_noise
@@ -22,6 +23,7 @@ Json = Mapping[str, Any]
 
 MAX_SITES = 10  # the largest ones, whose own counts are examined; a site's influence grows with its counts
 MAX_JUDGED_SITES = 50  # each takes a fit of its own curves
+AUC_TOLERANCE = 0.01  # of the checks of single sites, which run in every evaluation
 _FAILING_GAP = 2.0  # from the pooled figure, in half intervals; among several sites, one 95% interval often misses
 _FAILING_SHARE = 0.2  # of the possible gain over a constant; for an AUC, that is 0.6
 _CONFIRMING_MARGIN = 0.65  # without any one site, a gain must remain significant at a one-sided level of 10%
@@ -29,20 +31,31 @@ _CONTRADICTING_MARGIN = 1.5
 
 
 def assess_counts(
-    plan: Plan, pooled: Performance, sites: Mapping[str, Performance], metrics: Mapping[str, float], *, is_last: bool
+    plan: Plan,
+    pooled: Performance,
+    sites: Mapping[str, Performance],
+    metrics: Mapping[str, float],
+    *,
+    with_thresholds: bool,
 ) -> dict[str, Any]:
-    """Return the performance that follows from the counts. ``sites`` is empty if their counts were masked."""
-    is_detailed = is_last or plan.evaluation.target is not None  # a target can make any round the last
-    result = pooled.to_json(metrics, is_detailed=is_detailed)
+    """Return the performance that follows from the counts. ``sites`` is empty if their counts were masked.
+
+    Every evaluation gets all checks, because a run can end after any round, and the counts are not kept.
+    """
+    result = pooled.to_json(metrics, with_thresholds=with_thresholds)
     result |= {"num_examples": pooled.num_examples, "noisy": pooled.layout.noisy}
     if "accuracy" in metrics:
         result["metrics"]["accuracy"] = estimate_mean(metrics["accuracy"], pooled.num_examples, (0, 1)).to_json()
+    if pooled.estimate_accuracy():
+        result["metrics"]["accuracy"]["constant"] = pooled.estimate_majority()
     if skill := assess_skill(pooled, sites.values()):
         result["skill"] = skill.to_json()
-        if is_detailed and uses_median(plan):
+        if uses_median(plan):
             result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
-        if is_detailed and len(sites) <= MAX_JUDGED_SITES:
-            result["failing_sites"] = find_failing(skill, {name: assess_skill(one) for name, one in sites.items()})
+        if 0 < len(sites) <= MAX_JUDGED_SITES:
+            result |= _judge_sites(skill, {name: assess_skill(one) for name, one in sites.items()})
+    if 1 < len(sites) <= MAX_JUDGED_SITES and len(pooled.risk_curves) == 1:
+        result["site_rates"] = {name: compare_rates(one.risk_curves[0], len(sites)) for name, one in sites.items()}
     return result
 
 
@@ -55,7 +68,7 @@ def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> 
         metrics[skill.metric] = skill.estimate.to_json()
         result["skill"] = skill.to_json()
         if len(sites) <= MAX_JUDGED_SITES:
-            result["failing_sites"] = find_failing(skill, {name: assess_r2([one]) for name, one in sites.items()})
+            result |= _judge_sites(skill, {name: assess_r2([one]) for name, one in sites.items()})
         if uses_median(plan) and len(sites) > 1:
             for name in sorted(sites, key=lambda name: -np.abs(sites[name].moments_5).sum())[:MAX_SITES]:
                 if _ends_otherwise(skill, assess_r2([one for one in sites.values() if one is not sites[name]])):
@@ -101,8 +114,15 @@ def add_means(
     known = {"kind": "", "num_examples": max(sizes.values()), "noisy": True, **result.get("performance", {})}
     metrics = intervals | known.get("metrics", {})
     if "accuracy" in intervals:  # the mean has less noise than the table, and may be the task's own
-        metrics["accuracy"] = intervals["accuracy"]
+        metrics["accuracy"] = metrics["accuracy"] | intervals["accuracy"]
     return result | {"performance": known | {"metrics": metrics}}
+
+
+def _judge_sites(skill: Skill, sites: Mapping[str, Skill | None]) -> dict[str, Any]:
+    """Return the sites at which the model fails, and those whose intervals do not rule that out."""
+    failing = find_failing(skill, sites)
+    passing = {name for name, one in sites.items() if one and one.margin > 1}
+    return {"failing_sites": failing, "unclear_sites": sorted(sites.keys() - failing.keys() - passing)}
 
 
 def find_failing(skill: Skill, sites: Mapping[str, Skill | None]) -> dict[str, dict[str, float]]:
@@ -127,7 +147,7 @@ def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, P
         own = sites[name]
         deviation_K = pooled.deviation_K * math.sqrt(1 - 1 / len(sites))
         num_examples = pooled.num_examples - own.num_examples
-        rest = Performance(pooled.layout, pooled.values_K - own.values_K, deviation_K, num_examples)
+        rest = Performance(pooled.layout, pooled.values_K - own.values_K, deviation_K, num_examples, AUC_TOLERANCE)
         other = assess_skill(rest, [one for one in sites.values() if one is not own])
         if _ends_otherwise(skill, other):
             return name
