@@ -83,6 +83,25 @@ def test_only_the_initial_model_is_called_so():
     assert "than the model of round 1" in decide_verdict(make_run([0.7, 0.3], PLAIN)).result
 
 
+def test_without_counts_the_verdict_says_what_it_could_not_check():
+    verdict = decide_verdict(make_run([{"loss": 0.7, "accuracy": 0.5}, {"loss": 0.3, "accuracy": 0.9}]))
+    assert verdict.unchecked == ("constant", "calibration", "classes", "sites")
+    assert "could not check the gain over a constant (such as the majority class), calibration" in verdict.result
+
+
+def test_a_last_model_without_metrics_is_not_said_to_lack_a_gain():
+    verdict = decide_verdict(make_run([0.7, 0.3, {}], state="stopped", best_sha256="2"))
+    assert (verdict.status, verdict.unchecked[0]) == ("best_only", "last_model")
+    assert verdict.result.startswith("The last model was not evaluated. The model of round 2 is better")
+
+
+@pytest.mark.parametrize("curve", [[0.7, 0.3], [{}]])
+def test_a_site_whose_columns_differ_comes_first(curve):
+    notices = [{"code": "columns_accepted_a", "text": "Accepted."}, {"code": "columns_differ_b", "text": "At b."}]
+    verdict = decide_verdict(make_run(curve, notices=notices))
+    assert (verdict.mismatched_sites, verdict.tone, verdict.result[:6]) == (("b",), "warn", "At b. ")
+
+
 def test_the_best_of_many_noisy_values_rarely_counts_as_a_gain():
     curves = np.random.default_rng(0).normal(0.7, 0.08, (400, 30))
     runs = (make_run(curve.tolist(), error=0.08, best_sha256=str(curve.argmin() + 1)) for curve in curves)

@@ -11,7 +11,7 @@ from foedus.core.counts.intervals import Interval, estimate_mean, estimate_rate
 from foedus.core.counts.layout import MAX_COUNT, NOISY_STEPS, Counts
 from foedus.core.counts.performance import Performance
 from foedus.core.counts.ranks import COARSE_EDGES
-from foedus.core.counts.risks import estimate_slope
+from foedus.core.counts.risks import compare_rates, estimate_slope
 from foedus.core.counts.skill import Skill, assess_skill
 from foedus.core.counts.summary import summarise
 from foedus.plan import Plan
@@ -175,6 +175,49 @@ def test_a_site_with_a_wide_interval_needs_a_wide_gap_to_fail(own, fails):
     """Both intervals end below 0.6. Among several noisy sites, one such as the second occurs by chance."""
     pooled = Skill("auc", Interval(0.72, 0.66, 0.78), 0.5, 0.5)
     assert ("north" in find_failing(pooled, {"north": replace(pooled, estimate=Interval(*own))})) == fails
+
+
+@pytest.mark.parametrize("plan", [EXACT, ROBUST])
+def test_a_site_with_wrong_risks_is_named(plan):
+    rng = np.random.default_rng(0)
+    scores, labels = draw(rng, 150)
+    verdict = judge(plan, evaluate(plan, [draw(rng, 9000), draw(rng, 9000), (scores + 3, labels)]))
+    assert (verdict.label, verdict.calibrated) == ("improved, but miscalibrated at a site", None)
+    assert verdict.miscalibrated_sites == ("site2",)
+    if plan is EXACT:
+        assert f"risk {expit(scores + 3).mean():.2f} against an observed rate of {labels.mean():.2g}" in verdict.result
+
+
+@pytest.mark.parametrize("deviation", [0.0, 3.0, 15.0])
+@pytest.mark.parametrize(("size", "prevalence"), [(30, 0.02), (300, 0.02), (100, 0.5), (300, 0.93)])
+def test_true_risks_are_not_called_wrong_at_any_site(size, prevalence, deviation):
+    rng, edges, findings = np.random.default_rng(0), [-np.inf, *COARSE_EDGES, np.inf], []
+    for _ in range(200):
+        scores, labels = draw(rng, size, prevalence=prevalence)
+        counts = np.stack([np.histogram(scores[labels == side], edges)[0] for side in (0, 1)])
+        curve = Curve.read(rng.normal(counts, deviation), np.full(counts.shape, deviation))
+        findings.append(compare_rates(curve.trim(), 4)["finding"])
+    assert findings.count("wrong") <= 2
+
+
+@pytest.mark.parametrize("kind", ["multiclass", "multilabel"])
+@pytest.mark.parametrize("weight", [1, 6])
+def test_the_weight_of_one_class_shows_in_its_risks(kind, weight):
+    rng = np.random.default_rng(0)
+    scores = rng.normal([0, 0, -3], 2, (4000, 3))
+    labels = (scores + rng.gumbel(size=scores.shape)).argmax(1)
+    if kind == "multilabel":
+        labels = (scores > rng.logistic(size=scores.shape)).astype(int)
+    verdict = judge(EXACT, evaluate(EXACT, [(scores + np.log([1, 1, weight]), labels)], PooledMetrics(kind, 3)))
+    assert (verdict.calibrated is False) == (weight > 1)
+    assert ("for class 2." in verdict.result and "miscalibrated" in verdict.result) == (weight > 1)
+    assert "calibration" not in verdict.unchecked
+
+
+def test_accuracy_is_compared_with_the_majority_class():
+    scores, labels = draw(np.random.default_rng(0), 2000, prevalence=0.4)
+    result = judge(EXACT, evaluate(EXACT, [(scores, labels)])).result
+    assert f"against {1 - labels.mean():.2f} for the majority class" in result
 
 
 def test_a_class_without_examples_stays_out_of_the_private_auc():
