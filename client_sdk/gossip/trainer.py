@@ -13,6 +13,7 @@ from ...core.logs import log_event
 from ...errors import FoedusError, TaskFailed
 from ...models.layout import Layout
 from ...models.modelfile import Model
+from ...protos.messages import Phase
 from ..algorithm.broadcast import read_broadcast
 from ..algorithm.initial_model import prepare_initial
 from ..home import SiteHome
@@ -27,7 +28,7 @@ from ..transport.transfer import Connect, ProgressCallback
 
 log = logging.getLogger(__name__)
 
-RETRY_SECONDS = 1.0  # before a failed evaluation is repeated
+DELAYS_SECONDS = (1.0, 5.0)  # before each retry of an evaluation; only that of the final model gets the second
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,20 +75,24 @@ class SiteTrainer:
         self._require_permitted(0, trains=True)
 
     async def evaluate(self, model: Model) -> Measurement:
-        """Evaluate the model. On a refusal or a second error, return no metrics, so that mixing continues.
+        """Evaluate the model. On a refusal or a lasting error, return no metrics, so that mixing continues.
 
         The server cannot ask again, because the result is stored with the mixed model.
         """
-        for is_retry in (False, True):
+        job = self.executor.job
+        delays = list(DELAYS_SECONDS[:1])
+        if job.assignment.is_final or job.work.phase is Phase.UNITE:
+            delays = list(DELAYS_SECONDS)
+        while True:
             try:
                 return await self._evaluate_when_ready(model)
             except Interrupted:
                 raise
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-                log_event(log, "model_not_measured", logging.WARNING, error, work=str(self.executor.job.work))
-                if is_retry or (isinstance(error, FoedusError) and not isinstance(error, TaskFailed)):
+                log_event(log, "model_not_measured", logging.WARNING, error, work=str(job.work))
+                if not delays or (isinstance(error, FoedusError) and not isinstance(error, TaskFailed)):
                     break
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(delays.pop(0))
         return Measurement(num_examples=0, metrics={})
 
     async def _evaluate_when_ready(self, model: Model) -> Measurement:

@@ -55,16 +55,15 @@ class CopyFinder:
 
     def __call__(self, examples: Any, check: Callable[[], None], rule: RowRule = None) -> People | None:
         """Return the examples of each record, or None if no record has a copy."""
-        key = (
-            hashlib.sha256(number_rows(examples, across_lists=True).tobytes() + _probe(examples, check, rule)).digest(),
-            rule,
-        )
+        probes = _probe(examples, check, rule)
+        key = hashlib.sha256(number_rows(examples, across_lists=True).tobytes() + probes).digest(), rule
         found = self._found.copy()  # simulated sites share a task between threads
         if key not in found:
             found[key] = _group(examples, check, rule)
             if len(self._found) >= _NUM_CACHED:
                 self._found.clear()
-            self._found[key] = found[key]
+            if _probe(examples, check, rule) == probes:  # otherwise files may have vanished, and hidden their copies
+                self._found[key] = found[key]
         return found[key]
 
 

@@ -37,6 +37,7 @@ from ..training.trainer import Batches, Loss, module_mode, sum_losses
 from .batchwise_metrics import BatchwiseMetrics
 from .mapped_evaluation import MappedEvaluation
 from .observed_predictions import LossObserver
+from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResult, Replicas, copy_batch
 
@@ -112,16 +113,22 @@ class Evaluator:
         return self._drop_failing_loss(run, _warn_of_loss)
 
     def evaluate_separately(
-        self, module: nn.Module, batches: Batches, cache: EncoderCache | None = None
+        self, module: nn.Module, batches: Batches, cache: EncoderCache | None = None, outage: OutageWait | None = None
     ) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each example, and restore the module's state in between.
 
         An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
+        With ``outage``, it first gets a second attempt, because files can vanish for a moment.
         """
         evaluation = SeparateEvaluation(self, module, batches, log_first_errors(), cache)
 
         def evaluate_each() -> Iterator[Mapping[str, float]]:
-            yield from evaluation.evaluate_many(range(len(evaluation.examples)))
+            for index, metrics in enumerate(evaluation.evaluate_many(range(len(evaluation.examples)))):
+                if metrics or outage is None:
+                    yield metrics
+                else:
+                    outage.wait(evaluation.examples)
+                    yield evaluation.evaluate(index)
             evaluation.verify()
 
         return evaluate_each()

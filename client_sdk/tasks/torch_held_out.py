@@ -30,6 +30,7 @@ from ..training.trainer import (
     module_mode,
 )
 from .means.torch_means import find_means, find_predictions
+from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
 from .torch_evaluation import Evaluator
@@ -95,10 +96,14 @@ class TaskEvaluation:
         require_separate_records(self.task.recipe)
         self.task.rehearse_evaluation()
         module = self.task.load_module(model)
+        open_units = partial(self.task.open_held_out_units, self.task.checked_device, share, by_person=by_person)
+        outage = OutageWait()
         with use_labels(model.layout.labels):
-            data, units = self.task.open_held_out_units(self.task.checked_device, share, by_person=by_person)
+            data, units = open_units()
+            if outage.wait(data.examples):  # unreadable copies of a record were not grouped
+                data, units = open_units()
             cache = self._open_cache(module, model)
-        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache), units)
+        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage), units)
 
     def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
         held_out = self.task.test_data()

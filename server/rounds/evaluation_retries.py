@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from ...core.review_rules import NOT_READY
 from ...protos.messages import Work
 from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
@@ -25,7 +26,8 @@ def is_awaited(run: Run, round: Round) -> bool:
 async def retry_failures(fed: Federation, run: Run, round: Round, work: Work) -> None:
     """Ask the sites whose evaluation failed again, and wait for them. Call this before masked metrics are summed.
 
-    A private evaluation that has crashed is not retried, because the site would charge its ledger again.
+    A private evaluation that has crashed is not retried, because the site would charge its ledger again. One that has
+    failed a check of the site's data, device or disk keeps its charge.
     """
     while is_awaited(run, round):
         silent = [part.site for part in _list_parts(fed, work) if part.verdict is Verdict.ASKED]
@@ -34,8 +36,6 @@ async def retry_failures(fed: Federation, run: Run, round: Round, work: Work) ->
         required = list_required(fed, run, work.phase)
         parts = [part for part in _list_parts(fed, work) if part.site in required]
         await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
-    if run.plan.evaluation.privacy is not None:
-        return
     while failures := _count_failures(fed, run, work):
         await asyncio.sleep(DELAYS_SECONDS[max(failures.values()) - 1])
         for site in failures:
@@ -47,7 +47,10 @@ async def retry_failures(fed: Federation, run: Run, round: Round, work: Work) ->
 
 def _count_failures(fed: Federation, run: Run, work: Work) -> dict[str, int]:
     """Return the number of failures of each site that has a retry left."""
-    failed = {part.site for part in _list_parts(fed, work) if part.verdict is Verdict.REFUSED and not will_refuse(part)}
+    parts = [part for part in _list_parts(fed, work) if part.verdict is Verdict.REFUSED and not will_refuse(part)]
+    if run.plan.evaluation.privacy is not None:
+        parts = [part for part in parts if any(one.rule == NOT_READY for one in part.objections)]
+    failed = {part.site for part in parts}
     if failed and (expected := load_selection(fed, run).expected):
         failed &= expected  # a site whose evaluation always fails must not delay every round
     if not failed:
