@@ -7,6 +7,7 @@ slower than ``vmap``, and serves the tasks with ``example_losses`` that cannot u
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -30,17 +31,29 @@ _read_saved_tensor_hooks = getattr(torch._C._autograd, "_top_saved_tensors_defau
 
 Observe = Callable[[Tensor, Tensor, Callable[[Tensor], Iterator[Tensor]]], Tensor]
 
-_looped: ContextVar[list[str]] = ContextVar("foedus_looped_operations")
+_watchers: ContextVar[tuple[dict[str, float], ...]] = ContextVar("foedus_looped_operations", default=())
 
 
 @contextmanager
-def watch_loops() -> Iterator[list[str]]:
-    """Collect the names of the operations that run once per example."""
-    token = _looped.set([])
+def watch_loops() -> Iterator[dict[str, float]]:
+    """Collect the seconds of the operations that run once per example, by name."""
+    looped: dict[str, float] = {}
+    token = _watchers.set((*_watchers.get(), looped))
     try:
-        yield _looped.get()
+        yield looped
     finally:
-        _looped.reset(token)
+        _watchers.reset(token)
+
+
+@contextmanager
+def time_loop(name: str) -> Iterator[None]:
+    """Mark a block that runs an operation once per example."""
+    start = time.perf_counter()
+    try:
+        yield
+    finally:
+        for looped in _watchers.get():
+            looped[name] = looped.get(name, 0.0) + time.perf_counter() - start
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +80,9 @@ class Fallback:
         writes |= name.startswith(("__i", "__set")) or kwargs.get("max_norm") is not None or "out" in kwargs
         if writes or (name == "batch_norm" and kwargs.get("training", True)) or is_checkpointed():
             return None
-        _looped.get([]).append(name)
         try:
-            return self._loop(func, args, kwargs, inputs)
+            with time_loop(name):
+                return self._loop(func, args, kwargs, inputs)
         except (RuntimeError, ValueError, IndexError, AssertionError) as error:  # the operation is not row-wise
             if is_out_of_memory(error):
                 raise

@@ -15,8 +15,9 @@ from ..dpsgd.hooks import force_eager
 from ..dpsgd.physical_batch import MemoryMeter, count_bytes
 from ..dpsgd.vmap.group import divide_group, open_group, unobserved
 from ..dpsgd.vmap.operations import MappedOperations
+from ..dpsgd.vmap.recurrent import RecurrentLayers
 from ..dpsgd.vmap.stacks import list_stackable, stack
-from ..training.batch_types import to_device
+from ..training.batch_types import map_batch, to_device
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from .torch_pass import SEED
@@ -87,7 +88,7 @@ class MappedEvaluation:
 
         def collect(single: Any) -> Tensor:
             with MappedOperations(group):
-                values = cached.run(forward, single) if cached else forward(single)
+                values = cached.run(forward, single) if cached else _run_recurrent_layers(forward, single)
             with unobserved():
                 results.extend(group.unbind(to_device(values, CPU)))
             return torch.zeros(())
@@ -95,3 +96,9 @@ class MappedEvaluation:
         with open_group(len(singles)) as group, check_indices(self._data.device):
             group.map(collect, to_device(stacked, self._data.device))
         return results
+
+
+def _run_recurrent_layers(forward: Callable[[Any], Any], single: Any) -> Any:
+    with RecurrentLayers() as layers:
+        values = forward(single)
+    return map_batch(layers.remove_padding, values)

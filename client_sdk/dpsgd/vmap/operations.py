@@ -16,6 +16,7 @@ from ....core.memory import is_out_of_memory
 from ...training.batch_types import batch_leaves, describe_batch, map_batch
 from ...training.rng import read_generators
 from ..ctc_targets import CTC_LOSSES, check_ctc_targets
+from ..fallback import time_loop
 from ..provenance import list_tensors, read_version
 from .allow_list import is_listed
 from .group import ExampleGroup, is_batched, is_dense
@@ -81,7 +82,8 @@ class MappedOperations(TorchFunctionMode):
                 group.abandon(error)
             if _writes(name, kwargs):  # it may have written a part
                 group.refuse(f"{name} cannot write in place for each example")
-        return self._run_each(name, func, args, kwargs)
+        with time_loop(name):
+            return self._run_each(name, func, args, kwargs)
 
     def _share(self, name: str, result: Any) -> Any:
         """Return the result of a call whose arguments are the same for all examples."""

@@ -22,7 +22,7 @@ from torch.overrides import TorchFunctionMode
 
 from ..fallback import is_checkpointed
 from .group import get_group, is_dense
-from .recurrent import run_cell, run_recurrent
+from .recurrent import LAYERS, run_cell, run_recurrent
 
 # The constants of SplitMix64 (Steele, Lea and Flood 2014), as signed integers.
 _INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
@@ -174,8 +174,7 @@ _REPLACEMENTS: dict[Any, Callable[..., Any]] = {
     functional.dropout3d: partial(_Mode.dropout, dims=5),
     functional.scaled_dot_product_attention: _Mode.attend,
     _ATTENTION: _Mode.attend_with_heads,
-    torch.lstm: partial(_Mode.recur, func=torch.lstm),
-    torch.gru: partial(_Mode.recur, func=torch.gru),
+    **{func: partial(_Mode.recur, func=func) for func in LAYERS},
     torch.lstm_cell: _Mode.recur_once,
     torch.gru_cell: _Mode.recur_once,
     torch.rnn_tanh_cell: partial(_Mode.recur_once, activation=torch.tanh),

@@ -1,4 +1,4 @@
-"""LSTM and GRU layers from linear layers, since ``vmap`` does not support their fused kernels.
+"""Recurrent layers and packed sequences under ``vmap``.
 
 Shape suffixes: T time steps, N sequences of one example, F features.
 """
@@ -9,28 +9,104 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
-from .group import get_group
+from ...training.batch_types import map_batch
+from ..provenance import list_tensors
+from .group import get_group, get_mapping_group, is_batched, is_dense
+from .time_steps import run_steps
 
-# Longer sequences take one fused call per example. The choice must not depend on the size of the group, because only
-# unrolled layers have ghost norms, whose safety margins can change a clipped gradient.
-_MAX_UNROLLED = 48
+LAYERS = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
+
+Dropout = Callable[[Tensor, float], Tensor | None]
+
+
+class RecurrentLayers(TorchFunctionMode):
+    """Runs recurrent layers on a whole group, even if its examples pack sequences of different lengths.
+
+    The tensors of a ``PackedSequence`` keep their padding while only recurrent layers use them. Any other use divides
+    the group by length, and gets the tensors that PyTorch would have made.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._padded: dict[int, tuple[Tensor, Tensor]] = {}  # each tensor by its ID, with the example's length
+
+    def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, result = kwargs or {}, None
+        if get_mapping_group() is None:
+            return func(*args, **kwargs)
+        if func in LAYERS and not kwargs:
+            result = self._recur(func, args)
+        if result is None and self._is_padded([*args, *kwargs.values()]) and not self._ignores_length(func, args):
+            args, kwargs = map_batch(self.remove_padding, (args, kwargs))
+        if func is torch._pack_padded_sequence and not kwargs:
+            result = self._pack(*args)
+        return func(*args, **kwargs) if result is None else result
+
+    def remove_padding(self, value: Any) -> Any:
+        """Return a value as PyTorch would have made it."""
+        if id(value) not in self._padded:
+            return value
+        length = int(self._padded[id(value)][1])
+        return value[:length]
+
+    def _is_padded(self, values: Sequence[Any]) -> bool:
+        return bool(self._padded) and any(id(tensor) in self._padded for tensor in list_tensors(values))
+
+    def _ignores_length(self, func: Any, args: Sequence[Any]) -> bool:
+        """Return whether a call is one of those with which PyTorch checks a ``PackedSequence``."""
+        name = getattr(func, "__name__", "")
+        if name == "__get__":
+            return func.__self__.__name__ in ("dtype", "device")
+        if len(args) == 2 and type(args[1]) is int:
+            return (name, args[1]) == ("__getitem__", 0) or (name, args[1], args[0].dim()) == ("size", -1, 2)
+        return name == "dim"
+
+    def _pack(self, values: Tensor, length_1: Tensor, batch_first: bool) -> tuple[Tensor, Tensor] | None:
+        if not is_batched(length_1) or length_1.shape != (1,) or not length_1.is_cpu or values.dim() != 3:
+            return None
+        values_TNF = values.transpose(0, 1) if batch_first else values
+        if values_TNF.shape[1] != 1 or not (length_1 > 0) & (length_1 <= len(values_TNF)):
+            return None
+        length_1 = length_1.clone()
+        is_valid_T = torch.arange(len(values_TNF)) < length_1
+        data_TF = values_TNF[:, 0].where(is_valid_T[:, None].to(values.device), 0)
+        batch_sizes_T = torch.tensor([1] * len(values_TNF), device="cpu")
+        self._padded |= {id(tensor): (tensor, length_1) for tensor in (data_TF, batch_sizes_T)}
+        return data_TF, batch_sizes_T
+
+    def _recur(self, func: Any, args: Sequence[Any]) -> tuple[Tensor, ...] | None:
+        if not self._is_padded(args):
+            return run_recurrent(func, args, functional.dropout)
+        data, batch_sizes = (self._padded.get(id(tensor)) for tensor in args[:2])
+        if data is None or batch_sizes is None or data[1] is not batch_sizes[1] or self._is_padded(args[2:]):
+            return None
+        result = run_recurrent(func, args, functional.dropout, data[1].to(args[0].device))
+        if result is not None:
+            self._padded[id(result[0])] = result[0], data[1]
+        return result
 
 
 def run_recurrent(
-    func: Any, args: Sequence[Any], dropout: Callable[[Tensor, float], Tensor | None]
+    func: Any, args: Sequence[Any], dropout: Dropout, length_1: Tensor | None = None
 ) -> tuple[Tensor, ...] | None:
-    """Compute ``torch.lstm`` or ``torch.gru`` layer by layer, or return None if unsupported."""
+    """Compute one of ``LAYERS`` layer by layer, or return None if unsupported. Steps from ``length_1`` are padding."""
     is_packed = not isinstance(args[3], bool)
     if is_packed:
         args = (args[0][:, None], *args[2:], False)
     values, initial, weights, has_biases, num_layers, p, training, bidirectional, batch_first = args
-    states = [initial] if func is torch.gru else initial
+    states = initial if func is torch.lstm else [initial]
     directions = 1 + bidirectional
     per_layer = directions * (4 if has_biases else 2)
     if len(weights) != num_layers * per_layer or (is_packed and states[0].shape[1] != 1) or p == 1:
+        return None
+    # A weight that the pass has computed, as with weight dropout, is batched.
+    is_shared = all(type(weight) in (Tensor, nn.Parameter) and not is_batched(weight) for weight in weights)
+    is_joined = get_group() is not None and is_shared and all(map(is_dense, (values, *states)))
+    if length_1 is not None and not is_joined:
         return None
     values_TNF = values.transpose(0, 1) if batch_first else values
     finals = []
@@ -39,10 +115,10 @@ def run_recurrent(
             values_TNF = dropout(values_TNF, p)
         own = weights[layer * per_layer : (layer + 1) * per_layer]
         state = [one[layer * directions : (layer + 1) * directions] for one in states]
-        if get_group() is not None and len(values_TNF) <= _MAX_UNROLLED:
-            values_TNF, *final = _unroll(values_TNF, state, own)
+        if is_joined:
+            values_TNF, *final = _run_layer(func, values_TNF, state, own, length_1)
         else:
-            hidden = state[0] if func is torch.gru else state
+            hidden = state if func is torch.lstm else state[0]
             values_TNF, *final = func(values_TNF, hidden, own, has_biases, 1, 0.0, training, bidirectional, False)
         finals.append(final)
     output = values_TNF.transpose(0, 1) if batch_first else values_TNF
@@ -61,20 +137,28 @@ def run_cell(values: Tensor, state: Any, *weights: Any, activation: Any = None) 
     return result[0] if isinstance(state, Tensor) else result
 
 
-def _unroll(values_TNF: Tensor, states: Sequence[Tensor], weights: Sequence[Tensor]) -> tuple[Tensor, ...]:
+def _run_layer(
+    func: Any, values_TNF: Tensor, states: Sequence[Tensor], weights: Sequence[Tensor], length_1: Tensor | None
+) -> tuple[Tensor, ...]:
     """Return the output and the final states of one layer."""
+    group = get_group()
+    assert group is not None  # noqa: S101  (the caller has checked it)
+    steps_T = torch.arange(len(values_TNF), device=values_TNF.device)
+    last_1 = steps_T[-1:] if length_1 is None else length_1 - 1
+    is_valid_T11 = None if length_1 is None else (steps_T < length_1)[:, None, None]
+
+    def orient(sequence: Tensor, direction: int) -> Tensor:
+        return sequence[(last_1 - steps_T).where(steps_T <= last_1, steps_T)] if direction else sequence
+
     outputs, finals = [], []
     count = len(weights) // len(states[0])
-    for direction, state in enumerate(zip(*states, strict=True)):
-        own = weights[direction * count : (direction + 1) * count]  # input and hidden weights, then their biases
-        order = -1 if direction else 1
-        steps = []
-        for gates_NF in functional.linear(values_TNF, *own[::2]).unbind()[::order]:
-            state = _step(gates_NF, functional.linear(state[0], *own[1::2]), *state)
-            steps.append(state[0])
-        outputs.append(torch.stack(steps[::order]))
-        finals.append(state)
-    return torch.cat(outputs, 2), *map(torch.stack, zip(*finals, strict=True))
+    for direction in range(len(states[0])):
+        own = weights[direction * count : (direction + 1) * count]
+        initial = [state[direction : direction + 1] for state in states]
+        steps = run_steps(group, func, orient(values_TNF, direction), initial, own, is_valid_T11)
+        outputs.append(orient(steps[0], direction))
+        finals.append([sequence[last_1] for sequence in steps])
+    return torch.cat(outputs, 2), *map(torch.cat, zip(*finals, strict=True))
 
 
 def _step(by_input: Tensor, by_hidden: Tensor, hidden: Tensor, cell: Tensor | None = None) -> tuple[Tensor, ...]:
