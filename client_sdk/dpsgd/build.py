@@ -79,6 +79,7 @@ def build_dp_sgd(
         ranks=ranks,
         weights=losses.weights,
         fixed_values=fixed_values,
+        paddings=losses.paddings,
     )
 
 

@@ -6,12 +6,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain, islice
 
 import numpy as np
 
 from ..training.loading import Batches, Load, Prefetcher
 from ..training.schedule import Indices, step_seed
 from .failures import FailureLog
+from .merging import merge_parts
+from .padding import Padding
 from .ranks import Ranks
 from .sampling import MicroBatch, PoissonSampler, list_loads
 from .units import EMPTY_GROUP, UnitClipper
@@ -33,6 +36,8 @@ class Share:
         is_fixed: Whether a unit always goes to the same replica, whose cache then holds it and whose device rounds it
             alike. Otherwise the sample is divided evenly. All ranks must agree, or a unit could count twice.
         vmap: See ``micro_batches``.
+        pieces: The number of workers that load a physical batch together.
+        padding: Pads sequences, if the task may have any.
     """
 
     units: UnitClipper
@@ -42,6 +47,8 @@ class Share:
     secret_seeds: bool
     is_fixed: bool
     vmap: bool
+    pieces: int = 1
+    padding: Padding | None = None
 
     def select(self, sample: Indices) -> Indices:
         """Return this replica's units."""
@@ -51,12 +58,12 @@ class Share:
 
     def list_own_loads(self, step: int, sample: Indices) -> list[Load[list[MicroBatch]]]:
         """Return the loads of this replica's units."""
-        return self.units.list_loads(self.select(sample), partial(self.list_loads, step))
+        return self.units.list_loads(self.select(sample), partial(self.list_loads, step, pieces=self.pieces))
 
-    def list_loads(self, step: int, examples: Indices) -> list[Load[list[MicroBatch]]]:
-        """Return the loads of some examples, one per physical batch."""
-        seed = step_seed(self.seed, step)
-        return list_loads(examples, self.units.limit, self.secret, seed, secret_seeds=self.secret_seeds, vmap=self.vmap)
+    def list_loads(self, step: int, examples: Indices, pieces: int = 1) -> list[Load[list[MicroBatch]]]:
+        """Return the loads of some examples, ``pieces`` for each physical batch."""
+        options = {"secret_seeds": self.secret_seeds, "vmap": self.vmap, "outlines": self.padding is not None}
+        return list_loads(examples, self.units.limit, self.secret, step_seed(self.seed, step), pieces, **options)
 
 
 class Feed:
@@ -86,7 +93,7 @@ class Feed:
         self.data_seconds, checked = 0.0, time.monotonic()
         groups = self.units.list_groups(self._share.select(sample))
         groups += [EMPTY_GROUP] * (self._ranks.max_in_lockstep(len(groups)) - len(groups))
-        loaded = self._failures.drop_unloaded(self._prefetcher.take(step, sample))
+        loaded = self._merge(self._prefetcher.take(step, sample), self._share.pieces)
         pad = partial(self._pad, load_padding=partial(self._load_padding, step, sample))
         for part in self.units.feed(groups, loaded, pad):
             if time.monotonic() - checked >= CHECK_SECONDS:
@@ -114,8 +121,15 @@ class Feed:
 
     def _load_groups(self, step: int, groups: Iterable[Sequence[int]]) -> Iterator[MicroBatch]:
         for chunk in map(np.array, groups):
-            for parts in self._failures.drop_unloaded(load(self._data) for load in self._share.list_loads(step, chunk)):
+            for parts in self._merge((load(self._data) for load in self._share.list_loads(step, chunk)), 1):
                 yield from parts
+
+    def _merge(self, results: Iterator[list[MicroBatch]], pieces: int) -> Iterator[list[MicroBatch]]:
+        """Yield the micro-batches of each physical batch, without the examples that could not be loaded."""
+        loaded, padding = self._failures.drop_unloaded(results), self._share.padding
+        for first in loaded:
+            parts = [*first, *chain.from_iterable(islice(loaded, pieces - 1))]
+            yield parts if pieces == 1 and padding is None else list(merge_parts(parts, padding, self.units.limit))
 
     def _retry_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
         """Repeat a pass that the replicas have abandoned."""

@@ -30,6 +30,7 @@ from ..training.loading import CPU, Load
 from ..training.rng import read_python_generators, seed_everything, seed_torch
 from ..training.schedule import Indices
 from ..training.trainer import Batches
+from .outline import Outline, read_outline
 from .stacking import gather_batch, gather_examples, is_stacking, stack_examples
 from .vmap.group import is_dense
 from .vmap.stacks import list_stackable, stack
@@ -49,6 +50,7 @@ class MicroBatch:
     If ``error`` is set, it describes what a single example raised when it was loaded, and there is no batch.
 
     A micro-batch for ``vmap`` has the ``seeds`` of all its examples. If there are several, it stacks their batches.
+    If they have an ``outline``, they all had it before they were collated.
     """
 
     batch: Any
@@ -57,6 +59,7 @@ class MicroBatch:
     members: Sequence[int] = ()
     error: str = ""
     seeds: Sequence[int] = ()
+    outline: Outline | None = None
 
 
 def micro_batches(
@@ -68,6 +71,7 @@ def micro_batches(
     *,
     secret_seeds: bool = False,
     vmap: bool = False,
+    outlines: bool = False,
 ) -> Iterator[MicroBatch]:
     """Yield the examples in batches of equal shape, on the host. This reseeds the process's generators.
 
@@ -82,9 +86,10 @@ def micro_batches(
         secret_seeds: use secret seeds for single examples too. A task that may be batched needs this: whether it is
             batched can depend on the data, and must not change the distribution of its dropout masks.
         vmap: yield micro-batches for ``vmap``.
+        outlines: keep examples of different outlines apart, so that they can be padded.
     """
     host = replace(data, device=CPU, batched_reads="never")  # __getitems__ may mix examples
-    loader = _Loader(host, data.device, secret, seed, secret_seeds or (limit > 1 and not vmap), vmap)
+    loader = _Loader(host, data.device, secret, seed, secret_seeds or (limit > 1 and not vmap), vmap, outlines)
     for part in split_batch(indices, limit):
         yield from loader.load(part)
 
@@ -99,10 +104,13 @@ class _Loader:
     seed: int
     secret_seeds: bool
     vmap: bool
+    outlines: bool
 
     def load(self, part: Indices) -> Iterator[MicroBatch]:
         members = part.tolist()
         host = self.host
+        if self.outlines:
+            return self._load_outlined(members)
         if len(members) == 1 or not is_stacking(host.collate):
             return self._group(members, self._call_seeded(lambda index: host.load([index]), members))
         batch = gather_batch(host, part)
@@ -118,6 +126,20 @@ class _Loader:
             batch = map_batch(lambda leaf: leaf[:, None], batch)
         return iter([self._describe(batch, members)])
 
+    def _load_outlined(self, members: list[int]) -> Iterator[MicroBatch]:
+        outlines: dict[int, Outline | None] = {}
+
+        def load(index: int) -> Any:
+            example = read_example(self.host.examples, index)
+            outlines[index] = read_outline(example)
+            return self.host.collate([example])
+
+        groups: dict[Outline | None, dict[int, Any]] = {}
+        for index, single in zip(members, self._call_seeded(load, members), strict=True):
+            groups.setdefault(outlines.get(index), {})[index] = single
+        for outline, singles in groups.items():
+            yield from (replace(part, outline=outline) for part in self._group(list(singles), list(singles.values())))
+
     def _group(self, members: list[int], loaded: list[Any]) -> Iterator[MicroBatch]:
         singles, indices = [], []
         for index, single in zip(members, loaded, strict=True):
@@ -126,7 +148,7 @@ class _Loader:
             else:
                 singles.append(single)
                 indices.append(index)
-        for places in list_stackable(singles, None if self.vmap else _describe_row):
+        for places in list_stackable(singles, None if self.vmap else describe_row):
             join = stack if self.vmap and len(places) > 1 else concatenate
             group = [singles[place] for place in places]
             yield self._describe(to_device(join(group), CPU), [indices[place] for place in places], group)
@@ -175,9 +197,12 @@ def _attempt(function: Callable[[Any], Any], argument: Any) -> Any:
         return error.with_traceback(None)
 
 
-def list_loads(indices: Indices, limit: int, secret: bytes, seed: int, **options: bool) -> list[Load[list[MicroBatch]]]:
-    """Divide the work of ``micro_batches`` into loads for a ``Prefetcher``, one per physical batch."""
-    return [partial(_load, part, limit, secret, seed, options) for part in split_batch(indices, limit)]
+def list_loads(
+    indices: Indices, limit: int, secret: bytes, seed: int, pieces: int = 1, **options: bool
+) -> list[Load[list[MicroBatch]]]:
+    """Divide the work of ``micro_batches`` into loads for a ``Prefetcher``, ``pieces`` for each physical batch."""
+    parts = (piece for part in split_batch(indices, limit) for piece in np.array_split(part, pieces))
+    return [partial(_load, part, limit, secret, seed, options) for part in parts]
 
 
 def _load(
@@ -188,10 +213,11 @@ def _load(
 
 def group_by_shape(singles: Sequence[Any]) -> list[list[Any]]:
     """Group one-example batches that can be concatenated without padding."""
-    return [[singles[place] for place in places] for places in list_stackable(singles, _describe_row)]
+    return [[singles[place] for place in places] for places in list_stackable(singles, describe_row)]
 
 
-def _describe_row(leaf: Any) -> Hashable:
+def describe_row(leaf: Any) -> Hashable:
+    """Return what must be equal for concatenated values, or None if the value is not one row."""
     if isinstance(leaf, Tensor) and leaf.shape[:1] == (1,):
         return leaf.shape, leaf.dtype, leaf.device
     return "absent" if leaf is None else None

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,22 +18,26 @@ from ..training.batch_types import to_device
 from ..training.checkpoint import Progress
 from ..training.rng import isolated_randomness
 from ..training.schedule import Indices, step_seed
-from ..training.spectral_norm import current_spectral_norms
+from ..training.spectral_norm import current_spectral_norms, trains_spectral_norm
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate
 from .checks.index_bounds import check_indices
 from .checks.probe import Runner
 from .clipper import Clipper, SingleExampleClipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
+from .encoder_cache.encoders import can_cache
 from .encoder_cache.runner import CachedRunner, EncoderCache
 from .feed import Feed, Share
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
+from .padding import Padding
 from .physical_batch import choose_limit
 from .precision import ScaledClipper
 from .ranks import Ranks
 from .rehearsal import try_example
 from .sampling import MicroBatch
+from .slow_passes import SMALL_PASS, report_slow_passes
+from .stacking import is_stacking
 from .tuning.step import RoundTuning
 from .units import UnitClipper
 from .vmap.group import open_group
@@ -41,6 +46,7 @@ from .vmap_forward import forward_apart
 from .weight_rules import WeightRules
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
+_FEWEST_PADDED = 64  # examples per round; for fewer, the trials of padding cost more than they save
 
 
 @dataclass
@@ -70,6 +76,7 @@ class DpSgd:
         ranks: The processes that take the step together.
         weights: The rules for class weights.
         fixed_values: The coordinates of the values that get no gradient, by parameter name.
+        paddings: See ``Losses``.
     """
 
     module: nn.Module
@@ -91,10 +98,11 @@ class DpSgd:
     ranks: Ranks = field(default_factory=Ranks)
     weights: WeightRules = field(default_factory=WeightRules)
     fixed_values: Mapping[str, Tensor] = field(default_factory=dict)
+    paddings: dict[bytes, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._parameters = trainable_parameters(self.module)
-        self._losses = Losses(self.loss, self.losses, self.weights)
+        self._losses = Losses(self.loss, self.losses, self.weights, paddings=self.paddings)
         self._runner = self.runner or Runner(self.module)
         self._is_alone = get_data_rules().one_example_at_a_time
         self._is_all_cached = self.cache is not None
@@ -104,6 +112,7 @@ class DpSgd:
         clipper = self.clipper
         if self.scales_loss:
             clipper = ScaledClipper(clipper)
+        self._padding = self._open_padding()
         self._feed = self._open_feed(clipper, self._choose_limit())
         if self.tuning is not None:
             self.tuning.centre(self.module, self.ranks.centred_layer)
@@ -195,13 +204,26 @@ class DpSgd:
         if self.tuning is not None:
             self.tuning.refresh()
             bound = replace(bound, groups=self.tuning.groups)
-        with isolated_randomness(step_seed(self.seed, step), self.data.device), current_spectral_norms(self.module):
+
+        def clip_and_count(part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = clip(feed.units, part, bound)
+            if part.members:
+                sizes.append(part.size)
+            return clipped
+
+        # A small physical batch is known to be slow.
+        report = report_slow_passes(self.loss) if feed.units.limit > 2 * SMALL_PASS else nullcontext(list[int]())
+        with (
+            isolated_randomness(step_seed(self.seed, step), self.data.device),
+            current_spectral_norms(self.module),
+            report as sizes,
+        ):
             return accumulate(
                 self.module,
                 self._losses,
                 outputs,
                 feed.load(step, sample),
-                partial(clip, feed.units),
+                clip_and_count,
                 bound,
                 partial(feed.retry, step),
                 writes_frozen=self.writes_frozen,
@@ -251,8 +273,23 @@ class DpSgd:
             secret_seeds=self.losses is not None,
             is_fixed=self._runner.any(self.cache is not None or self._is_alone),
             vmap=isinstance(self.clipper, VmapClipper),
+            pieces=max(1, min(self.data.workers.num_workers, limit)),
+            padding=self._padding,
         )
         return Feed(self.data, share)
+
+    def _open_padding(self) -> Padding | None:
+        """Return the padding, if any. Records have a say in the clipper and the cache, so neither may decide this."""
+        if self._is_alone or is_stacking(self.data.collate):
+            return None
+        if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED or can_cache(self.module):
+            return None
+        # A trial would need all ranks at once, or would depend on the rank or the step in which it runs.
+        if self._runner.is_sharded or self.ranks.num_replicas > 1 or trains_spectral_norm(self.module):
+            return None
+        remove_centres = self.tuning.remove_centres if self.tuning else nullcontext
+        variant = self.tuning is not None and self.terms.histograms is not None  # Standardize has substitute outputs
+        return Padding(self.module, self._losses, self.data, remove_centres, variant)
 
     def _choose_limit(self) -> int:
         if self.losses is None and not isinstance(self.clipper, VmapClipper):

@@ -14,9 +14,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+_LEAVES = frozenset({Tensor, int, float, bool, str, type(None)})
+
 
 def map_batch(function: Callable[..., Any], *batches: Any) -> Any:
     """Apply ``function`` to the corresponding leaves of batches of one structure. The batches are not modified."""
+    kind = type(batches[0])
+    if kind is Tensor:  # a private step calls these functions for every example, so the usual types come first
+        return function(*batches)
+    if kind is tuple or kind is list:
+        return kind([map_batch(function, *children) for children in zip(*batches, strict=True)])
     if (first := _children(batches[0])) is None:
         return function(*batches)
     children = [first, *map(_children, batches[1:])]
@@ -25,6 +32,8 @@ def map_batch(function: Callable[..., Any], *batches: Any) -> Any:
 
 def batch_leaves(batch: Any) -> list[Any]:
     """Return the tensors and other values in a nested batch."""
+    if type(batch) in (tuple, list):
+        return [leaf for child in batch for leaf in ([child] if type(child) is Tensor else batch_leaves(child))]
     children = _children(batch)
     return [batch] if children is None else [leaf for child in children.values() for leaf in batch_leaves(child)]
 
@@ -37,6 +46,8 @@ def batch_structure(batch: Any) -> Hashable:
 
 def describe_batch(describe: Callable[[Any], Hashable], batch: Any) -> Hashable:
     """Return a value that is equal for batches with the same containers and keys, whose leaves are described alike."""
+    if type(batch) in (tuple, list):
+        return type(batch), *[describe(one) if type(one) is Tensor else describe_batch(describe, one) for one in batch]
     children = _children(batch)
     if children is None:
         return describe(batch)
@@ -63,7 +74,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
 
 def _children(batch: Any) -> dict[Any, Any] | None:
     """Return the contents of a container by key, or None for a leaf."""
-    if isinstance(batch, Tensor):
+    if type(batch) in _LEAVES or isinstance(batch, Tensor):
         return None
     if isinstance(batch, (tuple, list)):
         return dict(enumerate(batch))

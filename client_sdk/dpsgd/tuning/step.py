@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -67,6 +68,20 @@ class RoundTuning:
         """Adapt the centred layers to the current weights. Call this before each step."""
         for centred in self._centred.values():
             centred.refresh()
+
+    @contextmanager
+    def remove_centres(self) -> Iterator[None]:
+        """Let the centred layers act as plain ones within the block. Their weights must be unchanged at its end."""
+        centres = {centred: centred.centre_I for centred in self._centred.values()}
+        try:
+            for centred, centre_I in centres.items():
+                centred.centre_I = centre_I.new_zeros(len(centre_I))
+                centred.refresh()
+            yield
+        finally:
+            for centred, centre_I in centres.items():
+                centred.centre_I = centre_I
+            self.refresh()
 
     def rescale(self, parameters: Mapping[str, Tensor]) -> None:
         """Change the noisy gradients in ``grad`` so that plain SGD takes the chosen step."""

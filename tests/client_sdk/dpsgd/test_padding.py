@@ -1,0 +1,278 @@
+"""DP-SGD pads sequences to a few lengths only where that keeps their gradients, and each by its own outline alone."""
+
+import logging
+import math
+from itertools import count
+
+import numpy as np
+import pytest
+import torch
+from foedus import Standardize
+from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
+from foedus.client_sdk.people.identifiers import group_by_person
+from foedus.client_sdk.task import DpSgdParameters
+from foedus.client_sdk.training.loading import CPU, Batches
+from foedus.client_sdk.training.workers import WorkerOptions
+from foedus.plan import ExamplePrivacy
+from torch import nn
+from torch.nn import functional as F  # noqa: N812
+from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence, pad_sequence
+
+CLIP = 0.5
+LENGTHS = [9, 11, 12, 14, 15, 16, 17, 20, 22, 23]  # they are padded to 16 and 24
+NAMES = count()
+
+
+class Network(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.embedding, self.lstm = nn.Embedding(9, 3, padding_idx=0), nn.LSTM(3, 3, batch_first=True)
+        self.convolution, self.scale = nn.Conv1d(3, 3, 3, padding=1), Standardize(3)
+        self.head, self.by_length = nn.Linear(3, 2), nn.Parameter(torch.zeros(2))
+
+
+def draw_series(lengths=LENGTHS):
+    """Each column of a series stays near a level, so that some are negative throughout."""
+    random = torch.Generator().manual_seed(1)
+    return [(torch.randn(3, generator=random) + 0.1 * torch.randn(n, 3, generator=random), n % 2) for n in lengths]
+
+
+def draw_texts():
+    return [(torch.randint(1, 9, (n,), generator=torch.Generator().manual_seed(n)), n % 2) for n in LENGTHS]
+
+
+def pad(rows, value=0.0):
+    sequences, labels = zip(*rows, strict=True)
+    return pad_sequence(sequences, True, value), torch.tensor(list(map(len, sequences))), torch.tensor(labels)
+
+
+def classify(features):
+    return lambda model, batch: F.cross_entropy(model.head(features(model, *batch[:2])), batch[2])
+
+
+def find_mask(x, lengths):
+    return (torch.arange(x.shape[1]) < lengths[:, None])[..., None]
+
+
+def masked_mean(_model, x, lengths):
+    return x.where(find_mask(x, lengths), 0).sum(1) / lengths[:, None]
+
+
+def pack(model, x, lengths):
+    return model.lstm(pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False))
+
+
+def sum_with_pytorch(model, loss, records, collate=pad):
+    total = 0
+    for record in records:
+        grads = torch.autograd.grad(loss(model, collate([record])), list(model.parameters()), materialize_grads=True)
+        grad = torch.cat([one.flatten() for one in grads])
+        total = total + grad * min(1, CLIP / grad.norm())
+    return total
+
+
+def run_step(model, loss, records, collate=pad, clipper=VmapClipper, *, workers=0, **options):
+    """Return the clipped sum, and the shape of the sequences in each pass once the trials are over."""
+    shapes, units = [], len(options.get("people") or records)
+
+    def observed(model, batch, **keywords):
+        shapes.append(tuple((batch["ids"] if isinstance(batch, dict) else batch[0]).shape))
+        return loss(model, batch, **keywords)
+
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 100, 1.0)
+    data = Batches(records, units, collate, CPU, workers=WorkerOptions(num_workers=workers))
+    each = observed if clipper is GhostClipper else None
+    method = DpSgd(model, data, observed, each, terms, clipper(model), **options)
+    before = [one.clone() for one in model.state_dict().values()]
+    first = method.sum_first_step()
+    torch.testing.assert_close(list(model.state_dict().values()), before, atol=0, rtol=0)
+    shapes.clear()
+    torch.testing.assert_close(method.sum_first_step(), first)
+    return torch.cat([value.flatten() for value in first.values()]), shapes
+
+
+def compare(model, loss, records, collate=pad, **options):
+    found, shapes = run_step(model, loss, records, collate, **options)
+    assert found.norm() > 0.05
+    torch.testing.assert_close(found, sum_with_pytorch(model, loss, records, collate), atol=1e-5, rtol=0)
+    return shapes
+
+
+IGNORE_PADDING = {
+    "masked mean": masked_mean,
+    "masked maximum": lambda _, x, n: x.masked_fill(~find_mask(x, n), -math.inf).amax(1),
+    "state at the length": lambda m, x, n: m.lstm(x)[0][torch.arange(len(x)), n - 1],
+    "packed": lambda m, x, n: pack(m, x, n)[1][0][-1],
+    "length from collate": lambda m, x, n: masked_mean(m, x, n) * n[:, None].log(),
+}
+SEE_PADDING = {
+    "mean without a mask": lambda _, x, _n: x.mean(1),
+    "maximum without a mask": lambda _, x, _n: x.amax(1),
+    "minimum of one column": lambda m, x, n: masked_mean(m, x, n) + x[..., :1].amin(1),
+    "last step of an LSTM": lambda m, x, _n: m.lstm(x)[0][:, -1],
+    "middle step": lambda _, x, _n: x[:, x.shape[1] // 2],
+    "length feature": lambda m, x, n: masked_mean(m, x, n) + x.shape[1] / 512,
+    "length feature with a zero weight": lambda m, x, n: masked_mean(m, x, n) + m.by_length[0] * x.shape[1],
+    "parity of the length": lambda m, x, n: masked_mean(m, x, n) + x.shape[1] % 2,
+    "convolution at the edge": lambda m, x, n: masked_mean(m, m.convolution(x.sigmoid().mT).mT, n),
+    "unpacked, which divides a group by length": lambda m, x, n: pad_packed_sequence(pack(m, x, n)[0])[0].mean(0),
+}
+
+
+@pytest.mark.parametrize("name", IGNORE_PADDING)
+def test_sequences_share_a_few_passes_if_the_model_ignores_padding(name):
+    assert compare(Network(), classify(IGNORE_PADDING[name]), draw_series()) == [(1, 16, 3), (1, 24, 3)]
+
+
+@pytest.mark.parametrize("name", SEE_PADDING)
+def test_a_model_that_sees_padding_keeps_its_gradients(name):
+    assert [shape[1] for shape in compare(Network(), classify(SEE_PADDING[name]), draw_series())] == LENGTHS
+
+
+@pytest.mark.parametrize("threshold", [18, 22])
+def test_each_range_of_lengths_has_its_own_trial(threshold):
+    loss = classify(lambda m, x, n: masked_mean(m, x, n) + (x.shape[1] > threshold))
+    assert [shape[1] for shape in compare(Network(), loss, draw_series())] == [16, 17, 20, 22, 23]
+
+
+def test_a_length_that_the_model_rejects_is_not_used():
+    positions = torch.randn(23, 3)
+    loss = classify(lambda m, x, n: masked_mean(m, x + positions[: x.shape[1]], n))
+    assert [shape[1] for shape in compare(Network(), loss, draw_series())] == [16, 17, 20, 22, 23]
+
+
+def test_the_trial_follows_the_servers_buffers_and_padding_rows():
+    model, paddings = Network(), {}
+    for features, records, change in (
+        (lambda m, x, _n: m.scale(x).sum(1), draw_series(), model.scale.foedus_scale),
+        (lambda m, x, _n: m.embedding(x).sum(1), draw_texts(), model.embedding.weight.data[0]),
+    ):
+        paddings.clear()
+        assert len(compare(model, classify(features), records, paddings=paddings)) == 2
+        change.fill_(0.5)
+        assert len(compare(model, classify(features), records, paddings=paddings)) == len(LENGTHS)
+
+
+def test_a_length_from_the_dataset_is_imitated():
+    def collate(rows):
+        sequences, lengths, labels = zip(*rows, strict=True)
+        return pad_sequence(sequences, True), torch.tensor(lengths), torch.tensor(labels)
+
+    records = [(x, len(x), y) for x, y in draw_series()]
+    assert len(compare(Network(), classify(masked_mean), records, collate)) == 2
+    assert len(compare(Network(), classify(SEE_PADDING["convolution at the edge"]), records, collate)) == len(LENGTHS)
+
+
+def collate_lists(rows):
+    """Pad lists of tokens with 8 and their labels with -100, with the longest first."""
+    rows = sorted(rows, key=lambda row: -len(row["ids"]))
+    values, width = {"ids": 8, "labels": -100}, len(rows[0]["ids"])
+    return {k: torch.tensor([row[k] + [v] * (width - len(row[k])) for row in rows]) for k, v in values.items()}
+
+
+def test_the_padding_is_that_of_the_collate_function():
+    records = [{"ids": ids.tolist(), "labels": (ids % 2).tolist()} for ids, _ in draw_texts()]
+
+    def tag(model, batch):
+        return F.cross_entropy(model.head(model.embedding(batch["ids"])).mT, batch["labels"])
+
+    assert compare(Network(), tag, records, collate_lists) == [(1, 16), (1, 24)]
+    by_nan = classify(lambda _, x, _n: x.nan_to_num().sum(1) / x.isfinite().sum(1))
+    assert len(compare(Network(), by_nan, draw_series(), lambda rows: pad(rows, math.nan))) == 2
+
+
+def test_time_may_come_first_and_two_lengths_may_differ():
+    records = [(x, text, y) for (x, y), (text, _) in zip(draw_series(), draw_texts()[::-1], strict=True)]
+
+    def collate(rows):
+        series, texts, labels = zip(*rows, strict=True)
+        return pad_sequence(series), pad_sequence(texts), torch.tensor(labels)
+
+    shapes = compare(Network(), classify(lambda m, x, text: x.sum(0) + m.embedding(text).sum(0)), records, collate)
+    assert sorted(shapes) == [(16, 1, 3), (16, 1, 3), (24, 1, 3)]
+
+
+def test_a_collate_function_that_does_not_pad_gets_no_padding():
+    def stack(rows):
+        return torch.stack([x for x, _ in rows]), torch.tensor([11] * len(rows)), torch.tensor([y for _, y in rows])
+
+    assert compare(Network(), classify(masked_mean), draw_series([11, 11]), stack) == [(1, 11, 3)]
+
+
+def hide_from_trial(model, x, lengths):
+    """Padding changes the gradient, but only for values that no synthetic example has. Dropout masks change too."""
+    return masked_mean(model, F.dropout(x.mT).mT, lengths) + (x.abs().amax() > 50) * x.shape[1] / 10
+
+
+@pytest.mark.parametrize("clipper", [VmapClipper, SingleExampleClipper])
+def test_no_record_or_path_changes_the_padding_of_another(clipper):
+    records, loss = [(100 * x, y) for x, y in draw_series()], classify(hide_from_trial)
+    alone = sum(run_step(Network(), loss, [record])[0] for record in records)
+    broken = [(torch.full((13, 3), math.nan), 0), (torch.zeros(19, 3), 7), (torch.zeros(10, 4), 0), (object(), 0)]
+    together, shapes = run_step(Network(), loss, [*broken, *records], clipper=clipper)
+    assert {shape[1] for shape in shapes if shape[2] == 3} == {16, 24}
+    torch.testing.assert_close(together, alone, atol=1e-5, rtol=0)
+
+
+def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
+    def trace(records, scale):
+        seen, model = [], Network()
+        model.head.weight.data *= scale
+
+        def features(model, x, lengths):
+            if not torch._C._functorch.is_batchedtensor(x):  # in a step, only the trial runs without vmap
+                seen.append((x.clone(), model.head.weight.detach().clone()))
+            return masked_mean(model, x, lengths)
+
+        run_step(model, classify(features), records)
+        return seen
+
+    first, second = trace(draw_series([10, 12]), 1), trace(draw_series([15]), 9)
+    assert len(first) == 3
+    torch.testing.assert_close(first, second, atol=0, rtol=0)
+
+
+def test_padded_passes_have_half_the_physical_batch_and_also_suit_example_losses():
+    def each(model, batch):
+        return F.cross_entropy(model.head(masked_mean(model, *batch[:2])), batch[2], reduction="none")
+
+    records = draw_series([9, 10, 11, 12, 13, 24, 24, 24])
+    shapes = compare(Network(), each, records, clipper=GhostClipper, at_once=8)
+    assert shapes == [(4, 16, 3), (1, 16, 3), (3, 24, 3)]
+
+
+def test_people_get_their_mean_gradient():
+    people, loss = group_by_person([0, 1, 0, 2, 2, 2, 3, 0, 4, 1]), classify(masked_mean)
+    padded, shapes = run_step(Network(), loss, draw_series(), people=people)
+    trimmed = classify(lambda m, x, n: masked_mean(m, x[:, : int(n)], n))
+    torch.testing.assert_close(padded, run_step(Network(), trimmed, draw_series(), people=people)[0])
+    assert {shape[1] for shape in shapes} == {16, 24}
+
+
+@pytest.mark.middle
+@pytest.mark.filterwarnings("ignore:This DataLoader")
+def test_pieces_from_several_workers_share_a_pass():
+    assert compare(Network(), classify(masked_mean), draw_series(), workers=3) == [(1, 16, 3), (1, 24, 3)]
+
+
+@pytest.mark.parametrize(
+    ("features", "lengths", "reason"),
+    [
+        (masked_mean, range(9, 49), None),
+        (SEE_PADDING["mean without a mask"], range(9, 49), "so a pass has only 1.0 on average, and each example takes"),
+        (lambda _, x, _n: x.median(1).values, [16] * 40, "median runs once per example, and its forward pass takes"),
+    ],
+)
+def test_what_runs_per_example_is_named_once_with_its_cost(features, lengths, reason, caplog):
+    loss = classify(features)
+    loss.__qualname__ = f"slow-{next(NAMES)}"
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 40, 40, 2, 1.0)
+    model, data = Network(), Batches(draw_series(lengths), 40, pad, CPU)
+    with caplog.at_level(logging.WARNING):
+        for step in range(2):
+            DpSgd(model, data, loss, None, terms, VmapClipper(model)).differentiate(step, np.arange(40))
+    reasons = [record.fields["reason"] for record in caplog.records if record.msg == "dp_sgd_slow_passes"]
+    assert [reason in found for found in reasons] == [True] * bool(reason)
