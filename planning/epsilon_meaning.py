@@ -22,12 +22,20 @@ def _runs_task_code(plan: Mapping[str, Any]) -> bool:
     return STATISTICS not in plan["training"].get("parameters", {})
 
 
+def bound_detection(epsilon: float, delta: float, plan: Mapping[str, Any] | None) -> float:
+    """Return the largest share of members that an attacker finds at ``FALSE_POSITIVE_RATE``."""
+    if epsilon > MAX_EXPLAINED_EPSILON:
+        return 1.0
+    is_gaussian = plan is not None and _has_gaussian_noise(plan)
+    return bound_true_positive_rate(epsilon, delta, FALSE_POSITIVE_RATE, is_gaussian=is_gaussian)
+
+
 def explain_epsilon(epsilon: float | None, delta: float, plan: Mapping[str, Any] | None) -> list[str]:
     """Return the bounds on an attacker. ``plan`` is in JSON form, or None for a study that is not a single run."""
     if not epsilon or epsilon > MAX_EXPLAINED_EPSILON:
         return []
     is_gaussian = plan is not None and _has_gaussian_noise(plan)
-    rate = bound_true_positive_rate(epsilon, delta, FALSE_POSITIVE_RATE, is_gaussian=is_gaussian)
+    rate = bound_detection(epsilon, delta, plan)
     percentage = _round_up(100 * rate, 3)
     membership = (
         f"An attacker may test whether a record took part. From the results that this study's ε = {epsilon:.3g} "

@@ -624,6 +624,7 @@ class StudyProposal:
     seats_server: bool = False  # the roster names the server for the committee
     level: int = 0  # of the run
     must_upgrade: tuple[str, ...] = ()  # the parties because of which its plan has fallen back
+    members: bytes = field(default=b"", repr=False)  # the signed names of the latest roster
 
     @property
     def sha256(self) -> str:

@@ -545,6 +545,7 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         seats_server=message.seats_server,
         level=message.level,
         must_upgrade=tuple(printable(name[:64]) for name in message.must_upgrade),
+        members=require_size(message.members, MAX_PROPOSAL_BYTES, "the names of a roster"),
     )
 
 

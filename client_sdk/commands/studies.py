@@ -47,7 +47,9 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
         for one in found
     ]
     parts = [table(("study", "name", "state", "asked by", "data", "budget"), rows)] if rows else ["no study yet"]
-    parts += [_format_study(one) for one in found if one.state in ("waiting", "running")]
+    parts += [
+        part for one in found if one.state in ("waiting", "running") for part in _format_study(SiteHome(home), one)
+    ]
     if waiting := [one.id for one in found if one.state == "waiting"]:
         parts.append(f"Next: foedus site studies approve {waiting[0]} --home {home}")
     emit([one.to_json() for one in found], "\n\n".join(parts), as_json=as_json)
@@ -61,7 +63,7 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
 @json_option
 def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool) -> None:
     """Show a study and everything that has left the site for it."""
-    found = _find(home, study)[1]
+    site_home, found = _find(home, study)
     shown = found.disclosures[-MAX_STEPS_SHOWN:] if found.has_analyses and not with_all else found.disclosures
     rows = [
         (format_time(one.unix_seconds), one.round, one.kind, one.recipient, one.num_bytes or "-", one.sha256 or "-")
@@ -77,7 +79,7 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
             ", ".join(one.kind for one in found.messages), initial_indent="  ", subsequent_indent="  "
         )
     plan = [json.dumps(found.request, indent=2, ensure_ascii=False)] if with_plan else []
-    emit(found.to_json(), "\n\n".join([_format_study(found), *plan, sent]), as_json=as_json)
+    emit(found.to_json(), "\n\n".join([*_format_study(site_home, found), *plan, sent]), as_json=as_json)
 
 
 @studies.command()
@@ -119,7 +121,8 @@ def approve(
     if digest is None:
         share = choose_epsilon(found, epsilon)
         limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
-        echo(_format_study(found), err=True)
+        summary, *details = _format_study(site_home, found)
+        echo("\n\n".join([*details, summary]), err=True)  # a terminal shows the end, next to the question
         question = f"Approve this study{limit}?"
         if found.exposures:
             question = "\n".join(["", *found.exposures.values(), f"Accept that, and approve this study{limit}?"])
@@ -178,11 +181,22 @@ def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, St
     return SiteHome(home), find_study(review_studies(SiteHome(home)), key, prefer)
 
 
-def _format_study(study: Study) -> str:
-    from ..studies.display import list_facts
+def _format_study(home: SiteHome, study: Study) -> list[str]:
+    """Return the summary with the decision, followed by the sections of details."""
+    from ..approval import load_policy
+    from ..studies.display import format_state, group_facts
+    from ..studies.summary import summarise_study
 
-    lines = (f"  {label + ':':20}{escape(text)}" for label, text in list_facts(study))
-    return "\n".join([escape(f"study {study.id} {study.name}".rstrip()), *lines])
+    def format_facts(facts: dict[str, list[str]]) -> list[str]:
+        return [f"  {label + ':':20}{text}" for label, texts in facts.items() for text in texts]
+
+    alerts, decision, sections = group_facts(study)
+    lines = [f"study {study.id} {study.name}".rstrip(), *format_facts(alerts)]
+    for answer in summarise_study(home, load_policy(home, keep_copies=False), study):
+        lines += [answer.question, *(f"  {'- ' * answer.is_list}{line}" for line in answer.lines)]
+    lines += ["Decision", *format_facts({"state": [format_state(study)], **decision})]
+    parts = [lines, *([title, *format_facts(facts)] for title, facts in sections.items())]
+    return ["\n".join(map(escape, part)) for part in parts]
 
 
 def _format_share(study: Study) -> str:

@@ -13,7 +13,6 @@ from ... import __version__
 from ...web.templates import make_environment
 from ..studies import display
 from ..studies.entries import Disclosure
-from ..studies.overview import Study
 from .budget_chart import draw_budget, find_unbounded
 from .snapshot import Snapshot
 
@@ -35,7 +34,7 @@ def load_templates() -> Environment:
     """Return the templates, which escape all text."""
     environment = make_environment(__package__, "templates")
     environment.filters.update(
-        facts=group_facts,
+        facts=display.group_facts,
         totals=sum_disclosures,
         data=display.format_data,
         chart=draw_budget,
@@ -51,14 +50,6 @@ def render_report(snapshot: Snapshot, now: float) -> str:
     styles = (files(__package__) / "static" / "site.css").read_text(encoding="utf-8")
     template = load_templates().get_template("report.html")
     return template.render(site=snapshot, now=now, version=__version__, styles=styles)
-
-
-def group_facts(study: Study) -> dict[str, list[str]]:
-    """Return the texts that ``foedus site studies show`` prints, by label."""
-    groups: dict[str, list[str]] = {}
-    for label, text in display.list_facts(study):
-        groups.setdefault(label, []).append(text)
-    return groups
 
 
 def sum_disclosures(disclosures: Sequence[Disclosure]) -> list[Total]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...core.configuration import load
@@ -11,8 +11,10 @@ from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
+from ..studies.members import locate_members
 from ..studies.messages import SentMessages
 from ..studies.overview import Budget, Study, list_budgets, list_other_messages, read_record_sha256
+from ..studies.summary import Answer, summarise_study
 
 _ATTEMPTS = 3  # to read the files without a running site appending to them
 
@@ -25,6 +27,7 @@ class Snapshot:
         record_sha256: The last hash of the record of studies. It covers every entry shown.
         revision: The result of ``read_revision`` before the files were read.
         messages: What the site has sent outside its studies.
+        summaries: The plain answers about each study, by its ID.
     """
 
     config: SiteConfig
@@ -34,6 +37,7 @@ class Snapshot:
     record_sha256: str
     revision: object
     messages: tuple[SentMessages, ...] = ()
+    summaries: dict[str, list[Answer]] = field(default_factory=dict)
 
 
 def read_snapshot(home: SiteHome) -> Snapshot:
@@ -49,13 +53,15 @@ def read_snapshot(home: SiteHome) -> Snapshot:
         if read_revision(home) == revision:
             break
     config, policy = load(SiteConfig, home.config), load(Policy, home.policy)
-    return Snapshot(config, policy, studies, budgets, record_sha256, revision, messages)
+    summaries = {study.id: summarise_study(home, policy, study) for study in studies}
+    return Snapshot(config, policy, studies, budgets, record_sha256, revision, messages, summaries)
 
 
 def read_revision(home: SiteHome) -> object:
     """Return a value that changes whenever a file behind a snapshot does."""
     ledger = open_ledger(home, load(SiteConfig, home.config).ledger).chain.path
-    return [_identify(path) for path in (home.config, home.policy, home.studies, ledger)]
+    paths = (home.config, home.policy, home.studies, ledger, home.surveys, locate_members(home))
+    return [_identify(path) for path in paths]
 
 
 def _identify(path: Path) -> tuple[int, ...]:

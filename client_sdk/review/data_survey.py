@@ -156,6 +156,8 @@ def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, tr
     except Exception as error:  # noqa: BLE001  (the data may not be in place yet, or need a plan's parameters)
         log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
         return False
+    if training is not None and training.parameters:  # they may select records, and other plans show this survey too
+        survey = replace(survey, num_records=None, num_people=None)
     earlier = store.read(name, task.code_sha256)
     if earlier is not None and earlier.has_likely_copies:  # a study may have been approved on that assumption
         survey = replace(survey, has_likely_copies=True)

@@ -17,6 +17,35 @@ _UNITS = {
     "unknown": "unknown: ε covers one record unless the task or table names a person, which is not yet established",
     None: "",
 }
+ALERTS = ("fallback", "refused", "waits because", "conflict")  # these labels precede the summary
+DECISION = ("decision", "digest")
+SECTIONS = {  # a label that is in none of them goes to the first
+    "Request": (),
+    "Data and code": (
+        *("data", "records", "open question", "subgroup", "derived column"),
+        *("code", "unlike the code", "check this line"),
+    ),
+    "Everything that leaves the site": ("leaves the site",),
+    "Who learns what": ("exposure", "sites", "new set of sites", "who learns what", "can reveal"),
+    "Privacy accounting": (
+        *("budget", "privacy unit", "ε assumes", "earlier studies"),
+        *("asks for", "privacy cost", "ε means", "spent"),
+    ),
+}
+
+Facts = dict[str, list[str]]  # texts by label
+
+
+def group_facts(study: Study) -> tuple[Facts, Facts, dict[str, Facts]]:
+    """Sort every fact of a study into its alerts, its decision, and the sections of details by title."""
+    alerts: Facts = {}
+    decision: Facts = {}
+    sections: dict[str, Facts] = {title: {} for title in SECTIONS}
+    places = {label: sections[title] for title, labels in SECTIONS.items() for label in labels}
+    places |= dict.fromkeys(ALERTS, alerts) | dict.fromkeys(DECISION, decision)
+    for label, text in list_facts(study):
+        places.get(label, sections["Request"]).setdefault(label, []).append(text)
+    return alerts, decision, {title: facts for title, facts in sections.items() if facts}
 
 
 def list_facts(study: Study) -> list[tuple[str, str]]:

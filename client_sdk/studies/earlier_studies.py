@@ -13,6 +13,8 @@ from ..surveys import SurveyStore
 from .conflicts import SiteFiles
 from .history import History
 
+SHARED_BUDGET = "which shared this budget"
+
 
 def describe_earlier(
     files: SiteFiles, histories: Mapping[str, History], study: str, dataset: str, task: str
@@ -35,7 +37,7 @@ def describe_earlier(
             name = history.proposals[-1].name if history.proposals else ""
             names.setdefault(paying, {})[f"{history.id} {name}".rstrip()] = None
     for paying, studies in names.items():
-        text = "which shared this budget"
+        text = SHARED_BUDGET
         if paying != dataset:
             text = f"which used some of the same records under the budget of dataset {paying}. Their ε is additional"
         yield f"{', '.join(studies)}, {text}"

@@ -43,6 +43,7 @@ from .intake import (
     is_signed,
     place_proposal,
 )
+from .members import save_members
 from .record import StudyRecord
 from .releases import (
     EVALUATIONS,
@@ -91,6 +92,7 @@ class StudyGate:
                 history = histories.by_id.get(proposal.study)
                 self._record.append(record_seat(proposal, history, is_announced=message.seats_server))
                 log_event(log, "study_proposed", study=proposal.study, run=proposal.run, name=proposal.name)
+            save_members(self._home, histories.by_run[message.run].id, message.members)
             self._resume(histories.by_run[message.run], message.run, policy)
             candidates = policy.committee.candidates
             if message.seats_server and (candidates == "any" or SERVER_NAME in candidates):

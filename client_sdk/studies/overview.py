@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal, TypeAlias
 
+from ...algorithms.personalised import find_personal
 from ...core.class_names import parse_names
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
@@ -46,6 +47,7 @@ from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
+from .outgoing import When
 from .privacy_unit import StudyUnit, find_charged_unit, find_study_unit
 from .record import StudyRecord
 from .remainder import describe_remainder
@@ -58,6 +60,25 @@ State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"
 
 _KIND_BY_PURPOSE: dict[str, DisclosureKind] = {"evaluation": "metrics", "answer": "masked answer"}
 _UPDATE_KINDS = ("update", "masked update", "encrypted update", "secret shares", "peer message")
+
+
+@dataclass(frozen=True, slots=True)
+class StudyBasis:
+    """The parsed plan of a study, what leaves the site for it, and the ε that it may spend or has spent."""
+
+    terms: Terms = field(default_factory=Terms)
+    properties: frozenset[When] = frozenset()
+    epsilon: float | None = None
+
+    @property
+    def has_private_updates(self) -> bool:
+        """Whether an ε covers the updates. Distributed DP does not cover personal weights."""
+        plan = self.terms.plan
+        if plan is None or plan.split is not None:
+            return False
+        if When.DISTRIBUTED_DP in self.properties:
+            return not find_personal(plan.algorithm)
+        return When.DP_SGD in self.properties
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,6 +128,7 @@ class Study:
         epsilon_meaning: The most that an attacker can achieve at the ε that it may spend, or has spent.
         assumption: What its ε assumes about the task's code.
         suspect_lines: The source lines of an open study that may break that assumption, each with a remedy.
+        basis: The input of the approval page's summary. It is not part of the JSON.
     """
 
     id: str
@@ -164,6 +186,7 @@ class Study:
     epsilon_meaning: tuple[str, ...] = ()
     assumption: str = ""
     suspect_lines: tuple[str, ...] = ()
+    basis: StudyBasis = field(default_factory=StudyBasis, compare=False, repr=False)
 
     @property
     def requester(self) -> str:
@@ -189,6 +212,7 @@ class Study:
     def to_json(self) -> dict[str, Any]:
         """Return the fields as JSON values. An infinite ε becomes "unbounded"."""
         fields = asdict(self) | {"budget_share": self.budget_share}
+        del fields["basis"]
         return {name: "unbounded" if value == math.inf else value for name, value in fields.items()}
 
 
@@ -372,6 +396,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     if server_seat and latest.server_seat == "added":
         exposures = {SERVER_SEAT: server_seat, **exposures}
     plan = None if terms.tabular else terms.plan
+    properties = list_properties(terms, outlook.metrics)
     cost: float | None = spent
     if state in ("waiting", "running"):
         cost = noisy
@@ -416,7 +441,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         num_sites=latest.num_sites,
         outputs=tuple(list_outputs(terms, limits.delta, outlook.metrics)),
         learns=describe_learning(terms, latest.num_sites),
-        messages=summarise_messages(history.messages, list_properties(terms, outlook.metrics)),
+        messages=summarise_messages(history.messages, properties),
         request=json.loads(stated.model_dump_json()) if stated else {},
         sha256=subject.sha256 if subject.request_json else "",
         requested_epsilon=requested,
@@ -425,6 +450,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         privacy_unit=unit,
         spent_epsilon=spent,
+        basis=StudyBasis(terms, frozenset(properties), cost),
         epsilon_meaning=tuple(explain_epsilon(cost, limits.delta, plan.model_dump(mode="json") if plan else None)),
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -20,6 +21,7 @@ from .class_notes import describe_numbering
 from .placement import find_torch_task
 
 if TYPE_CHECKING:
+    from ..training.trainer import Examples
     from .torch_task import TorchTask
 
 
@@ -32,6 +34,8 @@ class DataSurvey:
         equal_rows: What the task declares them to be.
         notes: Everything that depends on neither a run's class names nor the site's answer.
         has_likely_copies: The equal rows look like copies, which a site with a budget then assumes.
+        num_records: The training records and the held-out ones; None if they cannot be counted.
+        num_people: The people to whom they belong; None unless the task names them.
     """
 
     num_equal: int = 0
@@ -39,6 +43,8 @@ class DataSurvey:
     classes: TaskClasses | None = None
     notes: DataNotes = field(default_factory=DataNotes)
     has_likely_copies: bool = False
+    num_records: tuple[int, int] | None = None
+    num_people: int | None = None
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
@@ -74,7 +80,8 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     torch_task = find_torch_task(task)
     if torch_task is None or not is_private:
         return DataSurvey(classes=classes, notes=describe_splits())
-    num_equal, are_copies = find_equal_rows(torch_task, check)
+    opened = _open_sets(torch_task)
+    num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
     notes = describe_splits()
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         for subject, describe in (
@@ -90,7 +97,9 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
             except Exception as error:  # noqa: BLE001  (the other notes still hold)
                 fact = f"The {subject} could not be examined ({type(error).__name__}). Run 'foedus site doctor'."
                 notes += DataNotes(facts=(fact,))
-    return DataSurvey(num_equal, torch_task.equal_rows, classes, notes, are_copies)
+    return DataSurvey(
+        num_equal, torch_task.equal_rows, classes, notes, are_copies, *_count_records(torch_task, opened, check)
+    )
 
 
 def describe_metrics(task: Task) -> DataNotes:
@@ -132,13 +141,35 @@ def _probe_classes(task: Task) -> TaskClasses | None:
 
 def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> tuple[int, bool]:
     """Call both data functions, and return ``DataSurvey.num_equal`` and ``has_likely_copies``."""
-    from torch.utils.data import ConcatDataset
+    return _count_equal_rows(task, _open_sets(task), check)
 
+
+def _open_sets(task: TorchTask) -> list[Examples | None]:
+    """Return the training set and the held-out set. A stream is None."""
     from .torch_data import TaskData
 
     task.layout()  # first, because the model function may draw a split and cache it
     with split_seed():  # a sampler draws
-        opened = [TaskData(task).list_records(data()) for data in (task.train_data, task.test_data)]
+        sets = (data() for data in (task.train_data, task.test_data))
+        return [() if data is None else TaskData(task).list_records(data) for data in sets]
+
+
+def _count_records(
+    task: TorchTask, opened: list[Examples | None], check: Callable[[], None]
+) -> tuple[tuple[int, int] | None, int | None]:
+    training, held_out = opened
+    if training is None or held_out is None:
+        return None, None
+    num_people = None
+    with suppress(ConfigError):  # the review reports an invalid ID
+        groups = (task.find_people(examples, check) for examples in (training, held_out) if len(examples))
+        num_people = len({id for people in groups if people for id in people.ids}) or None
+    return (len(training), len(held_out)), num_people
+
+
+def _count_equal_rows(task: TorchTask, opened: list[Examples | None], check: Callable[[], None]) -> tuple[int, bool]:
+    from torch.utils.data import ConcatDataset
+
     if task.person is not None:
         return 0, False
     sets = [examples for examples in opened if examples is not None and len(examples)]

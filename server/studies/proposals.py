@@ -26,6 +26,7 @@ from .review import awaits_blocked_sites, list_invited, list_reviews
 from .verdict import is_blocked, list_possible, needs_new_review
 
 RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
+MAX_NAMED_MEMBERS = 500  # every site gets every name, so the traffic grows with the square of their number
 
 
 def greet_site(fed: Federation, session: LiveSession) -> None:
@@ -239,11 +240,17 @@ def _propose_query(fed: Federation, stored: StoredQuery, sessions: list[LiveSess
             _send(fed, session, stored.id, sha256, partial(build, session.site))
 
 
+def _encode_members(fed: Federation) -> bytes:
+    roster = fed.rosters.latest()
+    members = fed.rosters.members(roster.version) if roster else None
+    return members.to_bytes() if members and len(members.members) <= MAX_NAMED_MEMBERS else b""
+
+
 def _send(fed: Federation, session: LiveSession, id: str, sha256: str, build: Callable[[], StudyProposal]) -> None:
     if session.proposals.get(id) == sha256:
         return
     session.proposals[id] = sha256
-    session.send(build())
+    session.send(replace(build(), members=_encode_members(fed) if STUDY_APPROVAL in session.hello.features else b""))
     known = fed.studies.list_decisions(id).get(session.site)
     if known is not None and known.state == "waiting" and STUDY_APPROVAL not in session.hello.features:
         record_decision(fed, session, replace(known, state="approved", reason=""))  # it needs no approval now

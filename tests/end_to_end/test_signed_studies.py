@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.pages.snapshot import read_snapshot
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.policy.submitters import check_submitter, identify_submitter
 from foedus.client_sdk.studies.decisions import approve_study
@@ -421,3 +422,25 @@ async def test_an_unlisted_operator_is_warned_that_a_change_makes_the_run_unveri
         assert made.identify(run).reason == "the roster does not list operator as a submitter"
         await made.roster("sign", "--yes", "--submitter", "operator")
         assert made.identify(run).verified
+
+
+@pytest.mark.adversarial
+async def test_only_current_signed_names_are_shown_and_they_change_no_digest(tmp_path):
+    async with federation(tmp_path) as made:
+        old = made.fed.rosters.members(1)
+        await made.roster("sign", "--yes", "--submitter", "operator")
+        new, run = made.fed.rosters.members(2), await made.submit()
+        gate, _ = open_gate(made)
+        text, signatures = made.fed.runs.find(run).plan.model_dump_json(), made.fed.signatures.bundle(run)
+
+        def show(members):
+            gate.receive(StudyProposal(run, text, False, 4, "", signatures, members=members), lambda _: "ab" * 32)
+            snapshot = read_snapshot(made.home)
+            return snapshot.summaries[run][3].lines[:2], snapshot.studies[0].to_json()
+
+        lines, study = show(b"")
+        assert lines == ["This site has no signed list of the sites' names.", "The server says 4 take part."]
+        for members in (b"junk", old.to_bytes(), replace(new, members=new.members[1:]).to_bytes()):
+            assert show(members) == (lines, study)
+        for members in (new, old):
+            assert show(members.to_bytes()) == (["Signed list of sites: a, b, c, d, e.", lines[1]], study)

@@ -116,7 +116,7 @@ export async function refresh() {
   if (!paused) timer = setTimeout(() => document.hidden || refresh(), wait);
   if (answer.status === 200) {
     show(path, answer.text);
-    report(paused ? "Paused" : "Live", paused ? "" : "good");
+    report(paused ? "Page frozen" : "Live", paused ? "" : "good");
   } else if (answer.status === 401 || answer.status === 404) {
     clear();
     report(answer.status === 401 ? "No access" : "Not found", "bad", answer.text);
@@ -129,7 +129,7 @@ export async function refresh() {
 view.addEventListener("submit", (event) => event.preventDefault());
 pause.addEventListener("click", () => {
   paused = !paused;
-  pause.textContent = paused ? "Resume" : "Pause";
+  pause.textContent = paused ? "Unfreeze page" : "Freeze page";
   refresh();
 });
 document.getElementById("skip").addEventListener("click", () => view.focus());

@@ -20,6 +20,7 @@ view.addEventListener("submit", async ({ target }) => {
   if (answer?.ok) for (const form of view.querySelectorAll("form")) form.reset();
   refresh();
 });
+view.addEventListener("click", ({ target }) => target.id === "print" && print());
 addEventListener("hashchange", () => {
   report("", "");
   for (const form of view.querySelectorAll("form")) form.reset(); // the next study's page reuses these elements

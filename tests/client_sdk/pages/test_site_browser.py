@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 
 import pytest
@@ -9,6 +10,7 @@ from browser import open_page
 from foedus.client_sdk.pages.rendering import render_report
 from foedus.client_sdk.pages.snapshot import read_snapshot
 from foedus.client_sdk.studies.entries import Deviation, Ending
+from foedus.core.output import format_time
 from playwright.async_api import expect
 from studied_site import EXACT, StudiedSite
 
@@ -52,6 +54,32 @@ async def test_approve_withdraw_and_decline(tmp_path):
     assert site.find("a").state == "withdrawn"
 
 
+async def test_the_first_screen_suffices_and_prints_with_the_decision(tmp_path):
+    site = StudiedSite(tmp_path)
+    site.propose("a", {"protection": "auto", "aggregator": {"name": "robust"}, "evaluation": {"every": 5}})
+    async with site.open_dashboard() as dashboard, open_page() as page:
+        await page.set_viewport_size({"width": 1280, "height": 800})
+        await page.goto(dashboard.link)
+        await page.get_by_role("link", name="Review and decide").click()
+        await expect(page.locator("#summary dt")).to_have_count(6)
+        await expect(page.get_by_role("button", name="Approve")).to_be_in_viewport()
+        detail = page.get_by_text("two colluding members: every site's update")
+        await expect(detail).to_be_hidden()
+        await page.get_by_text("Who learns what").first.click()
+        await page.get_by_role("button", name="Approve").click()
+        await expect(page.locator(".title .badge")).to_have_text("running")
+        await expect(detail).to_be_visible()  # the update of the page keeps the section open
+
+        await page.get_by_role("button", name="Freeze page").click()
+        await expect(page.locator("#connection")).to_have_text("Page frozen")
+        await page.emulate_media(media="print")
+        printed, study = await page.locator("body").inner_text(), site.find("a")
+        decided = f"by {study.decisions[0].user} at {format_time(study.decisions[0].unix_seconds)}"
+        assert all(text in printed for text in (decided, study.sha256, "site zurich", study.code_sha256))
+        assert not any(text in printed for text in ("Withdraw", "Freeze"))
+        assert len(re.findall(rb"/Type /Page\b", await page.pdf(format="A4"))) in (1, 2)
+
+
 @pytest.mark.adversarial
 async def test_markup_in_every_string_stays_text_at_the_site(tmp_path):
     site = StudiedSite(tmp_path / "site")
@@ -80,6 +108,7 @@ async def test_markup_in_every_string_stays_text_at_the_site(tmp_path):
         await page.get_by_role("button", name="Withdraw").click()
         await expect(page.locator("#outcome")).to_contain_text(MARKUP)
         await expect(page.locator(".title .badge").first).to_have_text("withdrawn")
+        await page.locator("details").evaluate_all("all => all.forEach(one => { one.open = true })")
         await check(page, 12)
         (tmp_path / "report.html").write_text(render_report(read_snapshot(site.home), time.time()))
         await page.goto((tmp_path / "report.html").as_uri())

@@ -114,8 +114,9 @@ def test_consent_is_explicit_and_covers_one_study(site, mode):
     assert not allows(site, assign(mode, "r1"))
 
     lines = CliRunner().invoke(root, command, input="y\n").output.splitlines()
-    assert lines[3].split()[0] == "exposure:"
-    assert "can read this site's noisy" in lines[3]
+    worst = lines[lines.index("What could go wrong?") + 1]
+    assert worst.startswith("  - Needs your consent:")
+    assert "can read this site's noisy" in worst
     assert allows(site, assign(mode, "r1"))
     assert not allows(site, assign(mode, "r2"))
     assert site.home.policy.read_text() == SECURE

@@ -1,0 +1,84 @@
+"""What could go wrong in a study, in plain words and with the worst first."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from ...plan import Plan
+from ...planning.consents import NO_DP
+from .earlier_studies import SHARED_BUDGET
+from .outgoing import When
+from .overview import Study
+from .server_seat import SERVER_SEAT
+
+CONSENT = "Needs your consent: "
+_UNITS = {
+    "example": "ε covers one record, so patients with several are protected less.",
+    "unknown": "ε may cover only one record, so patients with several may be protected less.",
+}
+
+
+def list_risks(study: Study) -> list[str]:
+    """Return the risks that apply to a study."""
+    consents = sorted(study.exposures, key=lambda name: name != NO_DP)
+    risks = [CONSENT + study.exposures[name] for name in consents]
+    risks += _list_exact_results(study)
+    risks += (f"It can reveal: {finding}" for finding in study.findings)
+    risks.append(study.new_sites)
+    risks += (f"The task's code may fit something that ε would not cover. Check {one}" for one in study.suspect_lines)
+    risks += (f"Earlier studies: {text}" for text in study.earlier_studies if not text.endswith(SHARED_BUDGET))
+    risks += (f"Answer this before you approve: {question}" for question in study.questions)
+    if study.deviation:
+        risks.append(f"The server has asked for {study.deviation}, which the plan does not state.")
+    if not study.is_verified:
+        risks.append("The server may have made up who asks, and why.")
+    risks += _list_readers(study)
+    if study.basis.epsilon != math.inf:
+        risks.append(_UNITS.get(study.privacy_unit or "", ""))
+        if study.assumption and not study.suspect_lines:
+            risks.append("ε fails if the task's code computes its own statistics of our data.")
+    return [risk for risk in (*risks, *study.cautions) if risk]
+
+
+def _list_exact_results(study: Study) -> Iterator[str]:
+    plan, properties = study.basis.terms.plan, study.basis.properties
+    if not study.request:
+        yield "Without the plan, foedus cannot say what this study reveals."
+    if When.SPLIT in properties:
+        yield "The server and the split worker see activations of each record, which can reveal its inputs and label."
+    if plan is not None and plan.trains and not study.basis.has_private_updates and NO_DP not in study.exposures:
+        yield "The training has no differential privacy, so the model can reveal our records."
+    if When.EXACT_QUERY in properties:
+        yield "The results are exact, so they can reveal single records."
+    if When.EXACT_METRICS in properties:
+        yield "The test scores are exact, so they can reveal the records that are held out for testing."
+
+
+def _list_readers(study: Study) -> Iterator[str]:
+    plan = study.basis.terms.plan
+    if plan is None or not plan.trains:
+        if study.basis.terms.query is not None:
+            yield "The server can read our own totals if other sites collude with it."
+        return
+    if study.basis.has_private_updates and (plan.shares_noise or plan.example_privacy is None):
+        yield "ε holds only if other sites add their share of the noise, and do not collude with the server."
+    if SERVER_SEAT not in study.exposures:
+        yield study.server_seat
+    if not study.exposures.keys() - {SERVER_SEAT}:  # any other exposure already names the readers
+        has_own_noise = plan.example_privacy is not None and not plan.shares_noise and plan.split is None
+        yield _describe_readers(plan, "our noisy update" if has_own_noise else "our update")
+
+
+def _describe_readers(plan: Plan, update: str) -> str:
+    if plan.gossip is not None:
+        return f"Other sites can read or approximate {update}, because they exchange models directly."
+    if not plan.mode.hides_updates:
+        return f"The server reads {update}, because the study has no secure aggregation."
+    if plan.mode.hides_model:
+        return f"The server can read {update} with the help of one site or the submitter."
+    if plan.buffer is not None:
+        return f"A malicious server alone can read {update}, because the run is asynchronous."
+    if plan.protection == "committee":
+        return f"Two colluding partners on the aggregation committee can read {update}; the model can also expose it."
+    return f"The server can read {update} if other sites collude with it, or estimate it by comparing sums."

@@ -1,0 +1,164 @@
+"""The six answers with which a study's approval page begins. They stay at the site, and nothing is escaped."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ...planning.epsilon_meaning import FALSE_POSITIVE_RATE, bound_detection
+from ...privacy.submitters.members import MemberRoster, Role
+from ..home import SiteHome
+from ..policy import Policy
+from .members import read_members
+from .outgoing import When
+from .overview import Study
+from .risks import list_risks
+from .used_data import describe_data
+
+MAX_NAMES = 12
+_UPDATES = {
+    When.PLAIN: "model updates",
+    When.MASKED: "masked model updates",
+    When.SHARED: "masked model updates",
+    When.ENCRYPTED: "encrypted model updates",
+    When.GOSSIP: "our model (to other sites)",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A question, and the sentences that answer it. With ``is_list``, each stands alone."""
+
+    question: str
+    lines: Sequence[str]
+    is_list: bool = False
+
+
+def summarise_study(home: SiteHome, policy: Policy, study: Study) -> list[Answer]:
+    """Answer the questions on which a decision rests, from the plan and the site's own files."""
+    parties = [*_describe_sites(study, read_members(home, study.id)), _describe_recipients(study)]
+    return [
+        Answer("Who asks, and for what?", _describe_request(study)),
+        Answer("Which data is used?", describe_data(home, policy, study)),
+        Answer("What leaves this site?", _describe_outgoing(study)),
+        Answer("Who takes part, and gets the result?", list(filter(None, parties))),
+        Answer("What does it cost?", list(filter(None, _describe_cost(study)))),
+        Answer("What could go wrong?", list_risks(study), is_list=True),
+    ]
+
+
+def _describe_request(study: Study) -> list[str]:
+    # The status comes first, so that no name can imitate it.
+    who = f"{'Verified' if study.is_verified else 'Unverified'}: {study.submitter or 'someone unknown'}"
+    lines = [f"{who} wants to {_describe_goal(study)}."]
+    lines.append(f"Purpose: “{study.purpose}”." if study.purpose else "No purpose is stated.")
+    if study.approval_reference:
+        lines.append(f"Approval reference, not checked: “{study.approval_reference}”.")
+    if study.changed_by:
+        lines.append(f"Changed by {', '.join(study.changed_by)}.")
+    return lines
+
+
+def _describe_goal(study: Study) -> str:
+    terms = study.basis.terms
+    if terms.tabular is not None:
+        return f"train a model that predicts {terms.tabular.tabular.target}"
+    if terms.query is not None and terms.query.analyses:
+        return f"compute: {_join_names([one.describe() for one in terms.query.analyses], '; ')}"
+    if study.kind == "query":
+        return "compute statistics of the columns"
+    return "test a model" if terms.plan is not None and not terms.plan.trains else "train a model"
+
+
+def _describe_outgoing(study: Study) -> list[str]:
+    if not study.request:
+        return ["Unknown, because the site does not have the plan."]
+    basis, found = study.basis, study.basis.properties
+    is_noisy = {text: basis.has_private_updates for route, text in _UPDATES.items() if route in found}
+    if When.SPLIT in found:
+        is_noisy["our layers of the model, and activations and possibly labels of each record"] = False
+    if found & {When.NOISY_QUERY, When.EXACT_QUERY}:
+        is_noisy["masked counts and totals"] = When.NOISY_QUERY in found and basis.epsilon != math.inf
+    if When.SCALED in found:
+        is_noisy["column histograms"] = When.DP_SGD in found  # without it, their slight noise protects nobody
+    if found & {When.NOISY_METRICS, When.EXACT_METRICS}:
+        is_noisy["test scores"] = When.NOISY_METRICS in found
+    if found >= {When.SIZE_SENT, When.NO_DP_SGD}:
+        is_noisy["training scores"] = False
+    if found & {When.SIZE_SENT, When.EXACT_METRICS}:
+        is_noisy["our record count"] = False
+    elif When.WEIGHTED in found:
+        is_noisy["our record count (within a sum)"] = False
+    elif basis.terms.plan is not None:
+        is_noisy["our approximate record count"] = False
+    is_noisy["status reports"] = False
+    lines = [
+        f"{label}: {', '.join(texts)}."
+        for label, wanted in (("With privacy noise", True), ("Without privacy noise", False))
+        if (texts := [text for text, value in is_noisy.items() if value == wanted])
+    ]
+    return lines if When.SPLIT in found else [*lines, "Never: the records themselves."]
+
+
+def _describe_sites(study: Study, members: MemberRoster | None) -> list[str]:
+    plan, query = study.basis.terms.plan, study.basis.terms.query
+    named = plan.cohort.sites if plan else (query.sites or ()) if query else ()
+    count = f"The server says {study.num_sites} take part." if study.num_sites else ""
+    if named:
+        source = "The signed plan" if study.is_verified else "The unverified plan"
+        return [f"{source} names {_join_names(named)}.", count]
+    if members is None:
+        return ["This site has no signed list of the sites' names.", count]
+    names = [name for name, role in members.roles.items() if role is Role.SITE]
+    lines = [f"Signed list of sites: {_join_names(names)}."]
+    if plan is not None and plan.cohort.exclude:
+        lines.append(f"The plan excludes {_join_names(plan.cohort.exclude)}.")
+    return [*lines, count]
+
+
+def _describe_recipients(study: Study) -> str:
+    plan = study.basis.terms.plan
+    if study.kind == "query" or (plan is not None and not plan.trains):
+        return "The server and all its users get the results, and could share them."
+    submitter = study.submitter if study.is_verified else "the submitter"
+    holders = f"The sites, {submitter} and the server's administrators"
+    if plan is not None and plan.gossip is not None:
+        holders = "The sites, but not the server,"
+    elif plan is not None and plan.mode.hides_model:
+        holders = f"The sites and {submitter}, but not the server,"
+    elif plan is not None and plan.split is not None:
+        holders = f"The sites, the split worker, {submitter} and the server's administrators"
+    return f"{holders} get the model, and could share it."
+
+
+def _describe_cost(study: Study) -> list[str]:
+    epsilon, terms = study.basis.epsilon, study.basis.terms
+    if not study.request:
+        epsilon = study.spent_epsilon or None
+    # The first sentence has the figure, and the rest is advice.
+    left = study.remainder if study.remainder.startswith("Before") else study.remainder.partition(". ")[0]
+    left = left and f"{left.rstrip('.')}."
+    if epsilon is None:
+        return ["The privacy loss ε cannot be known before the data are read.", left]
+    if epsilon == math.inf:
+        return ["No limit (ε) holds on the privacy loss, because results leave without differential privacy.", left]
+    if not epsilon:
+        return ["No privacy budget has been spent."]
+    plan = terms.plan.model_dump(mode="json") if terms.plan and not terms.tabular else None
+    percentage = math.ceil(100 * bound_detection(epsilon, study.delta, plan))
+    meaning = (
+        f"an attacker testing whether a record was used recognises at most {percentage}% of ours, "
+        f"with {FALSE_POSITIVE_RATE:.0%} false alarms"
+    )
+    if percentage == 100:
+        meaning = "at this level, foedus cannot rule out that an attacker recognises every record that was used"
+    lines = [f"Privacy loss ε = {epsilon:.3g}: {meaning}."]
+    if When.EXACT_METRICS in study.basis.properties:
+        lines.append("This does not cover the exact test scores.")
+    return [*lines, left]
+
+
+def _join_names(names: Sequence[str], separator: str = ", ") -> str:
+    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+    return separator.join(names[:MAX_NAMES]) + more

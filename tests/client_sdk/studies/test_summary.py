@@ -1,0 +1,196 @@
+"""The six answers of the approval page: each is true of its study, and the page loses no fact."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+
+import pytest
+import torch
+from click.testing import CliRunner
+from foedus import TorchTask
+from foedus.cli import root
+from foedus.client_sdk.pages.snapshot import read_snapshot
+from foedus.client_sdk.studies.decisions import approve_study
+from foedus.client_sdk.studies.display import list_facts
+from foedus.client_sdk.studies.entries import Deviation, Proposal
+from foedus.client_sdk.surveys import SurveyStore
+from foedus.client_sdk.tasks.survey import survey_task
+from foedus.planning.tabular import TASK_NAME
+from foedus.privacy.analytics.query import Query
+from scipy.stats import norm
+from studied_site import POLICY, StudiedSite
+from torch.utils.data import TensorDataset
+
+SECURE = 'protections = ["masks", "committee"]\nsmall_sums = true\n' + POLICY
+OPEN = POLICY.replace("max_epsilon = 8", "")
+STRICT = SECURE.replace("max_epsilon = 8", "")
+ROBUST = {"protection": "auto", "aggregator": {"name": "robust"}}
+EXACT = {"privacy": None, "protection": "none", "evaluation": {"every": 1}}
+GOSSIP = {"coordinator": "gossip", "protection": "none", "gossip": {"topology": "full"}}
+ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 6}}
+SHARED = {"privacy": {"unit": "example", "target_epsilon": 2.0, "noise": "shared"}, "training": {"steps": 1}}
+UNVERIFIED = {
+    "is_verified": False,
+    "unverified_reason": "not signed",
+    "fallback": "It falls back.",
+    "changed_by": "bob",
+}
+# The policy, the plan, the proposal, what the summary must say in this order, and what it must not say.
+STUDIES = {
+    "masks": (
+        SECURE,
+        {},
+        {},
+        ["Verified: ada", "With privacy noise: masked model updates.", "Never", "ada and the server", "ε = 2:"],
+        ["test scores", "committee", "made up", "consent", "no differential privacy"],
+    ),
+    "committee": (
+        SECURE,
+        ROBUST | {"evaluation": {"every": 5}},
+        {"server_seat": "initial"},
+        ["masked model updates, test scores.", "The server is on the committee", "Two colluding partners"],
+        ["exact"],
+    ),
+    "added seat": (SECURE, ROBUST, {"server_seat": "added"}, ["consent: The server is on the committee"], []),
+    "exact": (
+        OPEN,
+        EXACT,
+        {},
+        ["Without privacy noise: model updates, test scores", "No limit", "reveal our records", "reads our update"],
+        ["With privacy noise", "ε covers", "ε fails", "masked", "approximate"],
+    ),
+    "exact metrics": (
+        OPEN,
+        {"evaluation": {"every": 1}},
+        {},
+        ["Without privacy noise: test scores", "ε = 2:", "does not cover the exact test scores", "are exact"],
+        ["training has no"],
+    ),
+    "consent": (
+        STRICT,
+        ROBUST | {"privacy": None, "aggregator": {"name": "krum", "f": 1}},
+        {},
+        ["Without privacy noise: masked", "wrong? Needs your consent: This study has no differential", "discards"],
+        ["noisy"],
+    ),
+    "gossip": (SECURE, GOSSIP, {}, ["to other sites", "but not the server", "consent: Any one peer"], ["masked"]),
+    "asynchronous": (SECURE, ASYNCHRONOUS, {}, ["consent: A malicious server alone"], []),
+    "allowed asynchronous": (OPEN, ASYNCHRONOUS, {}, ["A malicious server alone"], ["consent"]),
+    "shared noise": (OPEN, SHARED, {}, ["only if other sites add their share", "read our update"], ["noisy update"]),
+    "split": (
+        OPEN,
+        EXACT | {"split": {"cut": "4"}},
+        {},
+        ["activations", "split worker", "reveal its inputs"],
+        ["Never", "With privacy noise"],
+    ),
+    "unverified": (
+        SECURE,
+        {"cohort": {"sites": list("abcdef")}},
+        UNVERIFIED,
+        ["Unverified: ada", "Changed by bob", "unverified plan names a, b", "the submitter", "made up"],
+        ["signed plan"],
+    ),
+    "too costly": (
+        SECURE,
+        {"privacy": {"unit": "example", "target_epsilon": 200.0}},
+        {},
+        ["ε = 200", "cannot rule out", "The study asks for more."],
+        ["at most"],
+    ),
+    "no plan": (SECURE, {}, {"request_json": ""}, ["Unknown", "cannot say"], ["Never", "privacy noise"]),
+}
+
+
+def propose(folder, policy, plan, fields):
+    site = StudiedSite(folder)
+    site.home.policy.write_text(policy)
+    site.home.roster_key.write_text("ab" * 32)
+    site.propose("r", plan, **fields)
+    return site
+
+
+def summarise(site, id="r"):
+    return " ".join(" ".join([one.question, *one.lines]) for one in read_snapshot(site.home).summaries[id])
+
+
+def to_text(markup):
+    return " ".join(html.unescape(re.sub("<[^>]*>", " ", markup)).split())
+
+
+@pytest.mark.parametrize("name", STUDIES)
+def test_the_summary_states_only_what_applies(tmp_path, name):
+    *study, wanted, unwanted = STUDIES[name]
+    text = summarise(propose(tmp_path, *study))
+    assert re.search(".*".join(map(re.escape, wanted)), text), text
+    assert not [words for words in unwanted if words in text], text
+
+
+@pytest.mark.parametrize("name", STUDIES)
+async def test_no_fact_is_lost_and_no_exposure_needs_a_click(tmp_path, name):
+    site = propose(tmp_path, *STUDIES[name][:3])
+    if name == "masks":
+        site.append(Deviation(study="r", run="r", excess="more rounds", unix_seconds=1.0))
+    study = site.find("r")
+    async with site.open_dashboard() as dashboard:
+        page = await dashboard.view(f"studies/r?seen={study.sha256}")
+    shown = CliRunner().invoke(root, ["site", "studies", "show", "r", "--home", str(tmp_path)]).output
+    for label, text in list_facts(study):
+        assert text in shown
+        assert label == "asked by" or text in to_text(page)
+    urgent = [*study.exposures.values(), *study.conflicts, *study.cautions]
+    for text in (*urgent, study.server_seat, study.fallback, study.objection, study.deviation):
+        assert text in to_text(page.partition('id="decision"')[0])
+        assert text in shown.partition("\nDecision\n")[0]
+    assert "basis" not in study.to_json()
+
+
+def test_the_cost_follows_the_approved_limit(tmp_path):
+    site = propose(tmp_path, SECURE, {}, {})
+    approve_study(site.home, "r", site.find("r").sha256, 1.0)
+    # A Gaussian mechanism with ε = 1 at δ = 1e-5 has σ = 3.73 (Balle and Wang 2018).
+    percentage = 100 * norm.cdf(norm.ppf(0.01) + 1 / 3.73)
+    stated = re.search(r"ε = 1: .* at most (\d+)%", summarise(site))
+    assert percentage <= int(stated[1]) <= percentage + 1.1
+
+
+@pytest.mark.parametrize(("person", "people"), [(None, ""), (2, " of 11 patients")])
+def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
+    def load(ids):
+        return TensorDataset(torch.randn(len(ids), 3), torch.zeros(len(ids), 1), torch.tensor(ids))
+
+    task = TorchTask(
+        name="heart",
+        model=lambda: torch.nn.Linear(3, 1),
+        loss=lambda model, batch: (model(batch[0]) - batch[1]).square().mean(),
+        train_data=lambda: load([*range(10)] * 3),
+        test_data=lambda: load([9, 10, 10]),
+        person=person,
+    )
+    site = propose(tmp_path, SECURE, {}, {})
+    assert "has not counted" in summarise(site)
+    SurveyStore(site.home).save("heart", "ab" * 32, survey_task(task))
+    assert f"30 training and 3 test records{people}, when last counted" in summarise(site)
+    site.propose("p", {"training": {"steps": 5, "parameters": {"ward": "a"}}})
+    assert "may select other records" in summarise(site, "p")
+
+
+@pytest.mark.parametrize("is_tabular", [False, True])
+def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tabular):
+    site = StudiedSite(tmp_path)
+    site.home.policy.write_text(POLICY + '[data.tables.t]\npath = "t.csv"\ncolumns = ["age", "ill"]\nperson = "id"\n')
+    query = Query(name="q", question={"kind": "count", "column": "age"}, min_sites=5)
+    fields = {"request_json": query.model_dump_json(), "dataset": "tables"}
+    if is_tabular:
+        tabular = {"name": "q", "tabular": {"target": "ill", "model": "linear", "features": ["age"]}}
+        fields |= {"tabular_json": json.dumps(tabular), "task": TASK_NAME}
+    site.append(Proposal(study="r", run="r", kind="query", name="q", unix_seconds=1, num_sites=5, **fields))
+    assert "cannot be counted" in summarise(site)
+    (tmp_path / "t.csv").write_text("id,age,ill\n1,50,0\n1,51,0\n2,60,1\n")
+    text = summarise(site)
+    assert f"t.csv, which now has 3 records of 2 patients. Columns: {'ill, ' * is_tabular}age." in text
+    assert ("predicts ill" if is_tabular else "all its users get the results") in text
+    assert ("model can reveal our records" if is_tabular else "can reveal single records") in text
+    assert "With privacy noise" not in text
