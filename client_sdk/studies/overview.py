@@ -47,6 +47,7 @@ from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
+from .noise_forecast import forecast_noise
 from .outgoing import When
 from .privacy_unit import StudyUnit, find_charged_unit, find_study_unit
 from .record import StudyRecord
@@ -397,6 +398,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         exposures = {SERVER_SEAT: server_seat, **exposures}
     plan = None if terms.tabular else terms.plan
     properties = list_properties(terms, outlook.metrics)
+    forecast = forecast_noise(files.home, latest, plan) if plan and not history.is_done else ()
     cost: float | None = spent
     if state in ("waiting", "running"):
         cost = noisy
@@ -424,7 +426,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         fallback=latest.fallback,
         conflicts=tuple(map(describe_conflict, outlook.objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
-        cautions=_list_cautions(terms, latest.num_sites),
+        cautions=(*forecast, *_list_cautions(terms, latest.num_sites)),
         training_changes=(*changes.warnings, *changes.notes),
         records=data.facts,
         questions=data.questions,

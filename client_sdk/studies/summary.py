@@ -110,7 +110,7 @@ def _describe_sites(study: Study, members: MemberRoster | None) -> list[str]:
         return [f"{source} names {_join_names(named)}.", count]
     if members is None:
         return ["This site has no signed list of the sites' names.", count]
-    names = [name for name, role in members.roles.items() if role is Role.SITE]
+    names = [name if role is Role.SITE else f"{name} (no data)" for name, role in members.roles.items()]
     lines = [f"Signed list of sites: {_join_names(names)}."]
     if plan is not None and plan.cohort.exclude:
         lines.append(f"The plan excludes {_join_names(plan.cohort.exclude)}.")

@@ -18,6 +18,7 @@ from ..people.copies import choose_row_rule, count_equal_rows, has_likely_copies
 from ..splits import describe_splits
 from ..task import Task, no_check, outline_evaluation
 from .class_notes import describe_numbering
+from .layer_report import LayerSizes, survey_layers
 from .placement import find_torch_task
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class DataSurvey:
         has_likely_copies: The equal rows look like copies, which a site with a budget then assumes.
         num_records: The training records and the held-out ones; None if they cannot be counted.
         num_people: The people to whom they belong; None unless the task names them.
+        layers: The sizes of a large network.
     """
 
     num_equal: int = 0
@@ -45,6 +47,7 @@ class DataSurvey:
     has_likely_copies: bool = False
     num_records: tuple[int, int] | None = None
     num_people: int | None = None
+    layers: LayerSizes | None = None
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
@@ -98,7 +101,13 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
                 fact = f"The {subject} could not be examined ({type(error).__name__}). Run 'foedus site doctor'."
                 notes += DataNotes(facts=(fact,))
     return DataSurvey(
-        num_equal, torch_task.equal_rows, classes, notes, are_copies, *_count_records(torch_task, opened, check)
+        num_equal,
+        torch_task.equal_rows,
+        classes,
+        notes,
+        are_copies,
+        *_count_records(torch_task, opened, check),
+        layers=survey_layers(task),
     )
 
 

@@ -27,6 +27,7 @@ from foedus.models.modelfile import Model, write_model
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.pki.certificates import key_sha256, new_key_pem
 from foedus.privacy.submitters.attribution import UNSIGNED
+from foedus.privacy.submitters.members import Role, RosterMember, create_member_roster
 from foedus.privacy.submitters.roster import create_submitter_roster
 from foedus.privacy.submitters.statements import ExtendRequest, decode_bundle, encode_bundle, sign_statement
 from foedus.protos.messages import Assignment, Phase, Question, StudyProposal, Work
@@ -427,9 +428,13 @@ async def test_an_unlisted_operator_is_warned_that_a_change_makes_the_run_unveri
 @pytest.mark.adversarial
 async def test_only_current_signed_names_are_shown_and_they_change_no_digest(tmp_path):
     async with federation(tmp_path) as made:
-        old = made.fed.rosters.members(1)
         await made.roster("sign", "--yes", "--submitter", "operator")
-        new, run = made.fed.rosters.members(2), await made.submit()
+        roles = {"a": Role.SITE, "b": Role.SITE, "h": Role.HOST}
+        listed = [RosterMember(name, bytes(32), role) for name, role in roles.items()]
+        old, new = (
+            create_member_roster(made.key, made.fed.rosters.roster(number), listed[-number - 1 :]) for number in (1, 2)
+        )
+        run = await made.submit()
         gate, _ = open_gate(made)
         text, signatures = made.fed.runs.find(run).plan.model_dump_json(), made.fed.signatures.bundle(run)
 
@@ -443,4 +448,4 @@ async def test_only_current_signed_names_are_shown_and_they_change_no_digest(tmp
         for members in (b"junk", old.to_bytes(), replace(new, members=new.members[1:]).to_bytes()):
             assert show(members) == (lines, study)
         for members in (new, old):
-            assert show(members.to_bytes()) == (["Signed list of sites: a, b, c, d, e.", lines[1]], study)
+            assert show(members.to_bytes()) == (["Signed list of sites: a, b, h (no data).", lines[1]], study)
