@@ -108,10 +108,12 @@ def join(
     loaded = []
     for entry in entries:
         task = validate(TaskEntry, {"entry": _resolve_entry(entry), "parameters": values}, "--task")
+        echo(f"loading the task {escape(entry)} and its libraries", err=True)
         loaded.append(load_task(task.entry, values, home))
         tasks[loaded[-1].name] = task
     codes = {name: read_code(task.entry, home) for name, task in tasks.items()}
     is_new = not SiteHome(home).policy.exists()
+    echo("creating the keys and contacting the server", err=True)
     identity = asyncio.run(
         enrol(
             invited,
@@ -160,6 +162,8 @@ def join(
         lines += describe_profile(policy)
     lines.append(_describe_keys(site_home))
     echo("\n".join(lines))  # reading the data may take long
+    if tasks:
+        echo("checking the task's data on this machine, which can take a minute", err=True)
     lines = [line for name in tasks for line in format_data_notes(name, read_data_notes(site_home, name))]
     if tasks or policy.tasks or policy.data.tables:
         lines.append(f"Next: {start}")

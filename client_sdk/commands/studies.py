@@ -104,6 +104,12 @@ def approve(
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
     Before a run spends a budget, this tries the task's loss on real examples again.
     """
+
+    def announce(step: str) -> None:
+        if not as_json:
+            echo(step, err=True)
+
+    announce("reading the study and computing its privacy cost")
     from ..review.data_survey import compare_again
     from ..studies.decisions import approve_study, choose_epsilon
     from ..studies.display import format_decision, format_epsilon
@@ -113,6 +119,7 @@ def approve(
         compare_again(site_home, found.id, found.task)
     if found.max_epsilon is not None and found.task:
         known = found.questions
+        announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
         _try_examples(site_home, found.task)
         found = _find(home, found.id)[1]
         for question in found.questions:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 
 from ... import __version__
@@ -122,6 +123,9 @@ class SessionHandler:
             fed.gossip.save_peer_record(site, hello.peer_card)
         greet_candidate(fed, session)
         fed.registry.set_without_data(site, hello.without_data)
+        if fed.registry.member("site", site).last_seen is None:  # even a crash must not make it look new again
+            with suppress(StoreError):
+                fed.registry.set_last_seen(site, now)
         fed.sessions.open(session)
         fed.feed.publish("site_connected", site=site)
         report_absence(fed, site)

@@ -14,6 +14,7 @@ from ....privacy.peers.records import PeerRecord
 from ...compat.committee import is_outdated
 from ...federation import Federation
 from ...rounds.shortfall import describe_silence, format_reasons
+from ...storage.members import MemberState
 from .key_rotation import holds_key
 
 INCOMPLETE = f"the committee needs {NUM_MEMBERS} candidates"
@@ -103,6 +104,9 @@ def describe_replacement(fed: Federation) -> str:
     lost = {one.name for one in committee.candidates if not one.is_server} - serving
     if not lost:
         return "; 'foedus roster sign' can name other candidates"
+    members = fed.registry.members()
+    if lost <= {one.name for one in members if one.last_seen is None and one.state is MemberState.ACTIVE}:
+        return "; a site that has just joined may still be starting"
     if len(serving) < NUM_MEMBERS - 1:
         return "; a replacement needs another site, or a host without data"
     # Other absent sites are named too, so that the seat does not go to one of them.

@@ -8,6 +8,7 @@ from committee_task import assert_close, follow
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.protection.committee import jobs, substitution
+from foedus.server.protection.committee.candidates import describe_missing_committee
 from real_sites import sign_roster
 
 pytestmark = pytest.mark.slow
@@ -44,6 +45,14 @@ async def revoke(world, index):
 
 def list_states(world, run):
     return [round.state for round in world.fed.rounds.all(run)]
+
+
+async def test_only_a_member_that_has_been_connected_is_proposed_for_replacement(world):
+    await world.set_up(4, started=range(3))
+    rule = make_plan().aggregator
+    assert describe_missing_committee(world.fed, rule).endswith("may still be starting")
+    await world.impersonate(3, committee_version=0)
+    assert "--replace s3" in describe_missing_committee(world.fed, rule)
 
 
 @pytest.mark.sample("update")
