@@ -353,21 +353,23 @@ class CurvesRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., metric: _Optional[str] = ..., with_range: bool = ...) -> None: ...
 
 class Curves(_message.Message):
-    __slots__ = ("points", "stride", "metrics", "account_json", "pooled_json")
+    __slots__ = ("points", "stride", "metrics", "account_json", "pooled_json", "bounds_json")
     POINTS_FIELD_NUMBER: _ClassVar[int]
     STRIDE_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_JSON_FIELD_NUMBER: _ClassVar[int]
     POOLED_JSON_FIELD_NUMBER: _ClassVar[int]
+    BOUNDS_JSON_FIELD_NUMBER: _ClassVar[int]
     points: _containers.RepeatedCompositeFieldContainer[CurvePoint]
     stride: int
     metrics: _containers.RepeatedScalarFieldContainer[str]
     account_json: str
     pooled_json: str
-    def __init__(self, points: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., stride: _Optional[int] = ..., metrics: _Optional[_Iterable[str]] = ..., account_json: _Optional[str] = ..., pooled_json: _Optional[str] = ...) -> None: ...
+    bounds_json: str
+    def __init__(self, points: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., stride: _Optional[int] = ..., metrics: _Optional[_Iterable[str]] = ..., account_json: _Optional[str] = ..., pooled_json: _Optional[str] = ..., bounds_json: _Optional[str] = ...) -> None: ...
 
 class CurvePoint(_message.Message):
-    __slots__ = ("round", "started_unix_seconds", "finished_unix_seconds", "training_metrics", "evaluation_metrics", "lowest", "highest", "epsilon", "traffic")
+    __slots__ = ("round", "started_unix_seconds", "finished_unix_seconds", "training_metrics", "evaluation_metrics", "lowest", "highest", "epsilon", "traffic", "standard_errors")
     class TrainingMetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -376,6 +378,13 @@ class CurvePoint(_message.Message):
         value: float
         def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     class EvaluationMetricsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    class StandardErrorsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -391,6 +400,7 @@ class CurvePoint(_message.Message):
     HIGHEST_FIELD_NUMBER: _ClassVar[int]
     EPSILON_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    STANDARD_ERRORS_FIELD_NUMBER: _ClassVar[int]
     round: int
     started_unix_seconds: float
     finished_unix_seconds: float
@@ -400,7 +410,8 @@ class CurvePoint(_message.Message):
     highest: float
     epsilon: float
     traffic: Traffic
-    def __init__(self, round: _Optional[int] = ..., started_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., training_metrics: _Optional[_Mapping[str, float]] = ..., evaluation_metrics: _Optional[_Mapping[str, float]] = ..., lowest: _Optional[float] = ..., highest: _Optional[float] = ..., epsilon: _Optional[float] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
+    standard_errors: _containers.ScalarMap[str, float]
+    def __init__(self, round: _Optional[int] = ..., started_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., training_metrics: _Optional[_Mapping[str, float]] = ..., evaluation_metrics: _Optional[_Mapping[str, float]] = ..., lowest: _Optional[float] = ..., highest: _Optional[float] = ..., epsilon: _Optional[float] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ..., standard_errors: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class Traffic(_message.Message):
     __slots__ = ("download_bytes", "upload_bytes")

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from ...core.output import escape
 from ...protos.v1 import operations_pb2 as pb
+from .noise import collect_noisy
 
 Values = Mapping[int, float]  # by round
 
@@ -46,13 +47,20 @@ def collect_metric(curves: pb.Curves, name: str, *, training: bool = False) -> V
     return collect(curves, lambda point: (point.training_metrics if training else point.evaluation_metrics).get(name))
 
 
-def specify_metric(curves: pb.Curves, name: str) -> str:
-    """Chart a metric in evaluation and training. The first metric also has its range over the sites."""
+def specify_metric(curves: pb.Curves, name: str, *, is_noisy: bool = False) -> str:
+    """Chart a metric in evaluation and training, with the interval of its noise or else its range over the sites."""
+    noisy = collect_noisy(curves, name)
+    evaluated = {**collect_metric(curves, name), **{number: one.value for number, one in noisy.items()}}
     series = [
-        Series("Evaluation", collect_metric(curves, name)),
+        Series("Evaluation (noisy)" if is_noisy else "Evaluation", evaluated),
         Series("Training", collect_metric(curves, name, training=True)),
     ]
-    if name in curves.metrics[:1]:
+    if is_noisy:  # a small site's own value is almost pure noise
+        series += [
+            Series("95% interval, low", {number: one.low for number, one in noisy.items()}, "low"),
+            Series("high", {number: one.high for number, one in noisy.items()}, "high"),
+        ]
+    elif name in curves.metrics[:1]:
         series += [
             Series("Lowest site", collect(curves, lambda p: p.lowest if p.HasField("lowest") else None), "low"),
             Series("Highest site", collect(curves, lambda p: p.highest if p.HasField("highest") else None), "high"),

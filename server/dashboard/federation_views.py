@@ -16,7 +16,7 @@ from . import charts
 from .parameters import Parameters
 from .run_table import Row, Table, arrange, is_minimised, make_row
 from .source import Source
-from .status import describe_status
+from .status import describe_status, describe_wait
 
 Values = dict[str, Any]
 
@@ -40,7 +40,8 @@ async def build_runs(source: Source, parameters: Parameters) -> Values:
     statuses = {id: describe_status(one) for id, one in known.items()}
     verdicts = {row.run.id: await source.read_verdict(row.run) for row in table.rows}
     values = describe_runs(table, len(rows), compared, curves, metric, parameters)
-    return values | {"statuses": statuses, "verdicts": verdicts}
+    waits = {id: describe_wait(one) for id, one in known.items()}
+    return values | {"statuses": statuses, "waits": waits, "verdicts": verdicts}
 
 
 def choose_compared(rows: Sequence[Row], table: Table, parameters: Parameters) -> list[Row]:

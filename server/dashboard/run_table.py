@@ -11,6 +11,7 @@ from typing import Any
 from ...core.metric_direction import infer_goal
 from ...protos.v1 import operations_pb2 as pb
 from ..api.privacy import PrivacyLoss, find_privacy_loss, read_guarantees, read_site_level
+from .noise import round_to_error
 from .pages.settings import hide_internals
 from .parameters import Parameters
 
@@ -29,6 +30,7 @@ class Row:
     best: float | None = None
     loss: PrivacyLoss = field(default_factory=PrivacyLoss)
     differences: Sequence[tuple[str, str]] = ()
+    best_error: float = 0.0  # the standard error of its privacy noise
 
     @property
     def metric(self) -> str:
@@ -63,7 +65,12 @@ def make_row(run: pb.Run, summary: pb.Run | None) -> Row:
     best = (min if is_minimised(plan) else max)(values, default=None)
     site_level = read_site_level([round.account_json for round in summary.rounds])
     loss = find_privacy_loss(plan, site_level and site_level[0], read_guarantees(summary))
-    return Row(run, plan, summary.best_value if summary.HasField("best_value") else best, loss)
+    best = summary.best_value if summary.HasField("best_value") else best
+    pooled = (
+        json.loads(one.pooled_json or "{}") for one in summary.rounds if one.evaluation_metrics.get(metric) == best
+    )
+    error = next(((one or {}).get("standard_errors", {}).get(metric, 0.0) for one in pooled), 0.0)
+    return Row(run, plan, best and round_to_error(best, error), loss, best_error=error)
 
 
 def arrange(rows: Sequence[Row], parameters: Parameters) -> Table:

@@ -17,6 +17,7 @@ from ..api.privacy import describe_privacy, read_guarantees
 from ..monitoring.activity.queries import MAX_CURVES, MAX_ROUNDS
 from ..storage.records import EXCLUDED
 from . import charts
+from .noise import collect_noisy, is_noisy
 from .pages import personal
 from .pages.budgets import find_largest, list_spending
 from .pages.performance import select_curves
@@ -24,7 +25,7 @@ from .pages.scores import is_unselected, plot_weights, score_map
 from .pages.settings import list_settings
 from .parameters import Parameters
 from .source import Source
-from .status import describe_status
+from .status import describe_status, describe_wait
 from .timeline import lay_out
 
 Values = dict[str, Any]
@@ -38,6 +39,7 @@ async def build_run(source: Source, id: str, tab: str, parameters: Parameters) -
     progress = await source.read_progress(id)
     plan = json.loads(progress.run.plan_json)
     shared = {"progress": progress, "run": progress.run, "plan": plan, "status": describe_status(progress)}
+    shared["wait"] = describe_wait(progress)
     shared |= {"verdict": await source.read_verdict(progress.run), "settings": list_settings(plan)}
     return shared | {"tab": tab, "tabs": list(TABS)} | await TABS[tab](source, progress, plan, parameters)
 
@@ -63,7 +65,10 @@ async def _build_overview(source: Source, progress: pb.RunProgress, plan: Values
         "metric": metric,
         "metrics": curves.metrics,
         "latest": max(evaluated.items(), default=None),
-        "chart": charts.specify_metric(curves, metric),
+        "is_noisy": is_noisy(plan, curves),
+        "noisy": collect_noisy(curves, metric).get(max(evaluated, default=0)),
+        "chart": charts.specify_metric(curves, metric, is_noisy=is_noisy(plan, curves)),
+        "pooled": json.loads(curves.pooled_json or "null"),
         "stride": curves.stride,
         "round_seconds": durations[len(durations) // 2] if durations else None,
         "timeline": lay_out(number, work, progress, started),
@@ -80,7 +85,8 @@ async def _build_learning(source: Source, progress: pb.RunProgress, plan: Values
         name: sum(name in one.evaluation_metrics or name in one.training_metrics for one in curves.points)
         for name in curves.metrics[:MAX_CURVES]
     }
-    drawn = [(name, charts.specify_metric(curves, name)) for name in select_curves(num_points, pooled)]
+    noisy = is_noisy(plan, curves)
+    drawn = [(name, charts.specify_metric(curves, name, is_noisy=noisy)) for name in select_curves(num_points, pooled)]
     latest = next((list(point.evaluation_metrics) for point in reversed(curves.points) if point.evaluation_metrics), [])
     values = {"charts": drawn, "metrics": curves.metrics, "stride": curves.stride, "comparison": comparison}
     return values | {"pooled": pooled, "pooling": describe_pooling(latest, pooled)}

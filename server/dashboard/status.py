@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
+from ...core.output import format_time
 from ...protos.v1 import common_pb2
 from ...protos.v1 import operations_pb2 as pb
 from ...web.templates import capitalise, format_duration
 
 MAX_NAMED = 4
+# A reason names sites as in "waiting for anna, bert (not connected); carl (declined)".
+_NAMED = re.compile(r"(?:waiting for|candidates|start|\);) ((?:[\w.-]+, )*[\w.-]+)(?= \(| to re| and \d+ more)")
 RESPONSES = {
     common_pb2.PHASE_TRAIN: "updates",
     common_pb2.PHASE_EVALUATE: "evaluations",
@@ -43,6 +48,18 @@ def describe_status(progress: pb.RunProgress) -> str:
     if progress.HasField("seconds_left"):
         parts.append(f"Time limit in {format_duration(progress.seconds_left)}")
     return ". ".join(parts)
+
+
+def describe_wait(progress: pb.RunProgress) -> str:
+    """Return for whom a run waits, and the time of its last progress, or "" if it is at work or has ended."""
+    run, round = progress.run, progress.round
+    absent = [site.site for site in progress.sites if site.awaited and site.state in ("offline", "queued")]
+    if run.state != "running" or not (run.reason or absent):
+        return ""
+    named = [name for group in _NAMED.findall(run.reason) for name in group.split(", ")]
+    whom = _list_names(list(dict.fromkeys(named or absent)))
+    since = max(run.created_unix_seconds, round.started_unix_seconds, round.finished_unix_seconds)
+    return f"waiting{f' for {whom}' if whom else ''}, no progress since {format_time(since)}"
 
 
 def _list_names(sites: list[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -49,7 +50,12 @@ class HistoryMethods(operations_pb2_grpc.OperationsServicer):
         """Return a run's learning curves."""
         run = self._fed.runs.find_listed(request.run)
         metric = request.metric or run.plan.evaluation.metric
-        return await self._read(lambda store: queries.read_curves(store, run.id, metric, with_range=request.with_range))
+        curves = await self._read(
+            lambda store: queries.read_curves(store, run.id, metric, with_range=request.with_range)
+        )
+        if request.with_range and any(point.standard_errors for point in curves.points):
+            curves.bounds_json = json.dumps(await self._read(lambda store: queries.read_bounds(store, run)))
+        return curves
 
     async def ListSiteTotals(self, request: pb.RunRequest, context: Context) -> AsyncIterator[pb.SiteTotalsBatch]:
         """Stream each site's participation counts and traffic in a run."""

@@ -67,6 +67,7 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
             finished_unix_seconds=row["finished"],
             training_metrics=_select(trained, shown),
             evaluation_metrics=_select(evaluated, shown),
+            standard_errors=_select(_read_errors(row["pooled"]), shown),
             epsilon=row["epsilon"],
             traffic=traffic.get(row["number"]),
             **ranges.get(row["number"], {}),
@@ -93,6 +94,16 @@ def read_summary(store: Store, run: Run) -> pb.Run:
     summary = pb.Run(id=run.id, plan_json=run.plan.model_dump_json(), best_value=best, privacy_reports=reports)
     for site, phase, verdict, number in list_latest_work(store, run.id) if reports else ():
         summary.rounds.add(number=number).participations.add(site=site, phase=PHASES[Phase(phase)], verdict=verdict)
+    metric = run.plan.evaluation.metric
+    for (pooled,) in store.query(
+        "SELECT pooled FROM rounds, json_each(evaluation_metrics) AS m WHERE run = ? AND m.key = ? "
+        "AND CAST(m.value AS DOUBLE PRECISION) = ? ORDER BY number DESC LIMIT 1",
+        run.id,
+        metric,
+        best,
+    ):
+        if errors := _select(_read_errors(pooled), [metric]):
+            summary.rounds.add(evaluation_metrics={metric: best}, pooled_json=json.dumps({"standard_errors": errors}))
     summary.rounds.add(account_json=_read_account(store, run.id))
     return summary
 
@@ -188,11 +199,27 @@ def _read_account(store: Store, run: str) -> str:
     return str(rows[0][0]) if rows else ""
 
 
+def read_bounds(store: Store, run: Run) -> dict[str, tuple[float, float]]:
+    """Return the widest bounds of each noisy metric, as the plan states them or the sites have chosen them."""
+    privacy = run.plan.evaluation.privacy
+    bounds = dict(privacy.bounds) if privacy else {}
+    sql = "SELECT DISTINCT privacy_json FROM participations WHERE run = ? AND privacy_json <> ''"
+    for (text,) in store.query(sql, run.id):
+        for name, (low, high) in json.loads(text)["bounds"].items():
+            lowest, highest = bounds.get(name, (low, high))
+            bounds[name] = min(low, lowest), max(high, highest)
+    return bounds
+
+
+def _read_errors(pooled: str) -> dict[str, float]:
+    return dict((json.loads(pooled or "null") or {}).get("standard_errors", {}))
+
+
 def _read_ranges(store: Store, run: str, numbers: str, metric: str) -> dict[int, dict[str, float]]:
     rows = store.query(
         "SELECT round, min(CAST(m.value AS DOUBLE PRECISION)), max(CAST(m.value AS DOUBLE PRECISION)) "  # noqa: S608
         f"FROM participations, json_each(metrics) AS m WHERE run = ? AND round IN ({numbers}) "
-        "AND phase = 'evaluate' AND verdict = 'accepted' AND m.key = ? GROUP BY round",
+        "AND phase = 'evaluate' AND verdict = 'accepted' AND privacy_json = '' AND m.key = ? GROUP BY round",
         run,
         metric,
     )

@@ -10,12 +10,13 @@ import numpy as np
 import pytest
 from dashboards import TABS, open_dashboard
 from foedus.core.clock import ManualClock
+from foedus.core.output import format_time
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.dashboard.source import Cache
 from foedus.server.services.permissions import ALLOWED
-from histories import store_run
+from histories import START, store_run
 from loopback import loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving
 
@@ -52,6 +53,56 @@ async def test_views_of_a_stored_run(tmp_path):
         for query in ("round=-1", "round=" + "9" * 5000, "round=%C2%B2", "round=99999999999", "page=7&before=x"):
             for route in ("runs", "audit", f"runs/{run}/overview", f"runs/{run}/updates"):
                 await dashboard.view(f"{route}?{query}")
+
+
+@pytest.mark.parametrize("has_errors", [True, False], ids=["current", "stored without errors"])
+async def test_noise_is_marked_rounded_and_kept_within_the_range(tmp_path, has_errors):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 2, ["a", "b"], metric="loss")
+        pooled = {"metrics": [], "private_sites": ["a", "b"]}
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute(
+                "UPDATE participations SET metrics = ?, privacy_json = ? WHERE phase = 'evaluate'",
+                ('{"loss": -65.0}', '{"bounds": {"loss": [0, 4]}}'),
+            )
+            for number, value, error in ((1, 1.23456, 9.0), (2, 0.009078, 0.25)):
+                errors = {"standard_errors": {"loss": error}} if has_errors else {}
+                db.execute(
+                    "UPDATE rounds SET evaluation_metrics = ?, pooled = ? WHERE number = ?",
+                    (json.dumps({"loss": value}), json.dumps(pooled | errors), number),
+                )
+        overview = await dashboard.read(f"runs/{run}/overview")
+        for tab in ("overview", "learning"):
+            chart = read_charts(await dashboard.view(f"runs/{run}/{tab}"))["loss"]
+            del chart["Training"]
+            if has_errors:
+                assert chart == {"Evaluation (noisy)": [1.2, 0.01], "95% interval, low": [0, 0], "high": [4, 0.5]}
+            else:
+                assert list(chart) == ["Evaluation (noisy)"]
+        if has_errors:
+            assert "Latest loss 0.01 noisy 95% interval of the noise: 0 to 0.5." in overview
+            assert "0.01 ± 0.25 loss, noisy" in await dashboard.read("runs")
+        else:
+            assert "Latest loss 0.0091 noisy" in overview
+
+
+@pytest.mark.parametrize(
+    ("reason", "whom"),
+    [
+        ("waiting for a, st-b (approval pending); c (declined); to go on without c, use 'x'", " for a, st-b, c"),
+        ("the committee needs 4 candidates, and 3 can serve: start west (not connected)", " for west"),
+        ("waiting for a, b to reconnect, for up to 60 s", " for a, b"),
+        ("waiting for 4 sites with task 'toy', 2 connected", ""),
+    ],
+)
+async def test_a_waiting_run_says_for_whom_and_since_when(tmp_path, reason, whom):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 2, ["a"])
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE runs SET state = 'running', reason = ?, created = 1", (reason,))
+        for route in ("runs", f"runs/{run}/overview"):
+            badge = re.search('<span class="badge warn long">(.*?)<', await dashboard.view(route))[1]
+            assert badge == f"waiting{whom}, no progress since {format_time(START + 30)}"
 
 
 async def test_weights_are_plotted_and_a_losing_site_is_named(tmp_path):
