@@ -37,6 +37,7 @@ from ..policy.history import read_model_uses
 from ..policy.review import review_plan
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.code_report import describe_code
+from ..rounds.columns import prepare_review
 from ..storage.columns import ColumnStore
 from ..storage.outbox import Outbox
 from ..storage.run_labels import LabelStore
@@ -122,9 +123,7 @@ class Assessor:
             failure = read_notes(self.budgets.home, run).failure  # until this review has ended
             notes = ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json, failure)
             save_notes(self.budgets.home, run, notes)
-            columns = ColumnStore(self.budgets.home, run)
-            if message.scale and columns.read().differing is None:  # for the comparison that precedes the approval
-                columns.update(scale=message.scale, parameters=plan.training.parameters)
+            prepare_review(ColumnStore(self.budgets.home, run), task, message.scale, plan.training.parameters)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
             self._require_data_again(task, policy, request, control)
@@ -154,13 +153,13 @@ class Assessor:
             answer = replace(answer, training_seconds=seconds)
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
-    def read_consent(self, run: str) -> tuple[str, float | None]:
-        """Return the site's position on a run, and the run's share of the budget."""
+    def read_consent(self, run: str) -> tuple[str, float | None, str]:
+        """Return the site's position on a run, the run's share of the budget, and the decision on its columns."""
         proposal, consent = self.budgets.studies.find_latest(run)
         dataset = proposal.dataset if proposal else ""
         use = Use(dataset=dataset, purpose="training", federation=self.budgets.federation, run=run, round=0, events=())
         share = self.budgets.studies.find_share(use)
-        return consent, share.epsilon if share else None
+        return consent, share.epsilon if share else None, ColumnStore(self.budgets.home, run).read().decision
 
     def _hold_to_approval(self, request: RunRequest) -> tuple[RunRequest, RunRequest]:
         """Return the request with a noise that its jobs may have, and the request as the administrator approved it.
@@ -205,7 +204,8 @@ class Assessor:
         if budget.limits.limited or plan.example_privacy is not None:
             ledger.witness.require_no_gap()
         self.budgets.require_split(task)
-        terms_sha256 = _hash_terms(request, budget, objections)
+        decision = ColumnStore(self.budgets.home, request.run).read().decision
+        terms_sha256 = _hash_terms(request, budget, objections, decision)
         held = ledger.find_reservation(request.federation, request.run)
         if held is not None and held.terms_sha256 == terms_sha256:
             return conclude(plan, objections, Cost(held.planned, held.objections, held.metrics, held.metrics_epsilon))
@@ -448,12 +448,15 @@ def _states_epsilon(policy: Policy, plan: Plan) -> bool:
     return privacy is not None and privacy.target_epsilon is not None and privacy.delta <= limits.delta
 
 
-def _hash_terms(request: RunRequest, budget: BudgetState, objections: Sequence[Objection]) -> str:
-    """Hash what a run's cost depends on. The sites and the deadlines, which an amendment changes, are left out."""
+def _hash_terms(request: RunRequest, budget: BudgetState, objections: Sequence[Objection], decision: str) -> str:
+    """Hash what a run's cost depends on. The sites and the deadlines, which an amendment changes, are left out.
+
+    A ``decision`` on the columns counts, because corrected records may begin a new split, which costs the metrics ε.
+    """
     plan = request.plan.model_dump_json(exclude={"cohort", "buffer", "secure"})
     share = budget.share and budget.share.epsilon
     terms = plan, request.code_sha256, request.calibrated_rounds, budget.limits.model_dump_json(), share, objections
-    return hashlib.sha256(repr(terms).encode()).hexdigest()
+    return hashlib.sha256(f"{terms!r}{decision}".encode()).hexdigest()
 
 
 def _build_message(run: str, plan_json: str, num_sites: int, review: Review, policy: Policy, plan: Plan) -> StudyReview:

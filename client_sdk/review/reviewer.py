@@ -216,12 +216,12 @@ class Reviewer:
         except Exception as error:  # noqa: BLE001  (the server waits for an answer)
             return _build_refusal(run, plan_json, num_sites, redact_error(error, run=run))
 
-    async def _read_consent(self, run: str) -> tuple[str, float | None]:
-        """Return the site's position on a run, with the ε that the administrator allows it."""
+    async def _read_consent(self, run: str) -> tuple[str, float | None, str]:
+        """Return the administrator's decisions on a run; see ``Assessor.read_consent``."""
         try:
             return await asyncio.to_thread(self.assessor.read_consent, run)
         except FoedusError:  # the review reports it
-            return "", None
+            return "", None, ""
 
     def _stamp(self, review: StudyReview, files: tuple[object, ...] | None = None) -> tuple[object, ...]:
         """Return a value that changes when an objection may have ended. A run without any stays accepted."""

@@ -68,6 +68,15 @@ def compare_exactly(store: ColumnStore, task: SiteTask, control: Control, *, noi
     return result.noisy
 
 
+def prepare_review(store: ColumnStore, task: SiteTask, scale: tuple[float, ...], parameters: dict[str, Any]) -> None:
+    """Keep a proposal's scale for the comparison that precedes an approval, and let the review see corrected data."""
+    record = store.read()
+    if scale and record.differing is None:
+        store.update(scale=scale, parameters=parameters)
+    if record.decision and not record.is_current:
+        retire_workers({get_name(task): task})
+
+
 @dataclass(frozen=True, slots=True)
 class ColumnCheck:
     """The check for one job. It runs task code, so call it in a thread.
@@ -103,9 +112,10 @@ class ColumnCheck:
     def require(self, record: ColumnRecord) -> None:
         """Raise ``report_fault``'s error while the site waits for its administrator."""
         if self.waits and record.is_waiting:
-            cause = f"the site's values of {', '.join(record.differing or ())} differ grossly from the model's scale"
-            command = f"'foedus site studies approve {self.store.run}'"
-            raise report_fault(self.task, cause, f"its administrator corrects or accepts them, and runs {command}")
+            columns = ", ".join(record.differing or ())
+            cause = f"the values of {columns} differ grossly from the model's scale, and await the site's administrator"
+            hint = f"correct the data, and run 'foedus site studies approve {self.store.run}'"
+            raise report_fault(self.task, cause, f"{hint}. If the values are right, add --accept-columns")
 
     def _compare_first(self, histograms: str, scale: tuple[float, ...], parameters: dict[str, Any]) -> tuple[str, ...]:
         noisy = self.may_release and not self.waits and not histograms

@@ -72,7 +72,7 @@ class ColumnStore:
                 f"the site's columns differ grossly from the model's scale. {' '.join(record.comparison)}",
                 hint="correct the data and approve again, or add --accept-columns if these values are right",
             )
-        if record.is_waiting or record.comparison:
+        if record.is_waiting or (accept and record.differing is None):
             self.update(is_waiting=False, decision="accepted" if accept else "corrected", is_current=False)
 
     @property

@@ -1,5 +1,6 @@
 """One of four strict sites exports creatinine in µmol/L. The sites are real processes with a budget for one study."""
 
+import re
 import time
 
 import laboratory_task
@@ -67,14 +68,11 @@ def test_study_waits_until_the_unit_is_corrected(tmp_path):
             approve_study(home, run, find_study(home, run).sha256, accept_exposure=True)
 
         reason = until(lambda: "differ grossly" in (text := client.status(run).reason) and text)
-        print(reason)
         assert "west (" in reason
         assert "creatinine" in reason
         assert "±" not in reason
         refused = approve(homes["west"], run)
-        print(refused.output)
-        assert refused.exit_code != 0
-        assert "creatinine is 9" in refused.output or "creatinine is 10" in refused.output
+        assert re.search(r"creatinine is \d{2,3}\S* ± .* expects [01]\S* ±", str(refused.exception))
         for site, home in homes.items():
             trained = [one.use.round for one in list_charges(home, run) if one.use.purpose == "training"]
             assert trained == [1] or (trained == [1, 2] and site != "west")
@@ -84,7 +82,6 @@ def test_study_waits_until_the_unit_is_corrected(tmp_path):
         assert approved.exit_code == 0, approved.output
         until(lambda: client.status(run).ended, 700)
         shown = client.show(run)
-        print(shown.verdict, shown.notices)
         assert (shown.state, shown.verdict.status) == ("finished", "improved")
         assert not shown.verdict.missing_sites
         assert not [notice for notice in shown.notices if notice.code.startswith(("columns_", "run_short"))]
@@ -120,6 +117,6 @@ def test_runs_without_approvals_name_the_site_and_a_later_approval_is_refused(tm
         third = client.submit(plan, model).id
         wait_for_proposal(west, third)
         until(lambda: ColumnStore(west, third).read().scale)
-        assert "--accept-columns" in approve(west, third).output
+        assert "--accept-columns" in approve(west, third).exception.hint
         assert approve(west, third, "--accept-columns").exit_code == 0
         assert client.wait(third).state == "finished"
