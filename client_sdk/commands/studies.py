@@ -50,7 +50,7 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
     parts += [
         part for one in found if one.state in ("waiting", "running") for part in _format_study(SiteHome(home), one)
     ]
-    if waiting := [one.id for one in found if one.state == "waiting"]:
+    if waiting := [one.id for one in found if one.needs_decision]:
         parts.append(f"Next: foedus site studies approve {waiting[0]} --home {home}")
     emit([one.to_json() for one in found], "\n\n".join(parts), as_json=as_json)
 

@@ -22,9 +22,12 @@ from ...web.guard import Guard
 from ...web.serving import serve_app
 from ..adaptation.report import read_comparison
 from ..home import SiteHome
+from ..review.data_survey import compare_again
+from ..storage.columns import ColumnStore
 from ..studies.decisions import approve_study, decline_study, withdraw_study
 from ..studies.display import format_decision
 from ..studies.entries import Decision
+from ..studies.overview import find_study, list_studies
 from .rendering import load_templates
 from .snapshot import Snapshot, read_revision, read_snapshot
 
@@ -41,13 +44,17 @@ class DecisionForm(Settings):
     sha256: str = ""
     epsilon: float | None = None
     accept_exposure: Literal["yes"] | None = None
+    accept_columns: Literal["yes"] | None = None
     reason: str = Field(default="", max_length=500)
 
     def record(self, home: SiteHome) -> Decision:
         """Write the decision to the site's record."""
         if self.action == "approve":
+            if ColumnStore(home, self.study).read().scale:
+                compare_again(home, self.study, find_study(list_studies(home), self.study).task)
+            exposure, columns = bool(self.accept_exposure), bool(self.accept_columns)
             return approve_study(
-                home, self.study, self.sha256, self.epsilon, accept_exposure=bool(self.accept_exposure)
+                home, self.study, self.sha256, self.epsilon, accept_exposure=exposure, accept_columns=columns
             )
         return (decline_study if self.action == "decline" else withdraw_study)(home, self.study, self.reason)
 

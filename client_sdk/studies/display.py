@@ -11,13 +11,14 @@ from .overview import Study
 from .server_seat import SERVER_SEAT
 
 _EXPOSED = "DP-SGD still protects the records. An approval accepts this for this study only."
+_COLUMNS_DIFFER = "the site's columns differ grossly from the model's scale; correct or accept them, and approve again"
 _UNITS = {
     "person": "person: ε covers all of a person's records at this site together",
     "example": "example: ε covers one record, so a person with several records is protected less",
     "unknown": "unknown: ε covers one record unless the task or table names a person, which is not yet established",
     None: "",
 }
-ALERTS = ("fallback", "refused", "waits because", "conflict")  # these labels precede the summary
+ALERTS = ("fallback", "refused", "waits because", "conflict", "column differs")  # they precede the summary
 DECISION = ("decision", "digest")
 SECTIONS = {  # a label that is in none of them goes to the first
     "Request": (),
@@ -61,10 +62,12 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         *(("exposure", f"{text} {_EXPOSED}") for text in noisy),
         ("state", format_state(study)),
         ("waits because", study.waiting_reason),
+        ("waits because", _COLUMNS_DIFFER * study.basis.column_check.is_waiting),
         ("new set of sites", study.new_sites),
         ("asked by", study.requester),
         ("changed by", ", ".join(study.changed_by)),
         ("refused", study.objection),
+        *(("column differs", text) for text in study.basis.column_check.comparison),
         *(("conflict", conflict) for conflict in study.conflicts),
         *(("open question", question) for question in study.questions),
         ("ε assumes", study.assumption),

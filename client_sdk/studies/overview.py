@@ -29,6 +29,7 @@ from ..ledger.ledger import open_ledger
 from ..policy import Policy
 from ..source.fitting import quote_fitting
 from ..source.snapshot import read_code
+from ..storage.columns import ColumnRecord, ColumnStore
 from ..storage.run_labels import LabelStore
 from ..surveys import SurveyStore
 from .cohorts import awaits_consent, describe_cohort
@@ -65,11 +66,12 @@ _UPDATE_KINDS = ("update", "masked update", "encrypted update", "secret shares",
 
 @dataclass(frozen=True, slots=True)
 class StudyBasis:
-    """The parsed plan of a study, what leaves the site for it, and the ε that it may spend or has spent."""
+    """A study's parsed plan, what leaves the site, the ε that it may spend or has spent, and its column check."""
 
     terms: Terms = field(default_factory=Terms)
     properties: frozenset[When] = frozenset()
     epsilon: float | None = None
+    column_check: ColumnRecord = field(default_factory=ColumnRecord)
 
     @property
     def has_private_updates(self) -> bool:
@@ -197,6 +199,11 @@ class Study:
         return (
             f"{self.submitter or 'unknown'} (unverified{f': {self.unverified_reason}' * bool(self.unverified_reason)})"
         )
+
+    @property
+    def needs_decision(self) -> bool:
+        """Whether it waits for an approval, or for another one because the site's columns differ."""
+        return self.state == "waiting" or (self.state == "running" and self.basis.column_check.is_waiting)
 
     @property
     def has_analyses(self) -> bool:
@@ -399,6 +406,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     plan = None if terms.tabular else terms.plan
     properties = list_properties(terms, outlook.metrics)
     forecast = forecast_noise(files.home, latest, plan) if plan and not history.is_done else ()
+    column_check = ColumnRecord() if history.is_done else ColumnStore(files.home, study.id).read()
     cost: float | None = spent
     if state in ("waiting", "running"):
         cost = noisy
@@ -452,7 +460,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         privacy_unit=unit,
         spent_epsilon=spent,
-        basis=StudyBasis(terms, frozenset(properties), cost),
+        basis=StudyBasis(terms, frozenset(properties), cost, column_check),
         epsilon_meaning=tuple(explain_epsilon(cost, limits.delta, plan.model_dump(mode="json") if plan else None)),
     )
 

@@ -17,10 +17,13 @@ from .overview import Study
 
 def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
     """Return the number of records and patients, and the columns. This reads a registered table once per version."""
-    columns = f"Columns: {', '.join(study.columns)}." if study.columns else "Columns: not declared."
+    survey = SurveyStore(home).read(study.task, study.code_sha256) if study.task in policy.tasks else None
+    names = study.columns or (survey.columns if survey else ())
+    columns = f"Columns: {', '.join(names) or 'not declared'}."
+    if names and not study.columns:  # a layer declares only the columns that pass through it
+        columns = f"Declared input columns: {', '.join(names)}. The task also reads its labels, and may read more."
     if study.columns and study.task in ("", TASK_NAME) and policy.uses_table(study.columns):
         return [_describe_table(home, policy, study), columns]
-    survey = SurveyStore(home).read(study.task, study.code_sha256) if study.task in policy.tasks else None
     if survey is None or survey.num_records is None:
         source = f"dataset {study.dataset}" if study.dataset else "the source in site.toml"
         return [f"The records of {source}, which foedus has not counted.", columns]

@@ -18,6 +18,7 @@ from ..people.copies import choose_row_rule, count_equal_rows, has_likely_copies
 from ..splits import describe_splits
 from ..task import Task, no_check, outline_evaluation
 from .class_notes import describe_numbering
+from .column_check import describe_padding, list_column_names
 from .layer_report import LayerSizes, survey_layers
 from .placement import find_torch_task
 
@@ -38,6 +39,7 @@ class DataSurvey:
         num_records: The training records and the held-out ones; None if they cannot be counted.
         num_people: The people to whom they belong; None unless the task names them.
         layers: The sizes of a large network.
+        columns: The names that the model's ``Standardize`` layers declare.
     """
 
     num_equal: int = 0
@@ -48,6 +50,7 @@ class DataSurvey:
     num_records: tuple[int, int] | None = None
     num_people: int | None = None
     layers: LayerSizes | None = None
+    columns: tuple[str, ...] = ()
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
@@ -81,11 +84,14 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     """Read a task's data, and raise whatever its data functions raise. Most notes matter only if ``is_private``."""
     classes = _probe_classes(task)
     torch_task = find_torch_task(task)
-    if torch_task is None or not is_private:
+    if torch_task is None:
         return DataSurvey(classes=classes, notes=describe_splits())
+    columns, padding = _survey_columns(task)
+    if not is_private:
+        return DataSurvey(classes=classes, notes=describe_splits() + padding)
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
-    notes = describe_splits()
+    notes = describe_splits() + padding
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         for subject, describe in (
             ("class weights", torch_task.describe_class_weights),
@@ -108,7 +114,17 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
         are_copies,
         *_count_records(torch_task, opened, check),
         layers=survey_layers(task),
+        columns=columns,
     )
+
+
+def _survey_columns(task: Task) -> tuple[tuple[str, ...], DataNotes]:
+    names: tuple[str, ...] = ()
+    if not hasattr(task, "ranks"):  # a cluster's model may not fit in this process
+        with suppress(Exception):  # the review reports the task's errors
+            names = list_column_names(task)
+            return names, describe_padding(task)
+    return names, DataNotes()
 
 
 def describe_metrics(task: Task) -> DataNotes:

@@ -9,6 +9,8 @@ import pytest
 from browser import open_page
 from foedus.client_sdk.pages.rendering import render_report
 from foedus.client_sdk.pages.snapshot import read_snapshot
+from foedus.client_sdk.storage.columns import ColumnStore
+from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.entries import Deviation, Ending
 from foedus.core.output import format_time
 from playwright.async_api import expect
@@ -78,6 +80,24 @@ async def test_the_first_screen_suffices_and_prints_with_the_decision(tmp_path):
         assert all(text in printed for text in (decided, study.sha256, "site zurich", study.code_sha256))
         assert not any(text in printed for text in ("Withdraw", "Freeze"))
         assert len(re.findall(rb"/Type /Page\b", await page.pdf(format="A4"))) in (1, 2)
+
+
+async def test_columns_that_differ_need_another_approval(tmp_path):
+    site = StudiedSite(tmp_path)
+    site.propose("a")
+    approve_study(site.home, "a", site.find("a").sha256, 1.5)
+    store = ColumnStore(site.home, "a")
+    store.update(comparison=("The column glucose is 18 times as large.",), is_waiting=True)
+    async with site.open_dashboard() as dashboard, open_page() as page:
+        await page.goto(dashboard.link)
+        await page.get_by_role("link", name="Review and decide").click()
+        await expect(page.locator("#summary")).to_contain_text("glucose is 18 times")
+        await page.get_by_role("button", name="Approve").click()
+        await expect(page.locator("#outcome")).to_contain_text("Not recorded")
+        await page.get_by_label("have the right values").check()
+        await page.get_by_role("button", name="Approve").click()
+        await expect(page.locator(".title .badge")).to_have_text("running")
+    assert (store.read().decision, site.find("a").approved_epsilon) == ("accepted", 1.5)
 
 
 @pytest.mark.adversarial

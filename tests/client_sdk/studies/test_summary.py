@@ -9,7 +9,7 @@ import re
 import pytest
 import torch
 from click.testing import CliRunner
-from foedus import TorchTask
+from foedus import Standardize, TorchTask
 from foedus.cli import root
 from foedus.client_sdk.pages.snapshot import read_snapshot
 from foedus.client_sdk.studies.decisions import approve_study
@@ -163,7 +163,7 @@ def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
 
     task = TorchTask(
         name="heart",
-        model=lambda: torch.nn.Linear(3, 1),
+        model=lambda: torch.nn.Sequential(Standardize(["age", "bmi", "sex"]), torch.nn.Linear(3, 1)),
         loss=lambda model, batch: (model(batch[0]) - batch[1]).square().mean(),
         train_data=lambda: load([*range(10)] * 3),
         test_data=lambda: load([9, 10, 10]),
@@ -172,7 +172,10 @@ def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     site = propose(tmp_path, SECURE, {}, {})
     assert "has not counted" in summarise(site)
     SurveyStore(site.home).save("heart", "ab" * 32, survey_task(task))
-    assert f"30 training and 3 test records{people}, when last counted" in summarise(site)
+    assert (
+        f"30 training and 3 test records{people}, when last counted. Declared input columns: age, bmi, sex."
+        in summarise(site)
+    )
     site.propose("p", {"training": {"steps": 5, "parameters": {"ward": "a"}}})
     assert "may select other records" in summarise(site, "p")
 
