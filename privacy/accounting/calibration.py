@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 
 from ...core.rounding import round_up
 from ...errors import ConfigError
@@ -13,6 +14,7 @@ from .accountant import Accountant, epsilon
 MIN_NOISE_MULTIPLIER = 0.3  # with less, a sampled record is exposed, however rarely it is sampled
 MAX_NOISE_MULTIPLIER = 2.0**20
 PRECISION = 1e-3  # relative tolerance of the search
+MAX_GUESSES = 6  # by interpolation, after which the search halves its interval
 MAX_PROJECTED_ROUNDS = 1_000_000  # rounds_left stops counting here
 
 
@@ -21,7 +23,7 @@ def find_noise_multiplier(
 ) -> float:
     """Return the smallest DP-SGD noise multiplier that meets the target (within 0.1%, at least 0.3).
 
-    The search takes seconds and is cached. The earlier events in ``before`` count towards the target.
+    The result is cached. The earlier events in ``before`` count towards the target.
 
     Raises:
         ConfigError: The target is unreachable, or an argument is out of range.
@@ -55,35 +57,50 @@ def rounds_left(before: Sequence[Event], round_events: Sequence[Event], budget_e
 def _search_noise(
     target: float, delta: float, sampling_probability: float, steps: int, before: tuple[Event, ...]
 ) -> float:
-    def meets(noise_multiplier: float, accountant: Accountant) -> bool:
+    @cache
+    def spend(noise_multiplier: float, accountant: Accountant) -> float:
         training = PoissonSampledGaussian(
             noise_multiplier=noise_multiplier, sampling_probability=sampling_probability, steps=steps
         )
-        return epsilon((*before, training), delta, accountant) <= target
+        return epsilon((*before, training), delta, accountant)
 
-    if not meets(MAX_NOISE_MULTIPLIER, "pld"):
+    if not spend(MAX_NOISE_MULTIPLIER, "pld") <= target:
         spent = round_up(epsilon(before, delta))
         raise ConfigError(
             f"target_epsilon {target:g} at δ = {delta:g} is unreachable: up to {spent:g} is already spent",
             hint="raise target_epsilon, or train on a dataset with no earlier releases",
         )
     enough = MIN_NOISE_MULTIPLIER
-    while not meets(enough, "rdp") and enough < MAX_NOISE_MULTIPLIER:
+    while not spend(enough, "rdp") <= target and enough < MAX_NOISE_MULTIPLIER:
         enough *= 2
     # Find a close upper bound with RDP, which is fast, then refine it with PLD.
-    enough = _bisect(enough / 2, enough, lambda z: meets(z, "rdp"))
+    enough = _bisect(enough / 2, enough, lambda z: spend(z, "rdp"), target)
     too_little = enough
-    while too_little > MIN_NOISE_MULTIPLIER and meets(too_little, "pld"):
+    while too_little > MIN_NOISE_MULTIPLIER and spend(too_little, "pld") <= target:
         enough, too_little = too_little, 0.9 * too_little
-    return max(MIN_NOISE_MULTIPLIER, _bisect(too_little, enough, lambda z: meets(z, "pld")))
+    return max(MIN_NOISE_MULTIPLIER, _bisect(too_little, enough, lambda z: spend(z, "pld"), target))
 
 
-def _bisect(low: float, high: float, holds: Callable[[float], bool]) -> float:
-    """Approximate from above the smallest value that satisfies a monotone predicate, which ``high`` must."""
-    while high - low > PRECISION * high:
-        middle = (low + high) / 2
-        low, high = (low, middle) if holds(middle) else (middle, high)
-    return high
+def _bisect(low: float, high: float, spend: Callable[[float], float], target: float) -> float:
+    """Approximate from above the smallest value at which a decreasing function meets the target, as ``high`` must.
+
+    The result is that of bisection, so that a resumed run keeps its noise. To save calls, the search guesses the
+    interval in which bisection would end, and tries only the ends of that.
+    """
+    failing, meeting, num_guesses = low, high, 0
+    while True:
+        guess, num_guesses = (failing + meeting) / 2, num_guesses + 1
+        if num_guesses <= MAX_GUESSES and 0 < spend(meeting) < target < spend(failing) < math.inf:
+            fraction = math.log(spend(failing) / target) / math.log(spend(failing) / spend(meeting))
+            guess = min(max(failing * (meeting / failing) ** fraction, math.nextafter(failing, math.inf)), meeting)
+        below, above = low, high
+        while above - below > PRECISION * above:
+            middle = (below + above) / 2
+            below, above = (below, middle) if middle >= guess else (middle, above)
+        if below <= failing and above >= meeting:
+            return meeting
+        tried = above if above < meeting else below
+        failing, meeting = (failing, tried) if spend(tried) <= target else (tried, meeting)
 
 
 def _find_largest(holds: Callable[[int], bool], start: int) -> int:

@@ -61,3 +61,16 @@ def test_earlier_events_count_towards_target() -> None:
         find_noise_multiplier(3.0, 1e-5, 0.05, 200, spent)
     with pytest.raises(ConfigError, match="expected a positive number"):
         find_noise_multiplier(0.0, 1e-5, 0.05, 200)
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize(
+    ("target", "q", "steps", "before", "released"),
+    [
+        (8.0, 0.1, 120, (), 0.9804309082031246),
+        (8.0, 0.4, 120, (Gaussian(noise_multiplier=2.0),), 2.8863427734375),
+        (8.0, 1.0, 1, (), 0.6006980895996095),
+    ],
+)
+def test_a_resumed_run_keeps_the_noise_that_0_6_0_chose(target, q, steps, before, released):
+    assert find_noise_multiplier(target, 1e-5, q, steps, before) == released
