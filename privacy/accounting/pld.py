@@ -16,9 +16,11 @@ from typing import Any, TypeAlias
 from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian
 
 Distribution: TypeAlias = Any  # dp_accounting is untyped
+_Steps: TypeAlias = tuple[tuple[tuple[float, float], int], ...]  # sorted items of ``count_steps``
 
 FINE, COARSE = 3e-4, 1e-3  # discretisation intervals of the privacy loss
 BISECTION_STEPS = 60
+GROUP_SIZE = 4  # kinds of steps that are composed together, so that a round redoes few of those of earlier studies
 
 
 def gaussian_epsilon(shift: float, delta: float) -> float:
@@ -83,9 +85,9 @@ def pld_epsilon(events: Iterable[Event], delta: float, interval: float) -> float
 
 
 @lru_cache(maxsize=4096)  # a site asks for one history several times per round: to check, charge and report it
-def _compute_epsilon(steps: tuple[tuple[tuple[float, float], int], ...], delta: float, interval: float) -> float:
-    parts = [_step_pld(z, q, interval) if count == 1 else _compose(z, q, count, interval) for (z, q), count in steps]
-    return float(reduce(lambda left, right: left.compose(right), parts).get_epsilon_for_delta(delta))
+def _compute_epsilon(steps: _Steps, delta: float, interval: float) -> float:
+    groups = [_compose_group(steps[at : at + GROUP_SIZE], interval) for at in range(0, len(steps), GROUP_SIZE)]
+    return float(reduce(lambda left, right: left.compose(right), groups).get_epsilon_for_delta(delta))
 
 
 def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
@@ -107,6 +109,12 @@ def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
     if shift_squared:
         steps[1 / math.sqrt(shift_squared), 1.0] = 1
     return steps
+
+
+@lru_cache(maxsize=16)
+def _compose_group(steps: _Steps, interval: float) -> Distribution:
+    parts = [_step_pld(z, q, interval) if count == 1 else _compose(z, q, count, interval) for (z, q), count in steps]
+    return reduce(lambda left, right: left.compose(right), parts)
 
 
 @lru_cache(maxsize=16)

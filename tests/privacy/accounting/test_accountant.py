@@ -202,3 +202,20 @@ def test_hardly_any_noise_costs_much_and_no_memory() -> None:
     whole = Gaussian(noise_multiplier=1e-6)
     sampled = PoissonSampledGaussian(noise_multiplier=1e-6, sampling_probability=0.01, steps=1)
     assert 1e6 < epsilon([sampled], 1e-5) <= epsilon([whole], 1e-5)
+
+
+@pytest.mark.middle
+def test_a_round_of_a_tenth_study_recomputes_no_earlier_step(monkeypatch):
+    from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
+    from dp_accounting.pld import PLDAccountant, privacy_loss_distribution
+
+    earlier = [dp_sgd(5.0 + number, 0.05, 20) for number in range(22)]
+    for steps in (4, 8):
+        epsilon([*earlier, dp_sgd(9.5, 0.05, steps)], DELTA)
+    with monkeypatch.context() as patch:
+        patch.delattr(privacy_loss_distribution, "from_gaussian_mechanism")
+        found = epsilon(events := [*earlier, dp_sgd(9.5, 0.05, 12)], DELTA)
+    reference = PLDAccountant(value_discretization_interval=3e-4)
+    for event in events:
+        reference.compose(PoissonSampledDpEvent(0.05, GaussianDpEvent(event.noise_multiplier)), event.steps)
+    assert found == pytest.approx(reference.get_epsilon(DELTA), rel=1e-7)
