@@ -65,11 +65,14 @@ def encode_rows(values_RF: Floats) -> Floats:
     return counts_FH / max(1, len(values_RF))
 
 
-def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
-    """Return each column's centre and scale from noisy histograms. Both are 0 if the noise hides the column."""
+def estimate_columns(counts_FH: Floats, *, is_mean: bool = False) -> tuple[Floats, Floats]:
+    """Return each column's centre and scale from noisy histograms. Both are 0 if the noise hides the column.
+
+    ``is_mean`` says that they are a mean over sites, from which no robust rule has removed a site with another unit.
+    """
     # Nearly all coarse bins are empty. They show the noise that is left after any rule, whatever a site claims.
     noise = _COARSE.weight * float(np.quantile(np.abs(_COARSE.read(counts_FH)), 0.8)) / 1.28
-    estimates = [_estimate_column(counts_H, max(noise, 1e-9)) for counts_H in counts_FH]
+    estimates = [_estimate_column(counts_H, max(noise, 1e-9), is_mean) for counts_H in counts_FH]
     centres_F, scales_F = np.array(estimates).T
     return centres_F, scales_F
 
@@ -81,7 +84,7 @@ def find_shares(counts_FH: Floats, values_F: Floats) -> Floats:
     return np.asarray(found_F / np.maximum(coarse_FB.max(axis=1), 1e-100))
 
 
-def _estimate_column(counts_H: Floats, noise: float) -> tuple[float, float]:
+def _estimate_column(counts_H: Floats, noise: float, is_mean: bool) -> tuple[float, float]:
     flags_B = _FLAGS.read(counts_H)
     flags_B = np.where(flags_B > _LIKELY * noise / _FLAGS.weight, flags_B, 0.0)
     coarse_B = _COARSE.read(counts_H)
@@ -99,7 +102,7 @@ def _estimate_column(counts_H: Floats, noise: float) -> tuple[float, float]:
     if not shares_C.any():
         return 0.0, 0.0
     if shares_C.max() < 0.5 * shares_C.sum():
-        values_C, shares_C = _limit_outliers(values_C, _drop_larger_unit(values_C, shares_C))
+        values_C, shares_C = _limit_outliers(values_C, _drop_larger_unit(values_C, shares_C) if is_mean else shares_C)
         centre = float(np.average(values_C, weights=shares_C))
         return centre, _measure_distance(values_C, shares_C, centre)
     # Beside a common value, such as a detection limit, the small and distant bins are what the column is about.
