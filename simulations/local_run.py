@@ -31,6 +31,7 @@ from .history import History, Round
 from .launch import RunningFederation, local_federation
 from .ledger import SimulatedLedger
 from .notices import describe_early_end
+from .progress import show_round
 from .reporting import Reporter
 
 # The sites take turns to train, so one may make no progress until all the others have finished.
@@ -38,7 +39,7 @@ DEADLINE_SECONDS = 7 * 86_400.0
 PATIENCE_SECONDS = 120.0  # all sites are connected, so a run that waits for more would wait for ever
 RELEASE_SECONDS = 60.0  # longest wait for a site to hear that the run has ended
 POLL_SECONDS = 0.05
-PAUSE_CHECK_SECONDS = 10.0
+STATUS_SECONDS = 3.0
 
 _SITE_NAME = re.compile(r"(?!server$)[a-z0-9][a-z0-9._-]{0,62}")
 
@@ -59,7 +60,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         client = federation.client
         submitted = client.submit(_remove_time_limits(plan), initial)
         try:
-            run = _wait(client, submitted.id)
+            run = _wait(client, submitted.id, plan.rounds)
         except RoundFailed:
             raise RoundFailed(f"the simulated run has failed: {client.status(submitted).reason}") from None
         path = client.fetch(run, path=federation.folder / "last.safetensors").path
@@ -97,12 +98,14 @@ def _read_ledger(run: Run, member: str, task: Task) -> SimulatedLedger:
     return ledger
 
 
-def _wait(client: Client, id: str) -> Run:
+def _wait(client: Client, id: str, num_rounds: int) -> Run:
     """Wait until a run has finished. Stop it if it pauses to keep its budget, since nobody would resume it."""
     while True:
         with suppress(TimeoutError):
-            return client.wait(id, PAUSE_CHECK_SECONDS, warn=lambda _: None)  # the notices repeat its warning
-        if was_paused(notice.code for notice in client.status(id).notices):
+            return client.wait(id, STATUS_SECONDS, warn=lambda _: None)  # the notices repeat its warning
+        status = client.status(id)
+        show_round(min(status.round + 1, num_rounds), num_rounds)
+        if was_paused(notice.code for notice in status.notices):
             client.stop(id)
             return client.show(id)
 

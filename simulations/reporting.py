@@ -30,6 +30,7 @@ from .class_names import add_labels
 from .history import History, Round
 from .inprocess.executors import TaskExecutor, evaluate_site
 from .ledger import SimulatedLedger, describe_spent_privacy
+from .progress import show_round, show_stage
 
 
 class Reporter:
@@ -50,6 +51,7 @@ class Reporter:
             return history
         if self._reported is None:
             with (
+                show_stage("evaluating privately"),
                 use_labels(history.model.layout.labels),
                 use_parameters(self._plan.training.parameters),
                 use_form(history.model.layout),
@@ -124,6 +126,7 @@ class _PrivateExecutor(TaskExecutor):
     def repeat(self, round: Round) -> Round:
         """Return a round with private metrics, or without any if its model was not kept."""
         number, results = round.number, {}
+        show_round(number, self.plan.rounds)
         for site, ledger in self._able.items():
             if number in ledger.num_examples:
                 self.charged[site].charge_evaluation(self._choose_settings(number), self.plan.rounds)

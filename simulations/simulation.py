@@ -53,6 +53,7 @@ from .layers import settle_layers
 from .ledger import describe_spent_privacy
 from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
+from .progress import show_stage
 from .reporting import Reporter
 from .resolution import resolve_for_tasks, select_sites
 from .site_tasks import assign_tasks, require_sites
@@ -105,7 +106,8 @@ def simulate(
 
     The plan is checked as at submission, and its warnings are logged. Secure aggregation that would only round the
     result is replaced by the same rule on plain updates. Any other, such as with distributed DP, runs in a
-    ``local_federation``, which takes longer. ``History.notices`` says which happened.
+    ``local_federation``, which takes longer. ``History.notices`` says which happened. A terminal shows the
+    current round.
 
     Args:
         task: A ``TorchTask`` whose examples are split according to ``sites``, or a mapping from site names to tasks.
@@ -147,7 +149,8 @@ def simulate(
     first = next(iter(tasks.values()))
     initial = model if isinstance(model, Model) else import_model(model, first, seed=validated.seed) if model else None
     validated = adopt_best_metric(validated, describe_ported(first))
-    return run(validated, tasks, fleet, vectorised=vectorised, initial=initial)
+    with show_stage("simulating"):
+        return run(validated, tasks, fleet, vectorised=vectorised, initial=initial)
 
 
 def run(

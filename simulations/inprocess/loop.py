@@ -7,6 +7,7 @@ from typing import Protocol, TypeVar
 
 from ...plan import Evaluation
 from ..history import Round
+from ..progress import show_round
 
 Updates = TypeVar("Updates")
 
@@ -40,6 +41,7 @@ def run_rounds(
     """
     rounds = []
     for number in range(1, num_rounds + 1):
+        show_round(number, num_rounds)
         executor.aggregate(number, executor.train(number))
         metrics = executor.evaluate(number) if evaluation.due(number, num_rounds) else {}
         rounds.append(Round(number=number, metrics=metrics))

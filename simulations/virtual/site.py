@@ -53,6 +53,7 @@ from ...protos.messages import (
 )
 from ...server.sessions import LiveSession
 from ..ledger import SimulatedLedger
+from ..progress import show_round
 from .fleet import Machine, make_rng
 from .peer_transport import FEDERATION, PeerNetwork
 from .server import VirtualServer
@@ -344,6 +345,7 @@ class VirtualTrainer:
         training = build_training_job(self.job, site.name, None, lambda steps: clock.advance(steps * step_seconds))
         training = replace(training, clock=clock, state=state or NoSiteState(), broadcast=await self._fetch_broadcast())
         site.get_ledger(self.job.work.run).charge_training(training)
+        show_round(training.round, training.rounds)
         trained = await run_task_code(train_model, site.task, model, training)
         result = validate_result(trained, [self.job.assignment.metric])
         await site.spend(self.job.assignment, "train", result.num_steps * step_seconds)
