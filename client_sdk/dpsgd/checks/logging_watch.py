@@ -2,24 +2,51 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import weakref
+from dataclasses import replace
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from ...training.batch_types import batch_leaves
+from ....core.memory import is_out_of_memory
+from ...training.batch_types import batch_leaves, map_batch, to_device
 from ...training.trainer import Loss
 from ..hooks import force_eager
+from ..losses import Losses
+from ..model_state import ModelState
 from ..provenance import list_inputs, list_tensors
+from ..vmap.allow_list import LOSSES
+from .probe import Runner
 
 _READS = frozenset({"item", "tolist", "numpy", "__array__", "__int__", "__float__", "__repr__", "__format__"})
+_LOSSES = frozenset(LOSSES.split())
+
+
+def find_logging(runner: Runner, losses: Losses, single: Any, device: torch.device, state: ModelState) -> str | None:
+    """Return how a task logs, if it does. Ask before a pass under ``vmap``, which could end between two entries."""
+    watch = LoggingWatch()
+    example_losses = losses.example_losses and watch.wrap(losses.example_losses)
+    losses = replace(losses, loss=watch.wrap(losses.loss), example_losses=example_losses)
+    while True:
+        try:
+            with runner.context(0, device), torch.enable_grad():
+                runner.forward(losses, to_device(map_batch(copy.deepcopy, single), device), 1)
+        except Exception as error:  # the caller's own passes report it
+            if runner.is_sharded and is_out_of_memory(error):
+                raise
+        state.restore()
+        if not runner.any(watch.end_pass()):
+            return (watch.finding or "the task logs on another rank") if runner.any(bool(watch.finding)) else None
 
 
 class _Mark(NamedTuple):
     tensor: weakref.ref[Tensor]
     is_output: bool  # it depends on a weight as well as on the example
+    calls: set[str]  # the functions that have read it
 
 
 class LoggingWatch(TorchFunctionMode):
@@ -41,7 +68,7 @@ class LoggingWatch(TorchFunctionMode):
         """Return a loss whose calls are watched."""
 
         def watched(model: Any, batch: Any) -> Tensor:
-            self._marks |= {id(one): _Mark(weakref.ref(one), False) for one in list_tensors(batch_leaves(batch))}
+            self._marks |= {id(one): _Mark(weakref.ref(one), False, set()) for one in list_tensors(batch_leaves(batch))}
             with force_eager(), self:
                 return loss(model, batch)
 
@@ -70,9 +97,13 @@ class LoggingWatch(TorchFunctionMode):
         is_output = is_layer or any(mark.is_output for mark in marks)
         if name in _READS and is_output and not isinstance(result, bool):  # a flag only decides a branch
             self.finding = f"the model or the loss reads an output with {name.strip('_')}(), as for logging"
+        for mark in marks:
+            mark.calls.add(name)
+            if "tolist" in mark.calls and not mark.calls.isdisjoint(_LOSSES):  # unlike lengths, which decide shapes
+                self.finding = "the loss reads its labels with tolist(), as for counting them"
         for tensor in list_tensors([result]):
             if all(tensor is not one for one in inputs):  # a buffer that is written in place will be restored
-                self._marks[id(tensor)] = _Mark(weakref.ref(tensor), is_output)
+                self._marks[id(tensor)] = _Mark(weakref.ref(tensor), is_output, set())
         return result
 
 

@@ -7,7 +7,6 @@ import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,7 +24,7 @@ from ..vmap.group import UnbatchableError, open_group
 from ..vmap.stacks import stack
 from ..vmap_forward import forward_apart
 from .index_bounds import check_indices
-from .logging_watch import LoggingWatch
+from .logging_watch import find_logging
 from .passes import read_templates
 from .probe import Runner
 from .synthetic import FILLS
@@ -38,7 +37,7 @@ _NUM_OTHERS = 4  # that are tried beside the first example, before its own copy
 def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: ModelState) -> str | None:
     """Return the reason why a task has to run one example at a time, if any. ``state`` is restored after each pass."""
 
-    def clip(batch: Any, size: int, losses: Losses = losses) -> ClippedSums:
+    def clip(batch: Any, size: int) -> ClippedSums:
         try:
             with runner.context(0, data.device), torch.enable_grad(), warnings.catch_warnings(action="ignore"):
                 forward = partial(forward_apart, runner, losses, batch, [0] * size, data.device)
@@ -46,21 +45,9 @@ def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: Mod
         finally:
             state.restore()
 
-    def clip_alone(single: Any, losses: Losses = losses) -> ClippedSums:
+    def clip_alone(single: Any) -> ClippedSums:
         with check_indices(data.device):
-            return clip(map_batch(copy.deepcopy, single), 1, losses)
-
-    def clip_watched(single: Any, watch: LoggingWatch) -> ClippedSums:
-        example_losses = losses.example_losses and watch.wrap(losses.example_losses)
-        return clip_alone(single, replace(losses, loss=watch.wrap(losses.loss), example_losses=example_losses))
-
-    def find_logging(single: Any, watch: LoggingWatch) -> str | None:
-        """Decide before any pass under ``vmap``, which could end between two entries of the task's log."""
-        if runner.any(watch.end_pass()):
-            with suppress(Exception):
-                clip_watched(single, watch)
-            watch.end_pass()
-        return (watch.finding or "another rank logs") if runner.any(watch.finding is not None) else None
+            return clip(map_batch(copy.deepcopy, single), 1)
 
     def clip_pair(single: Any, load_other: Callable[[], Any]) -> Mapping[str, Tensor]:
         """Return the clipped sum of two examples under ``vmap``, less what the second has alone."""
@@ -89,14 +76,15 @@ def find_vmap_obstacle(runner: Runner, losses: Losses, data: Batches, state: Mod
     with suppress(CannotLearn):
         sources = (source for template in read_templates(data, runner.any) for source in template.list_sources())
         for source, fill in ((source, fill) for source in sources for fill in FILLS):
-            is_finite, watch = False, LoggingWatch()
+            is_finite = False
             try:
                 single = source.make_batch(fill, [0])
-                alone = clip_watched(single, watch)
+                alone = clip_alone(single)
                 is_finite = bool(alone.norms_B.isfinite().all())
             except Exception as error:  # noqa: BLE001  (the task may reject these values)
                 release_frames(error)
             if not runner.any(not is_finite):
                 others = [partial(source.make_batch, fill, [seed]) for seed in range(1, 1 + _NUM_OTHERS)]
-                return find_logging(single, watch) or compare(single, alone, [*others, partial(copy.copy, single)])
+                logs = find_logging(runner, losses, single, data.device, state)
+                return logs or compare(single, alone, [*others, partial(copy.copy, single)])
     return "no synthetic example suits the task, so the memory of a group is unknown"
