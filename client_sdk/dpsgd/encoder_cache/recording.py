@@ -6,6 +6,8 @@ For a ResNet with a trainable head, that leaves one tensor to keep: the head's i
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -77,6 +79,7 @@ class Recorder(Tracer):
         self._unread: dict[int, bytes] = {}  # the results of skipped calls that no other call has read
         self._kept: dict[bytes, _Kept] = {}
         self._inputs: list[tuple[Tensor, int]] = []  # of skipped calls, with their versions
+        self._outputs: dict[bytes, weakref.ref[Tensor]] = {}  # of skipped calls
         self._num_weights = 0
         self._module_inputs: set[int] | None = None  # set while a frozen module runs
         self._is_pure = True
@@ -96,6 +99,18 @@ class Recorder(Tracer):
         if has_writes or self._num_weights < self._parts.min_weights:
             raise UncacheableError
         return result, Trace(self._steps, tuple(self._kept)), [kept.copy for kept in self._kept.values()]
+
+    def require_no_log(self) -> None:
+        """Raise UncacheableError if the task has kept a tensor for which a replay would give it a placeholder.
+
+        Call this once the model is restored and the pass's graph is freed.
+        """
+        skipped = [reference for digest, reference in self._outputs.items() if digest not in self._kept]
+        self._kept, self._inputs = {}, []
+        if any(reference() is not None for reference in skipped):
+            gc.collect()  # a reference cycle is not a log
+        if any(reference() is not None for reference in skipped):
+            raise UncacheableError
 
     def handle(self, call: Call) -> Any:
         inputs = list_distinct(call.arguments)
@@ -184,6 +199,7 @@ class Recorder(Tracer):
         outputs = tuple(Output(tuple(one.shape), one.dtype, one.device, places.get(id(one))) for one in tensors)
         self._steps[source.digest] = Step(call.name, map_batch(lambda leaf: numbers.get(id(leaf)), result), outputs)
         self._mark(tensors, source)
+        self._outputs |= {source.select(number).digest: weakref.ref(one) for number, one in enumerate(tensors)}
         self._unread |= {key: source.select(number).digest for key, number in numbers.items()}
         if call.module is not None:
             self._num_weights += count_weights(call.module)

@@ -209,6 +209,8 @@ class EncoderCache:
     def _record_alone(self, recorder: Recorder, forward: Forward, single: Any, state: ModelState) -> _Entry:
         with self._trial(state), check_indices(self.device):  # a check around the caller would raise too late
             expected, trace, tensors = recorder.record(lambda one: forward(one, 1), self._copy(single))
+        expected = [tensor.detach() for tensor in list_distinct(expected)]
+        recorder.require_no_log()
         entry = _Entry(self.store.share(trace.describe(), trace), [tensor.cpu() for tensor in tensors])
         key = self.parts.digest, trace.kind, "alone"
         if not self.store.verdicts.get(key):
