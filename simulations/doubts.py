@@ -9,6 +9,7 @@ from dataclasses import replace
 from ..client_sdk.isolation.call import NO_CONTROL
 from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
 from ..client_sdk.task import Task
+from ..client_sdk.tasks.placement import find_torch_task
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
 from ..planning.resolver import RunSpec
 from .inprocess.cohort import make_job
@@ -19,6 +20,10 @@ def report_doubts(spec: RunSpec, tasks: Mapping[str, Task]) -> RunSpec:
     """Rehearse DP-SGD at the first site, log its doubts, and return the spec with them among its notices."""
     if spec.plan.example_privacy is None:
         return spec
+    for torch_task in filter(None, map(find_torch_task, tasks.values())):
+        from ..client_sdk.tasks.torch_dp_sgd import TaskDpSgd  # needs PyTorch
+
+        TaskDpSgd(torch_task).begin_run(spec.plan.name)  # simulations share that name, and a site may skip round 1
     site, task = next(iter(tasks.items()))
     doubts: tuple[str, ...] = ()
     with suppress(Exception):  # the site's first job reports the error

@@ -26,6 +26,7 @@ class TaskCache:
     """The mutable state of a task, whose own fields are frozen."""
 
     encoder_outputs: OutputStore
+    run: str = ""  # of the latest round of DP-SGD
     module: ModuleSummary | None = None
     find_copies: CopyFinder = field(default_factory=CopyFinder)
     traced_targets: dict[tuple[Names, StoredNames], StoredNames] = field(default_factory=dict)

@@ -22,7 +22,7 @@ from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.checks.weighting import describe_weights
-from ..dpsgd.encoder_cache.resident import borrow_module
+from ..dpsgd.encoder_cache.resident import MODULE_KEY, borrow_module
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.physical_batch import BatchSearch
@@ -88,9 +88,17 @@ class TaskDpSgd:
 
     def borrow_module(self, received: Model, job: TrainingJob) -> AbstractContextManager[tuple[nn.Module, bytes]]:
         """Load a module for one round; see ``borrow_module``."""
+        if job.run != self.task._cached.run or job.round == 1:  # a script may give all its runs the same name
+            self.begin_run(job.run)
         if get_data_rules().one_example_at_a_time:
             return nullcontext((self.task.load_module(received), b""))
-        return borrow_module(self.task._cached.encoder_outputs, received, job, self.task.load_module)
+        return borrow_module(self.task._cached.encoder_outputs, received, self.task.load_module)
+
+    def begin_run(self, run: str) -> None:
+        """Forget the last run's module and clipping path, since the task may read settings that have changed."""
+        self.task._cached.run = run
+        self.task._cached.encoder_outputs.pop(MODULE_KEY)
+        self.task.private_losses.verdicts.clear()
 
     def require_rehearsal(self, job: TrainingJob, data: Batches | None = None) -> None:
         """Take a step on synthetic values if one is due, and raise its error."""

@@ -11,7 +11,6 @@ from torch import nn
 from ....errors import FoedusError
 from ....models.frozen_base import FrozenBase
 from ....models.modelfile import Model
-from ...task import TrainingJob
 from ...training.conversion import load_trained
 from ..checks.digests import describe_settings
 from ..model_state import ModelState
@@ -41,20 +40,18 @@ class _Resident:
 
 @contextmanager
 def borrow_module(
-    store: OutputStore, model: Model, job: TrainingJob, load: Callable[[Model], nn.Module]
+    store: OutputStore, model: Model, load: Callable[[Model], nn.Module]
 ) -> Iterator[tuple[nn.Module, bytes]]:
     """Yield a module with the model's weights, and the digest of the frozen ones.
 
-    ``load`` builds it, unless the store has that of an earlier round of the same run. A module on a CPU is kept if
-    the block succeeds and the process's stores stay below half of their limit.
+    ``load`` builds it, unless the store has that of an earlier round. A module on a CPU is kept if the block succeeds
+    and the process's stores stay below half of their limit.
     """
     if not store.max_bytes or not model.frozen:
         yield load(model), b""
         return
     base = hash_base(model)
-    if job.round == 1:  # a script may give all its runs the same name
-        store.pop(MODULE_KEY)
-    identity = job.run, base, model.layout.tensors, model.layout.base_state, describe_settings()
+    identity = base, model.layout.tensors, model.layout.base_state, describe_settings()
     resident = _reuse(store.pop(MODULE_KEY), identity, model)
     rechecks = resident.rechecks if resident else []
     module = resident.module if resident else load(_watch_files(model, rechecks))
