@@ -35,6 +35,7 @@ from ..training.batch_types import batch_leaves, map_batch, to_device
 from ..training.loading import CPU, Batches
 from ..training.rng import seed_everything
 from .checks.faults import explain_machine_fault, find_working_example
+from .checks.logging_watch import find_logging
 from .checks.passes import open_passes
 from .checks.probe import Runner, spread_indices
 from .checks.synthetic import stack_singles
@@ -114,23 +115,27 @@ class BatchSearch:
     def _fit(self, single: Any) -> None:
         self.size = None
         limit = choose_limit(self.at_once, self.data.device)
-        for clipper, largest in self._list_clippers(limit):
+        for clipper, largest in self._list_clippers(single, limit):
             self._clipper = clipper
             if self._search(single, largest):
                 return
 
-    def _list_clippers(self, limit: int) -> Iterator[tuple[Clipper, int]]:
+    def _list_clippers(self, single: Any, limit: int) -> Iterator[tuple[Clipper, int]]:
         """Yield the clippers with their largest sizes, in the order in which training prefers them."""
         runner, model = self.runner, self.runner.model
         may_group = not get_data_rules().one_example_at_a_time
         if may_group and self.losses.example_losses is not None:
             yield runner.build_clipper(model), limit
-        if may_group and limit > 1:
+        if may_group and limit > 1 and not self._is_logging(single):
             yield runner.build_vmap_clipper(model), limit
         if runner.is_sharded:
             yield runner.build_clipper(model), 1
         else:
             yield SingleExampleClipper(model), 1
+
+    def _is_logging(self, single: Any) -> bool:
+        state = ModelState(self.runner.model, self.losses.loss, self.losses.example_losses)
+        return find_logging(self.runner, self.losses, single, self.data.device, state) is not None
 
     def _search(self, single: Any, limit: int) -> bool:
         """Set ``size`` for the current clipper, and return whether that clipper supports the task."""
