@@ -44,10 +44,10 @@ def list_sites(round: Json, finding: str) -> tuple[str, ...]:
 
 
 def describe_miscalibrated_sites(round: Json) -> list[str]:
-    """Return a sentence about the sites at which the mean risk is wrong, unless the pooled figures say it all."""
+    """Return a sentence about the sites at which the mean risk is wrong, unless the fault is general."""
     sites = list_sites(round, "wrong")
     rates = get_performance(round).get("site_rates", {})
-    if not sites or (len(sites) == len(rates) and judge_calibration(round)[0] is False):
+    if not sites or (2 * len(sites) > len(rates) and judge_calibration(round)[0] is False):
         return []
     worst = _format_rates(max((rates[site] for site in sites), key=_measure_gap))
     return [f"The model is miscalibrated at {format_sites(sites)}: {worst}{' at worst' * (len(sites) > 1)}."]

@@ -35,6 +35,7 @@ FURTHER_METRICS = ("accuracy", "auc")  # clipping can make a model overconfident
 DIVERGENCE = Threshold(num_errors=3.0, share=0.5)  # the first loss is less than half of the last
 CHANCE_AUC, WEAK_AUC = 0.5, 0.6
 _COLUMNS_DIFFER = "columns_differ_"  # the code of a notice, followed by the site
+_MAX_MISMATCHES = 3  # that the result describes
 
 # The label and the tone of each status.
 _STYLES = {
@@ -145,7 +146,7 @@ def decide_verdict(run: Json) -> RunVerdict | None:
     mismatches = [notice for notice in run.get("notices", ()) if notice["code"].startswith(_COLUMNS_DIFFER)]
     return replace(
         verdict,
-        result=" ".join([*(notice["text"] for notice in mismatches), verdict.result]),
+        result=" ".join([*(notice["text"] for notice in mismatches[:_MAX_MISMATCHES]), verdict.result]),
         mismatched_sites=tuple(sorted(notice["code"].removeprefix(_COLUMNS_DIFFER) for notice in mismatches)),
     )
 
