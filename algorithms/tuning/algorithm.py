@@ -29,17 +29,18 @@ from .length import GAIN_EXPONENT, MAX_DOUBLINGS, allows_momentum, decode_gain, 
 from .loss_scale import LossScale
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
+from .warmup import count_warmup_rounds, favour_bias, fits_bias_next
 from .weight_decay import choose_decay, compute_decay
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
 SIZE, DISTANCE = "size", "distance"  # to the server and back, if all sites cover the same distance
-VELOCITY, DECAY = "velocity", "decay"  # in the server's state
+VELOCITY, DECAY, RECIPE = "velocity", "decay", "recipe"  # in the server's state
+LATEST_RECIPE = 5  # only the server's choices differ from recipe 4, so it needs no level
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
 NOISE_LEVELS_PER_OCTAVE = 8
-_ROUNDS_PER_WARMUP_ROUND = 15
 _RUN_NOISE = 0.3  # bound on the noise in the run's mean gradient, relative to that of the first measurement
 # These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
 _SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
@@ -203,7 +204,7 @@ class AutoTune(Algorithm):
             distance = choose_distance(float(octaves[0]), steps, self.rounds - 1, adds_momentum=adds_momentum)
         update_D, after = self._follow_sites(state, round, distance)
         after = {**after, SIZE: octaves, DISTANCE: np.array([distance.local * steps], np.float32)}
-        if state and distance.server > 1 and not self._is_warming_up(round):
+        if state and distance.server > 1 and not self._is_warming_up(state, round):
             velocity_D = state.get(VELOCITY, np.zeros_like(update_D))
             update_D, after[VELOCITY] = accelerate(update_D, velocity_D, distance.server)
         if round.layout is not None and distance.server > 1 and find_structure(round.layout).is_small_network:
@@ -218,16 +219,18 @@ class AutoTune(Algorithm):
             scale = LossScale(*after["loss_scale"].tolist())
             noise = _read_noise(round.extras)[0] / math.sqrt(len(round.sites))
             return update_D, {**after, DECAY: choose_decay(layout, round.received_D, scale, noise, self.rounds - 1)}
-        if round.number <= list_measured_rounds(self.rounds)[-1] and not self._is_warming_up(round):
+        if round.number <= list_measured_rounds(self.rounds)[-1] and not self._is_warming_up(state, round):
             tuning = read_tuning(find_structure(layout), state)
             update_D = update_D + compute_decay(layout, round.received_D, state[DECAY], tuning)
         return update_D, {**after, DECAY: state[DECAY]}
 
-    def _is_warming_up(self, round: ServerRound) -> bool:
-        """Return whether a network still learns the mean output. Momentum would overshoot, and lose a rare class."""
-        if round.layout is None or round.number - 1 > (self.rounds - 1) // _ROUNDS_PER_WARMUP_ROUND:
+    def _is_warming_up(self, state: Tensors, round: ServerRound) -> bool:
+        """Return whether the model still learns the mean output. Momentum would overshoot, and lose a rare class."""
+        if round.layout is None or round.number - 1 > count_warmup_rounds(self.rounds):
             return False
         structure = find_structure(round.layout)
+        if structure.is_debiased and _read_recipe(state) >= 5:
+            return True
         return structure.is_observed and bool(structure.body) and not structure.has_frozen_part
 
     def _follow_sites(self, state: Tensors, round: ServerRound, distance: Distance) -> tuple[Vector, Tensors]:
@@ -261,13 +264,16 @@ class AutoTune(Algorithm):
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = distance.server * training_noise / math.sqrt(len(round.sites))
         chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
-        is_proportional = False
+        is_proportional, recipe = False, _read_recipe(state)
         if structure.is_debiased and state:  # ``choose_start`` reads the inputs' spread from the first settings
             num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))
-            is_proportional = clips_proportionally(structure, scales, num_later)
-            chosen = debias(structure, chosen, scales.tail, is_proportional=is_proportional)
+            is_proportional = clips_proportionally(structure, scales, num_later, measurement_noise / root, recipe)
+            chosen = debias(structure, chosen, scales.tail, recipe, is_proportional=is_proportional)
         groups = self._apply_plan(structure, chosen, round.training)
-        pairs = [value for one in groups.values() for value in (one.clip_norm, one.step)]
+        sent = groups
+        if structure.is_debiased and recipe >= 5 and fits_bias_next(round.number, self.rounds):
+            sent = favour_bias(groups, scales, round.training.momentum)
+        pairs = [value for one in sent.values() for value in (one.clip_norm, one.step)]
         settings = np.concatenate([pairs, *scales.centres.values()]).astype(np.float32)
         if structure.is_debiased:
             settings = np.append(settings, np.float32(is_proportional))
@@ -290,6 +296,7 @@ class AutoTune(Algorithm):
             SETTINGS: settings,
             **_write_scales(structure, scales),
             "body": np.array([body.norm], np.float32),
+            RECIPE: np.array([recipe], np.float32),
             NOISE: np.array([training_noise], np.float32),
             "sites": np.array([len(round.sites)], np.float32),
         }
@@ -385,6 +392,13 @@ def _raise_alarm(structure: Structure, statistics_S: Floats, deviation: float, r
         return [f"The statistics of round 1 show no signal, unless a Byzantine site hides it. {_NO_SIGNAL}"]
     round.pause(f"The statistics of round 1 are pure noise. {_NO_SIGNAL}")
     return []
+
+
+def _read_recipe(state: Tensors) -> int:
+    """Return the recipe with which the run began. Release 0.6.0 stored none."""
+    if not state:
+        return LATEST_RECIPE
+    return int(state.get(RECIPE, np.array([4]))[0])
 
 
 def _read_noise(extras: Tensors) -> list[float]:

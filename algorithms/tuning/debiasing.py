@@ -3,7 +3,7 @@
 Clipping shortens the gradients of the records whose outcome was a surprise. That makes a classifier overconfident, and
 lowers a rare risk or a skewed cost, however many records there are. With *proportional clipping*, a record's clip norm
 is proportional to its error, so its weight no longer depends on its outcome. That leaves less signal above the noise.
-A run therefore learns with ordinary clipping, and ends with proportional clipping.
+Most runs therefore learn with ordinary clipping, and end with proportional clipping.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ STEP_GAIN = 1.5  # makes up for a part of the signal that proportional clipping 
 MANY_OUTPUTS_ERROR = 0.7  # the error of many outputs varies less between records, and needs less room
 MAX_SEPARATE_OUTPUTS = 4
 LEAST_SOFTMAX_ERROR = 0.6  # a new classifier's error is near 1, and that of a mean over many outputs is smaller
+NOISY_MEASUREMENT = 5e-3  # that of five sites with 900 records each, at ε = 8 under a robust rule
+WIDE_HEAD = 128  # from this many inputs on, the noise in the weights does more harm than the bias of clipping
 USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
 SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 # A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
@@ -26,8 +28,14 @@ SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 MAX_GROUP_CLIP_NORM = 1e18
 
 
-def clips_proportionally(structure: Structure, scales: Scales, num_later_measurements: int) -> bool:
-    """Return whether the rounds after a measurement use proportional clipping."""
+def clips_proportionally(
+    structure: Structure, scales: Scales, num_later_measurements: int, noise: float, recipe: int
+) -> bool:
+    """Return whether the rounds after a measurement with this much noise use proportional clipping."""
+    if recipe >= 5 and _is_small_logistic_model(structure, scales):
+        return True  # its errors are bounded, so the clip norm is tight, and little signal is lost
+    if recipe >= 5 and structure.num_outputs > MAX_SEPARATE_OUTPUTS and noise > NOISY_MEASUREMENT:
+        return False  # the run ends before it is overconfident, and an attacker would gain from the weaker signal
     if structure.is_small_network:  # its hidden layers carry the bias too, and take longer to lose it
         return num_later_measurements <= 1
     if structure.num_outputs > MAX_SEPARATE_OUTPUTS and scales.norms["error"] < LEAST_SOFTMAX_ERROR:
@@ -35,8 +43,14 @@ def clips_proportionally(structure: Structure, scales: Scales, num_later_measure
     return num_later_measurements == 0
 
 
+def _is_small_logistic_model(structure: Structure, scales: Scales) -> bool:
+    if structure.body or structure.head is None or scales.loss_scale is None:
+        return False
+    return scales.loss_scale.is_classifier and structure.num_outputs <= FEW_OUTPUTS and structure.head.width < WIDE_HEAD
+
+
 def debias(
-    structure: Structure, groups: Mapping[str, GroupSettings], tail: float, *, is_proportional: bool
+    structure: Structure, groups: Mapping[str, GroupSettings], tail: float, recipe: int, *, is_proportional: bool
 ) -> dict[str, GroupSettings]:
     """Return the settings with clip norms that cover skewed errors, and with steps that suit the clipping.
 
@@ -54,7 +68,10 @@ def debias(
     if is_proportional and structure.num_outputs > FEW_OUTPUTS:
         step_factors["head"] = STEP_GAIN
         clip_factors["bias"] *= MANY_OUTPUTS_ERROR
-    step_factors[main] *= math.sqrt(widening)
+    if recipe >= 5 and not structure.body:  # the learning rates stay the same, or the run would end far from the mean
+        step_factors = {group: factor * widening for group, factor in step_factors.items()}
+    else:
+        step_factors[main] *= math.sqrt(widening)
     return {
         group: GroupSettings(clip_factors[group] * settings.clip_norm, step_factors[group] * settings.step)
         for group, settings in groups.items()

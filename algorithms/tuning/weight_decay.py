@@ -18,7 +18,7 @@ from .initial_head import looks_untrained
 from .loss_scale import LossScale
 
 DECAY_PER_RUN, MAX_DECAY = 3.0, 0.15  # the first is divided by the training rounds
-LOW_NOISE = 1.2e-3  # of the first measurement; with more, the steps are too short to restore the signal
+LOW_NOISE = 3e-3  # of the first measurement; with more, the steps are too short to restore the signal
 USUAL_DEPTH = 2  # more layers share this much decay, because their factors multiply
 
 
@@ -31,7 +31,7 @@ def choose_decay(layout: Layout, weights_D: Vector, scale: LossScale, noise: flo
     if not scale.was_uniform and not scale.was_steep:  # neither a classifier nor a survival model
         decays_L[:] = False
     rate = min(DECAY_PER_RUN / max(1, training_rounds), MAX_DECAY)
-    rate *= min(1.0, LOW_NOISE / noise) ** 2
+    rate *= min(1.0, LOW_NOISE / noise) ** 4
     rate *= USUAL_DEPTH / max(USUAL_DEPTH, int(decays_L.sum()))
     return np.asarray(rate * decays_L, np.float32)
 

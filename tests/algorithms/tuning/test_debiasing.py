@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import torch
 from foedus.algorithms.interface import ServerRound
-from foedus.algorithms.tuning.algorithm import NOISE, SIZE, STATISTICS, AutoTune, read_tuning
+from foedus.algorithms.tuning.algorithm import NOISE, RECIPE, SIZE, STATISTICS, AutoTune, read_tuning
 from foedus.algorithms.tuning.run_structure import select_debiasing, with_structure
 from foedus.algorithms.tuning.statistics import RecordGradient, encode_record
 from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup, clip_factors
@@ -41,10 +41,15 @@ def build_network(outputs=1):
     return nn.Sequential(nn.Linear(5, 16), nn.ReLU(), nn.Linear(16, outputs))
 
 
-def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=3.0):
+def build_linear(inputs=5):
+    return nn.Linear(inputs, 1)
+
+
+def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=3.0, noise=0.0005, began_on_0_6=False):
     """Return the server's update and settings after each round, if the sites measure these records and do not move."""
-    algorithm = AutoTune(rounds=31, structure=f"head=2,first=0{suffix}", common_distance=True)
     model = make_task(build).initial(0)
+    layers = "head=0,first=" if isinstance(build(), nn.Linear) else "head=2,first=0"
+    algorithm = AutoTune(rounds=31, structure=layers + suffix, common_distance=True)
     structure = find_structure(model.layout.with_structure(algorithm.structure))
     records = RecordGradient(losses, {"bias": errors, "head": INPUT_NORM * errors, "body": body * errors}, {}, {})
     statistics = {first: encode_record(structure, records, initial=first).mean(0) for first in (True, False)}
@@ -54,7 +59,7 @@ def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=
             number=number,
             received_D=model.trainable_D,
             update_D=np.zeros_like(model.trainable_D),
-            extras={STATISTICS: statistics[not state], NOISE: np.full(2, 0.0005), SIZE: np.ones(1)},
+            extras={STATISTICS: statistics[not state], NOISE: np.full(2, noise), SIZE: np.ones(1)},
             sites=("a",),
             total_weight=1,
             max_weight=1,
@@ -65,6 +70,8 @@ def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=
             sites_choose_steps=True,
         )
         update, state = algorithm.update(state, round)
+        if began_on_0_6 and number == 1:
+            state = {name: values for name, values in state.items() if name != RECIPE}
         results.append((update / model.trainable_D, read_tuning(structure, state)))
     return results
 
@@ -113,6 +120,51 @@ def test_many_classes_get_proportional_clipping():
     _, tuning = serve(np.full(9, np.log(20)), np.full(9, 0.97), build=lambda: build_network(20), last=17)[-1]
     assert tuning.is_proportional
     assert tuning.groups["bias"].clip_norm > 2**0.5  # the largest error of a cross-entropy
+
+
+@pytest.mark.parametrize(
+    ("records", "inputs", "expected"),
+    [(NEW_CLASSIFIER, 5, 29), (NEW_CLASSIFIER, 384, 14), (square(10 * NORMAL), 5, 14)],
+    ids=["logistic", "wide", "regression"],
+)
+def test_only_a_small_logistic_model_clips_proportionally_from_the_start(records, inputs, expected):
+    results = serve(*records, build=lambda: build_linear(inputs), last=30)
+    assert sum(tuning.is_proportional for _, tuning in results) == expected
+
+
+@pytest.mark.parametrize("began_on_0_6", [False, True])
+def test_many_classes_at_small_sites_keep_ordinary_clipping(began_on_0_6):
+    records = np.full(9, np.log(20)), np.full(9, 0.97)
+    _, tuning = serve(*records, build=lambda: build_network(20), last=17, noise=0.02, began_on_0_6=began_on_0_6)[-1]
+    assert tuning.is_proportional == began_on_0_6
+
+
+def list_rates(tuning):
+    return {group: one.step / one.clip_norm for group, one in tuning.groups.items()}
+
+
+def test_skewed_errors_leave_a_linear_model_its_learning_rates():
+    records = square(10_000 * np.exp(1.2 * NORMAL))
+    wide, plain = (serve(*records, build=build_linear, suffix=suffix, last=3)[-1][1] for suffix in (DEBIASED, ""))
+    assert wide.groups["bias"].clip_norm > 2 * plain.groups["bias"].clip_norm
+    assert list_rates(wide) == pytest.approx(list_rates(plain), rel=1e-4)
+
+
+def test_the_first_two_rounds_train_only_the_bias():
+    first, second, third = (list_rates(tuning) for _, tuning in serve(*NEW_CLASSIFIER, last=3))
+    for rates in (first, second):
+        assert rates["bias"] == pytest.approx(4, rel=0.05)  # Newton's step for a log loss at a risk of one half
+        assert rates["body"] < 0.01 * third["body"]
+        assert rates["head"] < 0.01 * third["head"]
+
+
+@pytest.mark.parametrize("records", [NEW_CLASSIFIER, square(10 * NORMAL)], ids=["logistic", "regression"])
+def test_a_run_that_began_on_0_6_keeps_its_recipe(records):
+    resumed = serve(*records, build=build_linear, last=16, began_on_0_6=True)
+    without_debiasing = serve(*records, build=build_linear, last=16, suffix="")
+    for (_, tuning), (_, expected) in zip(resumed[1:], without_debiasing[1:], strict=True):
+        assert tuning.groups == expected.groups
+        assert not tuning.is_proportional
 
 
 def test_no_error_of_a_binary_log_loss_is_clipped():
@@ -179,3 +231,22 @@ def test_a_network_predicts_true_risks(size):
     logits = tasks["site-0"].load_module(history.model)(inputs).detach()
     assert float(logits.sigmoid().mean() / risks.mean()) == pytest.approx(1, abs=0.1)
     assert 0.8 < LogisticRegression(C=1e6).fit(logits, labels).coef_[0, 0] < 1.25
+
+
+@pytest.mark.middle
+def test_a_small_regression_fits_targets_far_from_zero():
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(1000, 10, generator=generator) + 0.2  # as after a noisy common scale
+    targets = 137 + 3 * inputs[:, 0] + 3 * torch.randn(1000, generator=generator)
+    tasks = {
+        f"site-{index}": foedus.TorchTask(
+            name="a",
+            model=lambda: build_linear(10),
+            loss=lambda model, batch: nn.functional.mse_loss(model(batch[0])[:, 0], batch[1]),
+            train_data=lambda part=part: TensorDataset(*part),
+        )
+        for index, part in enumerate(zip(*(one.split([100, 200, 300, 400]) for one in (inputs, targets)), strict=True))
+    }
+    history = foedus.simulate(tasks, rounds="auto", aggregator="robust", privacy={"target_epsilon": 8.0})
+    errors = tasks["site-0"].load_module(history.model)(inputs).detach()[:, 0] - targets
+    assert 1 - errors.square().mean() / targets.var() > 0.42  # least squares explains half of the variance
