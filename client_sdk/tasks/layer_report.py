@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
-from ...algorithms.private_training.interface import PrivateTraining
-from ...algorithms.tuning.algorithm import DROWNED
 from ...core.logs import log_event
 from ...core.parameters import use_parameters
 from ...errors import FoedusError
@@ -19,28 +17,10 @@ from ...planning.layers import watches_noise
 from ...protos.messages import LayerReport
 from ..algorithm.runner import dp_sgd_parameters
 from ..task import Task, TrainingJob
+from .layer_sizes import LayerSizes
 from .placement import find_torch_task
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class LayerSizes:
-    """The rounded size of a site's training set, and the numbers of values in its model's body and head."""
-
-    num_units: int
-    body_size: int
-    is_deep: bool
-    head: str = ""
-    head_size: int = 0
-    is_wide: bool = False
-
-    def compare_noise(self, method: PrivateTraining, num_sites: int) -> LayerReport:
-        """Return whether a run's noise would drown the body, and the head if that could train instead."""
-        terms = method.calibrate(self.num_units, 1)
-        is_drowned = self.is_deep and method.compare_noise(terms, self.body_size, num_sites) > DROWNED
-        can_learn = self.is_wide and method.compare_noise(terms, self.head_size, num_sites) <= DROWNED
-        return LayerReport(self.head if can_learn or terms.privacy.layers == "head" else "", is_drowned)
 
 
 def survey_layers(task: Task) -> LayerSizes | None:

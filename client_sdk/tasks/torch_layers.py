@@ -17,7 +17,7 @@ from ..dpsgd.tuning.observation import find_only_output
 from ..task import TrainingJob
 from ..training.datasets import for_poisson_sampling
 from ..training.loading import Batches
-from .layer_report import LayerSizes
+from .layer_sizes import LayerSizes
 from .recipe import apply_settings
 from .torch_interface import TaskInterface
 from .typical import keep_typical, round_size
