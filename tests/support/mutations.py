@@ -1791,6 +1791,11 @@ MUTATIONS = {
     "trial-with-equal-examples": Mutation(
         "find_vmap_obstacle", "test_the_trial_notices_a_listed_function_that_mixes_different_examples", "*others, ", ""
     ),
+    "log-under-vmap": Mutation("find_vmap_obstacle", "test_training_logs_each_example_once", "logs or ", ""),
+    "kept-tensor-stays-batched": Mutation(
+        "PassTensors.unwrap_kept", "test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example"
+    ),
+    "module-outlives-its-run": Mutation("TaskDpSgd.begin_run", "test_a_new_run_trains_the_module_that_is_built_now"),
     "ctc-target-out-of-range": Mutation("check_ctc_targets", "test_a_ctc_target_out_of_range_counts_as_zero"),
     "large-record-kills-a-round": Mutation(
         "BatchSearch.run",
