@@ -19,7 +19,8 @@ from ..splits import describe_splits
 from ..task import Task, no_check, outline_evaluation
 from .class_notes import describe_numbering
 from .column_check import describe_padding, list_column_names
-from .layer_report import LayerSizes, survey_layers
+from .layer_report import survey_layers
+from .layer_sizes import LayerSizes
 from .placement import find_torch_task
 
 if TYPE_CHECKING:
