@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from html import escape
 from itertools import product
 from pathlib import Path
 from statistics import fmean
-from typing import TypeVar
-
-from rich.console import Console
-from rich.progress import track
 
 from ..client_sdk.adaptation.engine import adapt, evaluate, open_learner, train_alone
 from ..client_sdk.adaptation.recipe import split_people
@@ -22,15 +18,14 @@ from ..client_sdk.tasks.torch_task import TorchTask
 from ..core.files import write
 from ..core.output import table
 from ..core.parameters import use_parameters
-from ..errors import ConfigError
+from ..errors import ConfigError, FoedusError
 from ..models.modelfile import Model
 from ..server.api.inputs import PlanSource, load_plan
 from .class_names import agree_on_labels
-from .gain_sites import divide_task, draw_sites, pool_tasks
+from .gain_sites import divide_task, draw_sites, make_linear, pool_tasks
+from .progress import show_stage
 from .scenarios.chart import line_chart
 from .simulation import simulate
-
-T = TypeVar("T")
 
 MIXES = ("own case mix", "all cases")
 DEFAULT_PLAN = {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": 8.0}}
@@ -45,11 +40,14 @@ class Gain:
         scores: ``scores[epsilon][model][site]`` is the metric on the site's own case mix and on all cases. The models
             are "alone", "federated", "adapted" and "pooled".
         comparisons: ``comparisons[epsilon][site]`` is what ``foedus site adapt`` would report.
+        linear: For a network on a table, ``linear[epsilon][site]`` is the metric of a study of one linear layer,
+            after adapting, on the site's own case mix.
     """
 
     metric: str
     scores: dict[float, dict[str, dict[str, tuple[float, float]]]]
     comparisons: dict[float, dict[str, SiteComparison]]
+    linear: dict[float, dict[str, float]] = field(default_factory=dict)
 
     def __str__(self) -> str:
         rows = {}
@@ -68,6 +66,16 @@ class Gain:
             f"Held-out {self.metric}, as the mean and range over the sites:\n{table(['model', *MIXES], rows.values())}"
             "\n\nAdapted minus alone on the site's own case mix, with 95% intervals:\n"
             + table(["site", *(f"ε = {epsilon:g}" for epsilon in self.scores)], gains.values())
+            + "".join(map(self._describe_linear, self.linear))
+        )
+
+    def _describe_linear(self, epsilon: float) -> str:
+        linear = fmean(self.linear[epsilon].values())
+        network = fmean(own for own, _ in self.scores[epsilon]["adapted"].values())
+        is_better = linear < network if self.metric == "loss" else linear > network
+        return (
+            f"\n\nAt ε = {epsilon:g}, a linear model was {'the' if is_better else 'not the'} better study in this run. "
+            f"After adapting, its mean {self.metric} is {linear:.3f}, and the network's {network:.3f}."
         )
 
     def plot(self, path: str | Path) -> None:
@@ -137,10 +145,21 @@ def simulate_gain(
             if metric not in known:
                 raise ConfigError(f"site {name!r} has no held-out {metric}", hint=f"choose one of {', '.join(known)}")
         federated = {}
-        for epsilon in _track(sorted(epsilons), "simulating"):
+        for number, epsilon in enumerate(sorted(epsilons), 1):
             keys = privacy | {"target_epsilon": epsilon}
-            federated[epsilon] = simulate(sites, settings, model=initial, privacy=keys).model
+            with show_stage(f"ε = {epsilon:g} ({number} of {len(epsilons)})"):
+                federated[epsilon] = simulate(sites, settings, model=initial, privacy=keys).model
         gain = compare_models(sites, pooled, initial, federated, metric)
+        linear = {name: one for name, site in sites.items() if (one := make_linear(site, initial))}
+        for epsilon in federated if len(linear) == len(sites) else ():
+            # A plan that names layers of the network is refused.
+            with suppress(FoedusError), show_stage(f"a linear model at ε = {epsilon:g}"):
+                start = next(iter(linear.values())).initial(settings.seed)
+                model = simulate(linear, settings, model=start, privacy=privacy | {"target_epsilon": epsilon}).model
+                results = {name: adapt(one, model).comparison for name, one in linear.items()}
+                gain.linear[epsilon] = {
+                    name: one.candidates[one.chosen].metrics[metric].value for name, one in results.items()
+                }
     print(gain)
     if plot is not None:
         gain.plot(plot)
@@ -152,16 +171,14 @@ def compare_models(
 ) -> Gain:
     """Adapt the federated model of each ε at each site, and score it beside the models trained alone and pooled."""
     gain = Gain(metric, {}, {})
-    central = train_alone(pooled, initial)
-    for epsilon, site in _track(list(product(federated, sites)), "adapting"):
-        result = adapt(sites[site], federated[epsilon], initial=initial)
+    with show_stage("training on the pooled records"):
+        central = train_alone(pooled, initial)
+    for epsilon, site in product(federated, sites):
+        with show_stage(f"adapting at {site} for ε = {epsilon:g}"):
+            result = adapt(sites[site], federated[epsilon], initial=initial)
         gain.comparisons.setdefault(epsilon, {})[site] = result.comparison
         models = {ALONE: result.models[ALONE], FEDERATED: federated[epsilon], "adapted": result.model}
         for name, model in (models | {"pooled": central}).items():
             own, overall = (evaluate(one, model).metrics[metric].value for one in (sites[site], pooled))
             gain.scores.setdefault(epsilon, {}).setdefault(name, {})[site] = own, overall
     return gain
-
-
-def _track(items: Sequence[T], description: str) -> Iterable[T]:
-    return track(items, description, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())

@@ -1,4 +1,6 @@
-"""The sites and the pooled task of ``simulate_gain``. Shape suffixes: N training examples, T test examples."""
+"""The sites and the pooled task of ``simulate_gain``. Shape suffixes: N training examples, T test examples,
+F features, O outputs.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +10,14 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
+from ..client_sdk.adaptation.engine import open_learner
 from ..client_sdk.tasks.torch_task import TorchTask
+from ..client_sdk.training.standardize import Standardize
 from ..errors import ConfigError
+from ..models.modelfile import Model
 from .partitions.partitioners import Indices, _require_positive, name_sites
 from .task_split import _training_examples, labels_of
 
@@ -58,6 +64,39 @@ def pool_tasks(tasks: Sequence[TorchTask], whole: TorchTask | None = None) -> To
     """Return the first task with all training sets, and with the held-out set of ``whole`` or else of all tasks."""
     tests = [replace(task, train_data=task.test_data) for task in tasks]  # type: ignore[arg-type]
     return replace(tasks[0], train_data=_gather(tasks), test_data=whole.test_data if whole else _gather(tests))
+
+
+def make_linear(task: TorchTask, model: Model) -> TorchTask | None:
+    """Return the task with one linear layer in place of its network, or None unless that is a network on a table."""
+    learner = open_learner(task, model)
+    network = learner.open_network(model)
+    if network is None or network.is_linear:
+        return None
+    data = []
+    for held_out in (False, True):
+        person_N = learner.list_people(held_out=held_out)
+        inputs_NF, outputs_NO, targets_NO = network.read(model, np.arange(len(person_N)), held_out=held_out)
+        if len(inputs_NF) < len(person_N):  # some labels are missing
+            return None
+        tensors = [torch.tensor(inputs_NF).float(), torch.tensor(targets_NO).float()]
+        if network.family == "softmax":
+            tensors[1] = tensors[1].argmax(1)
+        data.append(TensorDataset(*tensors, *[torch.tensor(2 * person_N + held_out)] * (task.person is not None)))
+    weights = torch.tensor(network.offset_O).exp().float() if network.offset_O.any() else None
+    losses = {"softmax": nn.CrossEntropyLoss(weights), "sigmoid": nn.BCEWithLogitsLoss(pos_weight=weights)}
+    loss = losses.get(network.family, nn.MSELoss())
+    width = inputs_NF.shape[1]
+    return TorchTask(
+        name=task.name,
+        model=lambda: nn.Sequential(
+            Standardize(width) if model.layout.num_columns else nn.Identity(), nn.Linear(width, outputs_NO.shape[1])
+        ),
+        loss=lambda module, batch: loss(module(batch[0]), batch[1]),
+        train_data=lambda: data[0],
+        test_data=lambda: data[1],
+        person=None if task.person is None else 2,
+        equal_rows=task.equal_rows,
+    )
 
 
 def _gather(tasks: Sequence[TorchTask], indices: Indices | None = None) -> Any:

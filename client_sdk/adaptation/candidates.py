@@ -1,83 +1,107 @@
-"""Train the candidates for a site's own model, and cross-validate them."""
+"""Build the candidates for a site's own model: by regression and, for weights that it cannot reach, by training."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
+import numpy as np
+
+from ...core.counts.ranks import Integers
 from ...models.modelfile import Model
-from .calibration import recalibrate
-from .recipe import MAX_TRIALS, Fit, Progress, Split, average_models, fine_tune, list_folds, refit, search
-from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED
-from .scores import Learner, Scores
+from .averaging import average
+from .metrics import resample
+from .recipe import MAX_TRIALS, Fit, Progress, Split, refit, search
+from .report import ALONE, FEDERATED, FINE_TUNED
+from .scores import Learner, Scores, deal_groups
 
-NUM_SEARCHES = 3  # two for fine-tuning, and one for training alone
+MAX_FITTED_PEOPLE = 50_000  # their features are held in memory
+MIN_TRAININGS = 4
+CLEAR_LEAD = 0.95  # the share of resamples that training alone must win, because it knows no other site's cases
 
 
+@dataclass
 class Candidates:
-    """The candidates of one site. ``fits`` has their models and scores on the first fold."""
+    """The models by name, the one to use, and how they were made."""
 
-    def __init__(
-        self, learner: Learner, federated: Model, initial: Model, seed: int, progress: Progress, limit: int | None
-    ) -> None:
-        self._learner = learner
-        self._federated = federated
-        self._initial = initial
-        self._seed = seed
-        self._progress = progress
-        self._split, *self._other_folds = list_folds(learner.list_people(held_out=False), seed)
-        num_refits = 2 * (len(self._other_folds) + 1)
-        self.min_trainings = NUM_SEARCHES + num_refits
-        self._num_trials = MAX_TRIALS
-        if limit is not None:
-            self._num_trials = min(MAX_TRIALS, (limit - num_refits) // NUM_SEARCHES)
-        self._num_trainings = NUM_SEARCHES * self._num_trials + num_refits
-        self._num_started = 0
-        self.fits = {FEDERATED: Fit(federated, learner.score(federated, self._split.validation))}
+    models: dict[str, Model]
+    chosen: str
+    notes: list[str]
 
-    def tune(self) -> None:
-        """Add the other candidates to ``fits``, as far as the model and the limit on trainings allow."""
-        learner, split, limit = self._learner, self._split, self._num_trials
-        recalibrated = recalibrate(learner, self._federated, split.calibration)
-        if recalibrated is not None:
-            self.fits[RECALIBRATED] = Fit(recalibrated, learner.score(recalibrated, split.validation))
-        if limit < 1:
-            return
-        start = recalibrated or self._federated
-        self.fits[FINE_TUNED] = fine_tune(
-            learner, start, self._initial, split, self._seed, self._track(2 * limit), limit
+
+def build_candidates(
+    learner: Learner,
+    federated: Model,
+    initial: Model,
+    split: Split,
+    examples: Integers,
+    *,
+    seed: int,
+    progress: Progress,
+    max_trainings: int | None,
+) -> Candidates:
+    """Fit the candidates to ``examples``, which are either all training examples or the split's part to fit."""
+    network = learner.open_network(federated)
+    person_N = learner.list_people(held_out=False)
+    held_out = _limit(learner.list_people(held_out=True), None)
+
+    def regress(examples: Integers) -> dict[str, Model]:
+        if network is None:
+            return {}
+        examples = _limit(person_N, examples)
+        weight = len(np.unique(person_N[examples])) / len(examples)
+        return average(network, federated, initial, examples, held_out, weight)
+
+    result = Candidates({FEDERATED: federated, **regress(examples)}, FEDERATED, [])
+    if FINE_TUNED in result.models:
+        result.chosen = FINE_TUNED
+        result.notes.append(
+            "The fine-tuned model averages the federation's model with a regression on this site's records."
         )
-        self.fits[ALONE] = search(learner, self._initial, split, self._seed, self._track(limit), limit)
+        if len(held_out):
+            result.notes.append("The held-out records set the federation's share, so they flatter it slightly.")
+    if ALONE in result.models:
+        result.notes.append("The model trained alone is this site's own regression, with a tuned penalty.")
+        return result
+    limit = MAX_TRIALS if max_trainings is None else max_trainings // 2 - 1
+    if limit < 1:
+        result.notes.append(f"No model was trained, because that takes at least {MIN_TRAININGS} trainings.")
+        return result
 
-    def cross_validate(self) -> dict[str, Scores]:
-        """Return each candidate's scores on all folds, with the settings that were tuned on the first."""
-        scores = {name: fit.scores for name, fit in self.fits.items()}
-        for fold in self._other_folds:
-            for name, model in self._repeat(fold).items():
-                scores[name] = scores[name].join(self._learner.score(model or self._initial, fold.validation))
-        return scores
+    def track(step: int) -> Progress:
+        return lambda share: progress((step + share) / 4)
 
-    def fit_all_records(self) -> dict[str, Model]:
-        """Return each candidate's model for the whole training set."""
-        split = self._split
-        whole = replace(split, fitting=split.everything, calibration=split.calibration + split.validation)
-        return {name: model or self.fits[name].model for name, model in self._repeat(whole).items()}
+    start = result.models[result.chosen]
+    unvalidated = regress(split.fitting).get(FINE_TUNED, federated)  # the regression has seen the validation records
+    before = learner.score(unvalidated, split.validation)
+    tuned = search(learner, unvalidated, split, seed, track(0), limit)
+    alone = search(learner, initial, split, seed, track(1), limit)
 
-    def _repeat(self, split: Split) -> dict[str, Model | None]:
-        """Fit each candidate again without the split's validation records. One that fails has no model."""
-        models: dict[str, Model | None] = {FEDERATED: self._federated}
-        if RECALIBRATED in self.fits:
-            models[RECALIBRATED] = recalibrate(self._learner, self._federated, split.calibration)
-        if FINE_TUNED not in self.fits:
-            return models
-        start = models.get(RECALIBRATED) or self._federated
-        tuned = self.fits[FINE_TUNED]
-        if tuned.start is not self.fits.get(RECALIBRATED, self.fits[FEDERATED]).model:
-            start = average_models(start, self._initial)
-        for name, fit in ((FINE_TUNED, replace(tuned, start=start)), (ALONE, self.fits[ALONE])):
-            models[name] = refit(self._learner, fit, split.fitting, self._seed, self._track(1))
-        return models
+    def finish(fit: Fit, step: int) -> Model:
+        is_done = len(examples) == len(split.fitting)
+        return fit.model if is_done else refit(learner, fit, examples, seed, track(step)) or fit.model
 
-    def _track(self, num_trainings: int) -> Progress:
-        before = self._num_started
-        self._num_started += num_trainings
-        return lambda share: self._progress((before + share * num_trainings) / self._num_trainings)
+    # The best of several trials wins half of the resamples even if none is better.
+    share = max(0.0, 2 * _count_wins(tuned.scores, before) - 1)
+    result.models[FINE_TUNED] = _interpolate(start, finish(replace(tuned, start=start), 2), share) if share else start
+    result.models[ALONE] = finish(alone, 3)
+    is_alone = min(_count_wins(alone.scores, other) for other in (before, tuned.scores)) > CLEAR_LEAD
+    result.chosen = ALONE if is_alone else FINE_TUNED
+    result.notes.append(f"Further training of all trainable layers has a share of {share:.0%} in the fine-tuned model.")
+    return result
+
+
+def _limit(person_N: Integers, examples: Integers | None) -> Integers:
+    examples = np.arange(len(person_N)) if examples is None else examples
+    return deal_groups(person_N, examples, 1, MAX_FITTED_PEOPLE)[0]
+
+
+def _count_wins(first: Scores, second: Scores) -> float:
+    """Return the share of resamples in which the first loss is the lower one."""
+    first_S, second_S = (resample(one).metrics.get("loss", np.inf) for one in (first, second))
+    return float(np.mean(first_S < second_S))
+
+
+def _interpolate(start: Model, end: Model, share: float) -> Model:
+    trainable_D = start.trainable_D + np.float32(share) * (end.trainable_D - start.trainable_D)
+    buffers_B = start.buffers_B + np.float32(share) * (end.buffers_B - start.buffers_B)
+    return replace(end, trainable_D=trainable_D, buffers_B=buffers_B)

@@ -1,4 +1,4 @@
-"""Build the candidates for a site's own model, choose one and compare them. This module reads and writes no file.
+"""Adapt a model to a site, and compare the candidates. This module reads and writes no file.
 
 Call its functions within ``use_parameters`` if the run has parameters. Shape suffix: N examples.
 """
@@ -19,12 +19,12 @@ from ...models.modelfile import Model
 from ...planning.tabular.model import read_class_names
 from ..tabular.task import TabularTask
 from ..task import Task
+from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
-from .candidates import Candidates
-from .choice import choose
+from .candidates import build_candidates
 from .metrics import measure_decisions, resample, to_interval
-from .recipe import Fit, Progress, refit, search, split_people
-from .report import ALONE, FEDERATED, RECALIBRATED, SiteComparison, SiteEvaluation
+from .recipe import Progress, Split, refit, search, split_people
+from .report import FEDERATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
 from .tabular_learner import TabularLearner
 
@@ -66,7 +66,8 @@ def evaluate(task: Task, model: Model) -> SiteEvaluation:
         scores = _score_held_out(open_learner(task, model), {FEDERATED: model})
         if not scores:
             raise ConfigError(f"task {task.name!r} has no held-out records", hint="give the task a test_data")
-        return _summarise(task, model, scores[FEDERATED])
+        notes = describe_mismatches(task, model, held_out=True)
+        return replace(_summarise(task, model, scores[FEDERATED]), notes=notes)
 
 
 def _add_own_scale(task: Task, initial: Model) -> Model:
@@ -108,35 +109,34 @@ def adapt(
             federated.layout.require(initial.layout, "the initial model")
         initial = replace(initial or learner.build_initial(seed), layout=federated.layout, frozen=federated.frozen)
         initial = _add_own_scale(task, initial)
-        candidates = Candidates(learner, federated, initial, seed, progress, max_trainings)
-        fits = candidates.fits
-        if sensitivity is not None:  # refuse before any training
-            _find_threshold(fits[FEDERATED], sensitivity, positive)
-        candidates.tune()
-        chosen = choose(candidates.cross_validate())
-        models = {name: fit.model for name, fit in fits.items()}
+        split = split_people(learner.list_people(held_out=False), seed)
+        examples = split.everything
+        if sensitivity is not None:  # a threshold holds only for a model that is not fitted to the records that set it
+            examples = split.fitting
+            _find_threshold(learner, federated, split, sensitivity, positive)  # refuse before any training
+        found = build_candidates(
+            learner, federated, initial, split, examples, seed=seed, progress=progress, max_trainings=max_trainings
+        )
         thresholds = {}
-        if sensitivity is None:
-            models = candidates.fit_all_records()
-        else:  # a threshold holds only for a model that has not been trained on the records that set it
-            thresholds = {name: _find_threshold(fit, sensitivity, positive) for name, fit in fits.items()}
-        comparison = _compare(task, learner, models, chosen, thresholds)
+        if sensitivity is not None:
+            for name, model in found.models.items():
+                thresholds[name] = _find_threshold(learner, model, split, sensitivity, positive)
+        comparison = _compare(task, learner, found.models, found.chosen, thresholds)
+        comparison.notes[:0] = describe_mismatches(task, federated) + found.notes
     if BaseState.from_json(federated.layout.base_state).head:
         comparison.notes.append("The run trained only the head, and so do the models here, also the one trained alone.")
-    if ALONE not in models:
-        comparison.notes.append(
-            f"No model was trained, because that takes at least {candidates.min_trainings} trainings here."
-        )
     progress(1)
-    return Adaptation(models, comparison)
+    return Adaptation(found.models, comparison)
 
 
-def _find_threshold(fit: Fit, sensitivity: float, positive: str | None) -> tuple[int, float]:
+def _find_threshold(
+    learner: Learner, model: Model, split: Split, sensitivity: float, positive: str | None
+) -> tuple[int, float]:
     """Return the index of a class, and the highest threshold whose expected sensitivity is at least the wanted one."""
-    found = fit.scores.classified
+    found = learner.score(model, split.validation).classified
     if found is None or not 0 < sensitivity < 1:
         raise ConfigError("a threshold needs a classifier, and a sensitivity above 0 and below 1")
-    names = [_name_class(fit.model, index) for index in range(found.targets_PC.shape[1])]
+    names = [_name_class(model, index) for index in range(found.targets_PC.shape[1])]
     if positive is None and names in (["0"], ["0", "1"]):
         positive = names[-1]
     if positive is None or positive not in names:
@@ -201,8 +201,6 @@ def _compare(
         gains[name] = {metric: to_interval(own[metric] - other[metric]) for metric in own if metric in other}
     if scores[chosen].classified is not None:
         notes += _list_lost_classes(results[FEDERATED], results[chosen])
-        if RECALIBRATED not in models:
-            notes.append("The model has no trainable output layer with a bias, so it was not recalibrated.")
     return SiteComparison(chosen, results, gains, notes, threshold)
 
 

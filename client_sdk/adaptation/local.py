@@ -32,6 +32,7 @@ from ..results import _add_labels
 from ..studies.record import StudyRecord
 from ..surveys import SurveyStore
 from ..task import Task
+from ..tasks.column_check import list_column_names
 from ..tasks.interchange.importing import import_model
 from ..tasks.personal.received import ReceivedRun, ReceivedStore
 from ..tasks.personal.store import PersonalStore
@@ -66,7 +67,8 @@ def evaluate_site_model(
         ConfigError: The task has no held-out records, or is neither a ``TorchTask`` nor the tabular task.
     """
     with _open_subject(SiteHome(Path(home)), run, model, task) as subject:
-        return replace(engine.evaluate(subject.task, subject.model), notes=subject.notes)
+        result = engine.evaluate(subject.task, subject.model)
+    return replace(result, notes=subject.notes + result.notes)
 
 
 def adapt_site_model(
@@ -91,7 +93,7 @@ def adapt_site_model(
         sensitivity: Also find the threshold that detects this share of the cases of the class ``positive``.
         positive: The name of that class, or its number if the classes have no names.
         progress: Receives the completed share of the work.
-        max_trainings: The most models to train. If that is too few for a comparison, the model is only recalibrated.
+        max_trainings: The most models to train. A regression does not count, and a table needs no other training.
 
     Raises:
         NotFound: The site keeps no model of such a run, or only an early one.
@@ -115,9 +117,12 @@ def adapt_site_model(
         )
         chosen = result.model.with_adapted(True)
         digest = write_model(path, chosen).digest()
+        columns = list_column_names(subject.task)
     comparison = replace(result.comparison, notes=subject.notes + result.comparison.notes)
     sections: Sections = {"Privacy": [NOT_PRIVATE], **describe_comparison(comparison)}
     sections["Class names"] = [tabulate_classes(read_class_names(chosen))]
+    if columns:
+        sections["Columns"] = [tabulate_classes(columns)]
     sections |= describe_tabular_model(path)
     warning = write_card(path, ModelCard(name=path.stem, sections=sections, sha256=digest), mode=0o600)
     if subject.run:

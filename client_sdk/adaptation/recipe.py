@@ -22,8 +22,7 @@ from .scores import Learner, Scores, deal_groups
 Progress = Callable[[float], None]  # receives the completed share of a piece of work
 
 MIN_PEOPLE = 16
-NUM_FOLDS = 4
-ENOUGH_SCORED_PEOPLE = 1000  # further folds are validated until they hold this many
+VALIDATION_SHARE = 0.25
 MAX_SCORED_PEOPLE = 2000
 NUM_GROUPS = 20
 BATCH_SIZE = 32
@@ -39,12 +38,11 @@ MIN_GAIN = 0.002  # the relative fall of the loss for which the search moves on
 
 @dataclass(frozen=True, eq=False)
 class Split:
-    """The indices of all training examples and of those to fit, and groups for validation and for recalibration."""
+    """The indices of all training examples and of those to fit, and the groups for validation."""
 
     everything: Integers
     fitting: Integers
     validation: list[Integers]
-    calibration: list[Integers]
 
 
 @dataclass(frozen=True)
@@ -66,23 +64,15 @@ class Fit:
     setting: Setting | None = None
 
 
-def list_folds(person_N: Integers, seed: int) -> list[Split]:
-    """Return the splits on which candidates are compared. A large site needs only one."""
-    first = split_people(person_N, seed)
-    num_folds = min(NUM_FOLDS, math.ceil(NUM_FOLDS * ENOUGH_SCORED_PEOPLE / len(np.unique(person_N))))
-    return [first, *(split_people(person_N, seed, fold) for fold in range(1, num_folds))]
-
-
-def split_people(person_N: Integers, seed: int, fold: int = 0) -> Split:
+def split_people(person_N: Integers, seed: int) -> Split:
     """Set aside some people of the training set for validation; raise ConfigError if there are too few."""
     people = np.random.default_rng(seed).permutation(np.unique(person_N))
     if len(people) < MIN_PEOPLE:
         raise ConfigError(f"the training set has {len(people)} people, but comparing models needs {MIN_PEOPLE}")
-    is_aside_N = np.isin(person_N, np.array_split(people, NUM_FOLDS)[fold][:MAX_SCORED_PEOPLE])
+    is_aside_N = np.isin(person_N, people[: min(math.ceil(VALIDATION_SHARE * len(people)), MAX_SCORED_PEOPLE)])
     fitting = np.flatnonzero(~is_aside_N)
     validation = deal_groups(person_N, np.flatnonzero(is_aside_N), NUM_GROUPS)
-    calibration = deal_groups(person_N, fitting, NUM_GROUPS, MAX_SCORED_PEOPLE)
-    return Split(np.arange(len(person_N)), fitting, validation, calibration)
+    return Split(np.arange(len(person_N)), fitting, validation)
 
 
 def search(learner: Learner, start: Model, split: Split, seed: int, progress: Progress, limit: int = MAX_TRIALS) -> Fit:
@@ -120,20 +110,6 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
             if current != before:
                 break
     return best
-
-
-def fine_tune(
-    learner: Learner, start: Model, initial: Model, split: Split, seed: int, progress: Progress, limit: int = MAX_TRIALS
-) -> Fit:
-    """Return the best fit from ``start``, or from halfway back to ``initial``, which halves its noise and poison."""
-    near = search(learner, start, split, seed, lambda done: progress(done / 2), limit)
-    far = search(learner, average_models(start, initial), split, seed, lambda done: progress((1 + done) / 2), limit)
-    return min(near, far, key=lambda fit: fit.scores.loss)
-
-
-def average_models(first: Model, second: Model) -> Model:
-    """Return the first model with the mean of both models' trainable weights."""
-    return replace(first, trainable_D=(first.trainable_D + second.trainable_D) / np.float32(2))
 
 
 def refit(learner: Learner, fit: Fit, examples: Integers, seed: int, progress: Progress) -> Model | None:

@@ -18,6 +18,7 @@ from ...core.counts.ranks import Booleans, Floats, Integers
 from ...models.modelfile import Model
 from ..task import TrainingJob
 from ..tasks.pooled_metrics import IGNORED, PooledMetrics, _to_array
+from .averaging import Network
 
 Optimizer = Literal["sgd", "adam"]
 
@@ -49,13 +50,6 @@ class Classified:
             return self.logits_PO > 0
         return np.asarray(self.probabilities_PC.argmax(axis=1)[:, None] == np.arange(self.targets_PC.shape[1]))
 
-    def sum_log_loss(self) -> float:
-        """Return the negative log likelihood of the targets."""
-        likelihoods = self.probabilities_PC[self.targets_PC == 1]
-        if self.is_multilabel:
-            likelihoods = np.append(likelihoods, 1 - self.probabilities_PC[self.targets_PC == 0])
-        return -float(np.log(likelihoods.clip(min=1e-12)).sum())
-
 
 @dataclass(frozen=True, eq=False)
 class Scores:
@@ -70,18 +64,6 @@ class Scores:
     def loss(self) -> float:
         """The mean of the task's loss, or infinity if it is not a number."""
         return float(np.nan_to_num(self.loss_G.sum() / self.size_G.sum(), nan=np.inf, posinf=np.inf))
-
-    def join(self, other: Scores) -> Scores:
-        """Return the losses and the predictions of two folds together."""
-        classified = None
-        if self.classified is not None and other.classified is not None:
-            classified = Classified(
-                np.vstack([self.classified.logits_PO, other.classified.logits_PO]),
-                np.vstack([self.classified.targets_PC, other.classified.targets_PC]),
-                np.append(self.classified.group_P, other.classified.group_P + len(self.size_G)),
-                self.classified.is_multilabel,
-            )
-        return Scores(np.append(self.loss_G, other.loss_G), np.append(self.size_G, other.size_G), classified)
 
 
 class ScoreCollector:
@@ -135,6 +117,10 @@ class Learner(Protocol):
 
     def build_initial(self, seed: int) -> Model:
         """Return the model from which the task starts without a federation."""
+        ...
+
+    def open_network(self, model: Model) -> Network | None:
+        """Return the model's network, if a regression can refit it."""
         ...
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:

@@ -1,20 +1,21 @@
-"""The ``Learner`` of the tabular task. Shape suffixes: R rows, I inputs, O outputs."""
+"""The ``Learner`` and the ``Network`` of the tabular task. Shape suffixes: R rows, I inputs, O outputs."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import numpy as np
 
-from ...core.counts.ranks import Integers
+from ...core.counts.ranks import Floats, Integers
 from ...models.modelfile import Model
 from ...planning.tabular.model import TabularModel
-from ...planning.tabular.network import initialise
+from ...planning.tabular.network import forward, initialise
 from ...planning.tabular.preprocessing import Classes
 from ..tabular.task import TabularTask
 from ..task import TrainingJob
 from ..tasks.pooled_metrics import PooledMetrics
+from .regression import Family, Records
 from .scores import Optimizer, ScoreCollector, Scores
 
 
@@ -22,6 +23,7 @@ class TabularLearner:
     """The rows that have a target, encoded for ``model``. The task has already made one row of each person's."""
 
     optimizer: Optimizer = "sgd"
+    is_whole = True
 
     def __init__(self, task: TabularTask, model: Model) -> None:
         self._task = task
@@ -30,6 +32,11 @@ class TabularLearner:
             self._model, inputs_RI, targets_R = task._prepare(model, held_out=held_out)
             known_R = ~np.isnan(targets_R)
             self._rows[held_out] = inputs_RI[known_R], targets_R[known_R]
+        self.is_linear = len(self._model.layers) == 1
+        self.offset_O = np.zeros(self._model.preprocessing.num_outputs)
+        self.family: Family = "normal"
+        if isinstance(self._model.preprocessing.target, Classes):
+            self.family = "sigmoid" if len(self.offset_O) == 1 else "softmax"
 
     def list_people(self, *, held_out: bool) -> Integers:
         return np.arange(len(self._rows[held_out][1]))
@@ -37,6 +44,36 @@ class TabularLearner:
     def build_initial(self, seed: int) -> Model:
         widths = [self._model.preprocessing.num_inputs, *(layer.shape[1] for layer in self._model.layers)]
         return replace(self._model, layers=initialise(widths, seed)).to_model()
+
+    def open_network(self, model: Model) -> TabularLearner:  # noqa: ARG002
+        return self
+
+    def read(self, model: Model, examples: Integers, *, held_out: bool = False) -> Records:
+        inputs_RI, targets_R = (part[examples].astype(np.float64) for part in self._rows[held_out])
+        targets_RO = targets_R[:, None]
+        if self.family == "softmax":
+            targets_RO = np.eye(len(self.offset_O))[targets_R.astype(int)]
+        return Records(inputs_RI, self.run(model, inputs_RI)[0], targets_RO)
+
+    def rescale(self, model: Model, inputs_NF: Floats) -> tuple[Model, Callable[[Floats], Floats]]:  # noqa: ARG002
+        return model, lambda inputs_RI: inputs_RI
+
+    def view_head(self, model: Model) -> tuple[Floats, Floats]:
+        *_, head = model.arrays().values()
+        return head[:-1], head[-1]
+
+    def run(self, model: Model, inputs_NF: Floats) -> tuple[Floats, Callable[[Floats], Floats]]:
+        layers = [layer.astype(np.float64) for layer in model.arrays().values()]
+        *values, outputs_RO = forward(layers, inputs_NF)
+
+        def backward(errors_RO: Floats) -> Floats:
+            gradients: list[Floats] = []
+            for layer, value_RI in zip(layers[::-1], values[::-1], strict=True):
+                gradients[:0] = (value_RI.T @ errors_RO).ravel(), errors_RO.sum(axis=0)
+                errors_RO = (errors_RO @ layer[:-1].T) * (value_RI > 0)
+            return np.concatenate(gradients)
+
+        return outputs_RO, backward
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
         return self._task._train_on(start, job, [part[examples] for part in self._rows[False]]).model

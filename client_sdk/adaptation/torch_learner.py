@@ -27,7 +27,7 @@ from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.model_state import frozen_statistics
 from ..dpsgd.physical_batch import MemoryMeter
-from ..losses import predict
+from ..losses import RegressionLoss, predict
 from ..people.copies import CopyFinder, choose_row_rule
 from ..people.split import _select
 from ..task import TrainingJob, no_check
@@ -41,6 +41,7 @@ from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, module_mode
 from .scores import Optimizer, ScoreCollector, Scores, divide_loss, pack_groups
+from .torch_network import TorchNetwork
 
 BatchFunction = Callable[[Any, Any], Any]
 
@@ -87,6 +88,28 @@ class TorchLearner:
 
     def build_initial(self, seed: int) -> Model:
         return self._task.initial(seed)
+
+    def open_network(self, model: Model) -> TorchNetwork | None:
+        task = self._task
+        if self._cluster is not None:
+            self._cluster._offload_base(model)
+        # Declared metrics need not be about what the loss fits, as with a survival model's AUC.
+        metrics = find_pooled_metrics(replace(task, metrics=None, evaluation_loss=None), task.fresh(), self._training)
+        if isinstance(task.loss, RegressionLoss):
+            metrics = PooledMetrics("regression")
+        if metrics is None:
+            return None
+        base = hash_base(model)
+        try:
+            return TorchNetwork(
+                task,
+                model,
+                metrics,
+                lambda held_out: self._held_out if held_out else self._training,
+                lambda function, module, batch: self._call_cached(function, base, module, batch),
+            )
+        except LookupError:
+            return None
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
         self._caches.clear()

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import sys
-import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +15,6 @@ from .options import home_option
 if TYPE_CHECKING:
     from ..adaptation.report import Sections
 
-_FORECAST_SECONDS = 5.0
 _model_option = click.option("--model", type=click.Path(path_type=Path), help="Use this file, not the run's model.")
 _task_option = click.option("--task", default="", help="The name of the task, if the site has several.")
 
@@ -48,7 +45,9 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
 )
 @click.option("--sensitivity", type=float, help="Find the threshold that detects this share of cases, such as 0.9.")
 @click.option("--positive", metavar="CLASS", help="With --sensitivity: the class to detect.")
-@click.option("--max-trainings", type=click.IntRange(0), help="Train at most this many models; 0 only recalibrates.")
+@click.option(
+    "--max-trainings", type=click.IntRange(0), help="Train at most this many models; 0 only refits by regression."
+)
 @_model_option
 @_task_option
 @home_option
@@ -56,9 +55,8 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
 def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None:
     """Adapt a run's model to this site's own records.
 
-    RUN is the run's name or ID; by default the site's latest run. This compares the federation's model, that model
-    recalibrated, that model fine-tuned and a model trained alone, and keeps the first unless another is clearly
-    better. Nothing is sent or charged. The adapted model is not private.
+    RUN is the run's name or ID; by default the site's latest run. This averages the federation's model with the
+    site's own fit, and compares the result with both. Nothing is sent or charged. The adapted model is not private.
     """
     from ...models.modelfile import NOT_PRIVATE
     from ..adaptation.local import adapt_site_model
@@ -66,36 +64,13 @@ def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None
 
     if options["positive"] is not None and options["sensitivity"] is None:
         raise click.UsageError("--positive needs --sensitivity")
-    with click.progressbar(length=100, label="Adapting", file=sys.stderr) as bar:
-        forecast = _Forecast()
-
-        def report(share: float) -> None:
-            if line := forecast.describe(share, time.monotonic()):
-                click.echo(f"\n{line}", err=True)
-            bar.update(max(0, int(100 * share) - bar.pos))
-
-        result = adapt_site_model(home, run, out, progress=report, **options)
+    with click.progressbar(length=100, label="Adapting", show_eta=False, file=sys.stderr) as bar:
+        result = adapt_site_model(
+            home, run, out, progress=lambda share: bar.update(max(0, int(100 * share) - bar.pos)), **options
+        )
     sections = describe_comparison(result)
     sections[f"Wrote {out}"] = [NOT_PRIVATE]
     emit(asdict(result) | {"path": out}, _format_sections(sections), as_json=as_json)
-
-
-@dataclass
-class _Forecast:
-    """Estimates the duration once, from the first seconds of training."""
-
-    first: tuple[float, float] | None = None
-    is_shown: bool = False
-
-    def describe(self, share: float, now: float) -> str:
-        self.first = self.first or (share, now)
-        done = share - self.first[0]
-        seconds = now - self.first[1]
-        if self.is_shown or seconds < _FORECAST_SECONDS or done <= 0:
-            return ""
-        self.is_shown = True
-        minutes = math.ceil((1 - share) * seconds / done / 60)
-        return f"Expect about {minutes} min more. To shorten that, stop and pass --max-trainings."
 
 
 def _format_sections(sections: Sections) -> str:

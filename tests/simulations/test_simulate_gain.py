@@ -1,6 +1,7 @@
 """``simulate_gain`` and the sites that it draws."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import foedus
 import numpy as np
@@ -12,6 +13,7 @@ from foedus.errors import ConfigError
 from foedus.simulations import gain as gain_module
 from foedus.simulations.gain_sites import divide_task, draw_sites, pool_tasks
 from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 
@@ -105,3 +107,23 @@ def test_baselines_match_scikit_learn_and_each_epsilon_is_simulated(tmp_path, ca
             assert gain.scores[8][kind][name] == pytest.approx(expected, abs=0.04)
     assert "adapted, ε = 8" in capsys.readouterr().out
     assert (tmp_path / "gain.html").read_text().count("<polyline") == 8
+
+
+@pytest.mark.slow
+def test_a_network_that_noise_drowns_is_compared_with_a_linear_study(monkeypatch):
+    def simulate(sites, *arguments, model, **keys):
+        if model.layout.num_trainable > 21:
+            return SimpleNamespace(model=model)
+        return foedus.simulate(sites, *arguments, model=model, **keys)
+
+    monkeypatch.setattr(gain_module, "simulate", simulate)
+    task = replace(
+        TASK, model=lambda: torch.nn.Sequential(torch.nn.Linear(6, 16), torch.nn.ReLU(), torch.nn.Linear(16, 3))
+    )
+    plan = {"rounds": "auto", "privacy": {"target_epsilon": 8}}
+    gain = foedus.simulate_gain(task, plan, sizes=[600, 20, 20], epsilons=[8], metric="loss")
+    reference = LogisticRegression().fit(*TASK.train_data().tensors)
+    inputs, labels = TASK.test_data().tensors
+    best = log_loss(labels, reference.predict_proba(inputs))
+    assert all(best - 0.02 < loss < best + 0.1 for loss in gain.linear[8].values())
+    assert "a linear model was the better study" in str(gain)

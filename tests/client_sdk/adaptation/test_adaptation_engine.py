@@ -7,16 +7,14 @@ import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.adaptation import recipe
-from foedus.client_sdk.adaptation.calibration import PRIOR, fit_calibration, recalibrate
-from foedus.client_sdk.adaptation.choice import choose
 from foedus.client_sdk.adaptation.engine import adapt, evaluate, open_learner
 from foedus.client_sdk.adaptation.metrics import resample, to_interval
-from foedus.client_sdk.adaptation.scores import Classified, Scores, deal_groups
+from foedus.client_sdk.adaptation.scores import Scores, deal_groups
 from foedus.errors import ConfigError
 from foedus.models.modelfile import Model
 from sklearn.metrics import recall_score, roc_auc_score
 from torch import nn
-from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
+from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, l1_loss, mse_loss
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, WeightedRandomSampler
 
 
@@ -80,12 +78,10 @@ def test_validation_shares_no_person_or_copy_with_training(names_people):
     assert not set(split.fitting % 50) & set(np.concatenate(split.validation) % 50)
 
 
-def test_held_out_records_affect_neither_the_model_nor_the_threshold():
+def test_the_report_says_whether_held_out_records_set_a_weight():
     task = make_task()
-    tasks = task, replace(task, test_data=lambda: None)
-    first, second = (adapt(one, make_federated(task), sensitivity=0.8) for one in tasks)
-    assert first.comparison.threshold == second.comparison.threshold
-    np.testing.assert_array_equal(first.model.trainable_D, second.model.trainable_D)
+    notes = [adapt(one, make_federated(task)).comparison.notes for one in (task, replace(task, test_data=lambda: None))]
+    assert [any("held-out records set" in note for note in one) for one in notes] == [True, False]
 
 
 def test_a_rare_outcome_keeps_its_auc_and_gets_a_threshold():
@@ -104,54 +100,22 @@ def test_a_rare_outcome_keeps_its_auc_and_gets_a_threshold():
         adapt(task, make_federated(task), sensitivity=0.999)
 
 
-def test_the_choice_does_not_reward_predicting_the_majority():
-    task = make_task(train_data=lambda: draw(1000, 0, 0.03))
-    constant = Model.of(task.layout(), {"weight": np.zeros((2, 8)), "bias": [0, -3.5]})
-    learner = open_learner(task, constant)
-    useful, majority = (learner.score(one, np.split(np.arange(1000), 20)) for one in (make_federated(task), constant))
-    assert majority.loss < useful.loss
-    assert choose({"federated": useful, "fine-tuned": useful, "alone": majority}) == "federated"
-
-
-def test_recalibration_is_chosen_although_the_macro_auc_falls():
-    generator = np.random.default_rng(0)
-    labels = generator.choice(3, 2000, p=[0.9, 0.05, 0.05])
-    logits = np.eye(3)[labels] + generator.normal(size=(2000, 3))  # calibrated for equally frequent classes
-    groups = np.arange(2000) % 16
-
-    def score(logits):
-        losses = cross_entropy(torch.tensor(logits), torch.tensor(labels), reduction="none").numpy()
-        classified = Classified(logits, np.eye(3)[labels], groups, is_multilabel=False)
-        return Scores(np.bincount(groups, losses), np.bincount(groups).astype(float), classified)
-
-    federated = score(logits)
-    biases = np.log([[0.9, 0.02, 0.08], [0.9, 0.08, 0.02]])  # each fold estimates its own
-    recalibrated = score(logits + biases[np.arange(2000) // 1000])
-    assert choose({"federated": federated, "fine-tuned": recalibrated}) == "federated"
-    assert choose({"federated": federated, "recalibrated": recalibrated}) == "recalibrated"
-
-
-@pytest.mark.parametrize(("lead", "expected"), [(0.7, "fine-tuned"), (1.5, "alone")])
-def test_training_alone_must_lead_by_a_standard_error(lead, expected):
-    noise = np.tile([1.0, -1.0], 8)  # its mean has a standard error of 1/4
-    losses = {"federated": np.full(16, 9.0), "fine-tuned": np.full(16, 3.0), "alone": 3 + noise - lead / 4}
-    assert choose({name: Scores(loss, np.ones(16)) for name, loss in losses.items()}) == expected
-
-
-def test_a_small_site_without_a_case_keeps_the_federations_model():
-    task = make_task(train_data=lambda: draw(40, 0, 0.0))
+def test_a_small_site_without_a_case_keeps_the_federations_ranking():
+    task = make_task(train_data=lambda: draw(40, 0, 0.0), test_data=lambda: draw(10, 1, 0.0))
     federated = Model.of(task.layout(), {"weight": [[0] * 8, [0.6] * 8], "bias": [0, -4.4]})
-    assert adapt(task, federated, max_trainings=0).comparison.chosen == "federated"
+    features, labels = draw(4000, 2, 0.05).tensors
+    risks = task.load_module(adapt(task, federated).model)(features).softmax(1)[:, 1].detach()
+    assert roc_auc_score(labels, risks) > roc_auc_score(labels, features.sum(1)) - 0.02
+    assert risks.mean() > 0.005
 
 
-@pytest.mark.parametrize(("limit", "expected"), [(10, 0), (13, 11)])
-def test_trainings_are_limited_and_every_person_is_validated(monkeypatch, limit, expected):
+@pytest.mark.parametrize(("limit", "most"), [(3, 0), (4, 4), (None, 6)])
+def test_trainings_are_limited(monkeypatch, limit, most):
     fitted = []
     monkeypatch.setattr(recipe, "_train", lambda _, start, examples, *rest: fitted.append(examples) or start)
-    task = make_task()
-    adapt(task, make_federated(task), max_trainings=limit)
-    assert len(fitted) == expected
-    assert not any(all(index in examples for examples in fitted) for index in range(200) if fitted)
+    task = make_task(**predict_one(l1_loss))
+    adapt(task, task.initial(0), max_trainings=limit)
+    assert most - 1 <= len(fitted) <= most
 
 
 @pytest.mark.parametrize(("free", "options", "most"), [(0, {}, 2), (1e12, {"examples_at_once": 8}, 8), (1e12, {}, 32)])
@@ -179,32 +143,19 @@ def test_a_loss_that_compares_patients_is_scored_on_whole_batches():
     assert found.value / 2 < found.low < found.value < found.high < 2 * found.value
 
 
-def test_fine_tuning_discounts_weights_that_are_mostly_noise():
-    task = make_task()
-    initial = task.initial(0)
-    noisy = replace(initial, trainable_D=30 * task.initial(1).trainable_D)
-    learner = open_learner(task, initial)
-    arguments = recipe.split_people(np.arange(200), 0), 0, lambda _: None
-    direct = recipe.search(learner, noisy, *arguments)
-    assert recipe.fine_tune(learner, noisy, initial, *arguments).scores.loss < 0.7 * direct.scores.loss
-
-
-@pytest.mark.parametrize("factor", [0.05, 1, 100])
-def test_calibration_reaches_a_stationary_point(factor):
-    rng = np.random.default_rng(0)
-    labels = rng.choice(4, 500, p=[0.8, 0.15, 0.05, 0])
-    logits = factor * (rng.normal(size=(500, 4)) + 2 * np.eye(4)[labels])
-    fitted = fit_calibration(Classified(logits, np.eye(4)[labels], labels, False))
-    scale, bias = (torch.tensor(one, dtype=torch.float64, requires_grad=True) for one in fitted)
-    loss = cross_entropy(scale * torch.tensor(logits) + bias, torch.tensor(labels), reduction="sum")
-    (loss + PRIOR / 2 * ((scale - 1) ** 2 + bias.square().sum())).backward()
-    assert max(scale.grad.abs(), *bias.grad.abs()) < 1e-3
-
-
-def test_calibration_is_not_folded_into_a_layer_that_only_looks_like_the_output():
-    task = make_task(model=lambda: nn.Sequential(nn.Linear(8, 2), nn.Tanh()))
-    model = task.initial(0)
-    assert recalibrate(open_learner(task, model), model, np.split(np.arange(200), 10)) is None
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"model": lambda: nn.Sequential(nn.Linear(8, 2), nn.Tanh())},
+        {"model": lambda: nn.Linear(8, 2, bias=False)},
+        {"loss": lambda model, batch: (model(batch[0])[:, 1] - batch[1]).abs().mean()},
+        {"model": lambda: nn.Linear(8, 1), "loss": lambda model, batch: l1_loss(model(batch[0])[:, 0], 1.0 * batch[1])},
+    ],
+    ids=["not the output", "no bias", "metrics of another loss", "median"],
+)
+def test_no_regression_replaces_what_it_does_not_fit(changes):
+    task = make_task(**changes)
+    assert open_learner(task, task.initial(0)).open_network(task.initial(0)) is None
 
 
 class Stream(IterableDataset):
@@ -244,6 +195,7 @@ KINDS = {
     "sampler": {"train_data": oversample},
     "custom loop": {"train_function": train_by_hand},
     "batch norm": {"model": lambda: nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 2))},
+    "median": predict_one(l1_loss),
     "one logit": predict_one(binary_cross_entropy_with_logits),
     "regression": predict_one(mse_loss),
     "people": {
@@ -300,7 +252,9 @@ def test_a_frozen_encoder_runs_far_less_often_with_the_cache(monkeypatch):
 
     rows = []
     monkeypatch.setattr(nn.Tanh, "forward", lambda _, x: rows.append(len(x)) or x.tanh())
-    task = make_task(model=build, test_data=lambda: None)
+    task = make_task(
+        model=build, test_data=lambda: None, loss=lambda net, batch: -net(batch[0]).softmax(1)[:, 0].mean()
+    )
     cached = adapt(task, task.initial(0))
     num_cached = sum(rows)
     plain = adapt(replace(task, encoder_cache_bytes=0), task.initial(0))

@@ -4,7 +4,6 @@ import asyncio
 import json
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import foedus
 import mode_site
@@ -73,21 +72,6 @@ async def train(world, homes, *arguments):
 
 def read_files(home):
     return {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file() and path.suffix != ".pyc"}
-
-
-def test_the_duration_is_forecast_once(monkeypatch):
-    seconds = [100.0]
-
-    def adapt_for_ten_minutes(*_, progress, **__):
-        for step in range(200):
-            seconds[0] += 3
-            progress(step / 200)
-        raise ConfigError("enough")
-
-    monkeypatch.setattr("foedus.client_sdk.adaptation.local.adapt_site_model", adapt_for_ten_minutes)
-    monkeypatch.setattr("foedus.client_sdk.commands.adaptation.time", SimpleNamespace(monotonic=lambda: seconds[0]))
-    shown = CliRunner().invoke(root, ["site", "adapt", "--home", "."]).stderr
-    assert re.findall(r"Expect about (\d+) min more.*--max-trainings", shown) == ["10"]
 
 
 @pytest.mark.slow

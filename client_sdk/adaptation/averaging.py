@@ -1,0 +1,136 @@
+"""Fit a site's regression to a network's features, and put the result back into the network's weights.
+
+Shape suffixes: N records, F features, O outputs, D trainable values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol
+
+import numpy as np
+
+from ...core.counts.ranks import Floats, Integers
+from ...models.modelfile import Model
+from .lbfgs import minimise
+from .regression import Combination, Family, Records, Regression
+from .report import ALONE, FINE_TUNED, RECALIBRATED
+
+NUM_DISTILLED_POINTS = 4000
+MAX_DISTILLATION_STEPS = 250
+NUM_CHECKED_RECORDS = 256
+MAX_MISMATCH = 0.3  # the RMS error of the written model, over the deviation of the outputs that it should have
+
+
+class Network(Protocol):
+    """A federated model that ends in a linear layer, its head, and whose loss is a likelihood.
+
+    Attributes:
+        family: The likelihood.
+        offset_O: What the loss's class weights add to the best outputs.
+        is_linear: Whether the features are the head's inputs. Otherwise, they are those of the first trainable layer.
+        is_whole: Whether the features depend on no trainable weight.
+    """
+
+    family: Family
+    offset_O: Floats
+    is_linear: bool
+    is_whole: bool
+
+    def read(self, model: Model, examples: Integers, *, held_out: bool = False) -> Records:
+        """Run the task on some examples. The result has the features before any scaling."""
+        ...
+
+    def rescale(self, model: Model, inputs_NF: Floats) -> tuple[Model, Callable[[Floats], Floats]]:
+        """Return the model with the scale of these inputs, if it can hold one, and the function that applies it."""
+        ...
+
+    def view_head(self, model: Model) -> tuple[Floats, Floats]:
+        """Return writable views of the head's weights, with a row for each input, and of its bias."""
+        ...
+
+    def run(self, model: Model, inputs_NF: Floats) -> tuple[Floats, Callable[[Floats], Floats]]:
+        """Return the outputs, and a function from their gradient to that of ``trainable_D``."""
+        ...
+
+
+def average(
+    network: Network, federated: Model, initial: Model, examples: Integers, held_out: Integers, weight: float
+) -> dict[str, Model]:
+    """Return the candidates that a regression gives, or none if the network cannot reproduce them."""
+    raw = network.read(federated, examples)
+    unseen = network.read(federated, held_out, held_out=True) if len(held_out) else raw
+    rescaled, encode = network.rescale(federated, raw.features_NF)
+    training, unseen = (
+        Records(encode(inputs_NF), outputs_NO - network.offset_O, targets_NO)
+        for inputs_NF, outputs_NO, targets_NO in (raw, unseen)
+    )
+    if not all(np.isfinite(part).all() for part in (*training[:2], *unseen[:2])):
+        return {}
+    guess_FO = np.zeros((training.features_NF.shape[1], len(network.offset_O)))
+    if network.is_linear:
+        guess_FO += network.view_head(federated)[0]
+    regression = Regression(network.family, training, weight, guess_FO)
+
+    def restore_offset(fit: Combination) -> Combination:
+        return replace(fit, bias_O=fit.bias_O + (1 - fit.factor) * network.offset_O)
+
+    models = {}
+    if network.family != "normal":
+        fit = restore_offset(regression.recalibrate())
+        models[RECALIBRATED] = _change_head(network, federated, fit.factor, 0, fit.bias_O)
+    fits = {FINE_TUNED: (restore_offset(regression.average(unseen, is_linear=network.is_linear)), rescaled)}
+    if network.is_whole:
+        fits[ALONE] = restore_offset(regression.alone), initial.with_scale(rescaled.scale)
+    checked = np.random.default_rng(0).permutation(held_out if len(held_out) else examples)[:NUM_CHECKED_RECORDS]
+    for name, (fit, start) in fits.items():
+        if network.is_linear:
+            models[name] = _change_head(network, start, 0, fit.weights_FO, fit.bias_O)
+        else:
+            inputs_NF = _mix_records(raw.features_NF)
+            models[name] = _distil(
+                network, start, inputs_NF, fit(encode(inputs_NF), network.run(federated, inputs_NF)[0])
+            )
+        before, after = (network.read(one, checked, held_out=bool(len(held_out))) for one in (federated, models[name]))
+        errors_NO = after.outputs_NO - fit(encode(after.features_NF), before.outputs_NO)
+        spread = _measure_spread(fit(training.features_NF, raw.outputs_NO))
+        if not np.sqrt(np.mean(errors_NO**2)) <= MAX_MISMATCH * max(spread, 0.3 * (network.family != "normal")):
+            return {}
+    return models
+
+
+def _change_head(network: Network, model: Model, factor: float, weights_FO: Floats | float, bias_O: Floats) -> Model:
+    """Multiply the head by a factor, and add to it."""
+    changed = replace(model, trainable_D=model.trainable_D.copy())
+    for view, added in zip(network.view_head(changed), (weights_FO, bias_O), strict=True):
+        view[:] = factor * view + added
+    return changed
+
+
+def _mix_records(inputs_NF: Floats) -> Floats:
+    """Return records with some values of other records. A few real ones would not determine a network."""
+    rng = np.random.default_rng(0)
+    first_NF, second_NF = (inputs_NF[rng.integers(len(inputs_NF), size=NUM_DISTILLED_POINTS)] for _ in range(2))
+    return np.where(rng.random(first_NF.shape) < rng.uniform(0, 0.5, (len(first_NF), 1)), second_NF, first_NF)
+
+
+def _distil(network: Network, start: Model, inputs_NF: Floats, targets_NO: Floats) -> Model:
+    """Train all weights by least squares. The outputs are standardised meanwhile, because they may be in dollars."""
+    mean_O = targets_NO.mean(axis=0)
+    unit = _measure_spread(targets_NO) or 1.0
+    outputs_NO = network.run(start, inputs_NF)[0]
+    factor = 0.5 / (_measure_spread(outputs_NO) or 1.0)
+    start = _change_head(network, start, factor, 0, -factor * outputs_NO.mean(axis=0))
+
+    def objective(point_D: Floats) -> tuple[float, Floats]:
+        outputs_NO, backward = network.run(replace(start, trainable_D=point_D.astype(np.float32)), inputs_NF)
+        errors_NO = outputs_NO - (targets_NO - mean_O) / unit
+        return float(np.mean(errors_NO**2)), backward(2 * errors_NO / errors_NO.size)
+
+    point_D, _ = minimise(objective, start.trainable_D.astype(np.float64), MAX_DISTILLATION_STEPS, 1e-5)
+    return _change_head(network, replace(start, trainable_D=point_D.astype(np.float32)), unit, 0, mean_O)
+
+
+def _measure_spread(outputs_NO: Floats) -> float:
+    return float(np.sqrt(outputs_NO.var(axis=0).mean()))

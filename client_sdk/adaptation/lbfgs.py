@@ -1,0 +1,54 @@
+"""L-BFGS in NumPy, because sites need not have SciPy or PyTorch. Shape suffix: D parameters."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+import numpy as np
+
+from ...core.counts.ranks import Floats
+
+Objective = Callable[[Floats], tuple[float, Floats]]  # returns the value and the gradient
+
+HISTORY = 10
+MAX_HALVINGS = 30
+SUFFICIENT_DECREASE = 1e-4
+
+
+def minimise(objective: Objective, start_D: Floats, max_steps: int, tolerance: float) -> tuple[Floats, float]:
+    """Return the best point and its value. Stop once a step is expected to gain less than ``tolerance``."""
+    point_D = start_D
+    value, gradient_D = objective(point_D)
+    history: deque[tuple[Floats, Floats]] = deque(maxlen=HISTORY)
+    for _ in range(max_steps):
+        step_D = _find_step(gradient_D, history)
+        if not -step_D @ gradient_D > tolerance:
+            break
+        for _ in range(MAX_HALVINGS):
+            new_value, new_gradient_D = objective(point_D + step_D)
+            if new_value <= value + SUFFICIENT_DECREASE * step_D @ gradient_D:
+                break
+            step_D = step_D / 2
+        else:
+            break
+        if step_D @ (new_gradient_D - gradient_D) > 0:
+            history.append((step_D, new_gradient_D - gradient_D))
+        point_D, value, gradient_D = point_D + step_D, new_value, new_gradient_D
+    return point_D, value
+
+
+def _find_step(gradient_D: Floats, history: deque[tuple[Floats, Floats]]) -> Floats:
+    """Apply the two-loop recursion to the earlier steps and their changes of the gradient."""
+    step_D = -gradient_D
+    factors = []
+    for moved_D, change_D in reversed(history):
+        factors.append(moved_D @ step_D / (moved_D @ change_D))
+        step_D = step_D - factors[-1] * change_D
+    if not history:
+        return np.asarray(step_D / max(1.0, np.abs(step_D).max()))
+    moved_D, change_D = history[-1]
+    step_D = step_D * (moved_D @ change_D) / (change_D @ change_D)
+    for moved_D, change_D in history:
+        step_D = step_D + (factors.pop() - change_D @ step_D / (moved_D @ change_D)) * moved_D
+    return step_D
