@@ -251,6 +251,9 @@ MUTATIONS = {
         "encode_ranges(ranges)",
         "b''",
     ),
+    "adaptation-skips-match": Mutation(
+        "averaging.average", "test_a_network_that_does_not_match_the_regression_is_not_used", "MAX_MISMATCH", "np.inf"
+    ),
     "revoked-site-keeps-metrics": Mutation("Metrics.remove_site", "test_a_revoked_site_stays_forgotten"),
     "dpsgd-adapts-to-congestion": Mutation(
         "cluster_settings.adapt_for_dpsgd", "test_dpsgd_neither_compresses_nor_adapts", "'compression': 'none', ", ""
