@@ -13,6 +13,7 @@ from ... import __version__
 from ...web.templates import make_environment
 from ..studies import display
 from ..studies.entries import Disclosure
+from ..studies.risks import GRAVE
 from .budget_chart import draw_budget, find_unbounded
 from .snapshot import Snapshot
 
@@ -42,6 +43,7 @@ def load_templates() -> Environment:
         json_lines=lambda values: json.dumps(values, indent=2, ensure_ascii=False).split("\n"),
     )
     environment.tests["infinite"] = lambda value: value == math.inf
+    environment.tests["grave"] = lambda risk: risk.startswith(GRAVE)
     return environment
 
 

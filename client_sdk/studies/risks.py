@@ -13,6 +13,8 @@ from .overview import Study
 from .server_seat import SERVER_SEAT
 
 CONSENT = "Needs your consent: "
+NO_PRIVACY = "The training has no differential privacy, so the model can reveal our records."
+GRAVE = (CONSENT, NO_PRIVACY)  # a page highlights the risks that start with these
 _UNITS = {
     "example": "ε covers one record, so patients with several are protected less.",
     "unknown": "ε may cover only one record, so patients with several may be protected less.",
@@ -48,7 +50,7 @@ def _list_exact_results(study: Study) -> Iterator[str]:
     if When.SPLIT in properties:
         yield "The server and the split worker see activations of each record, which can reveal its inputs and label."
     if plan is not None and plan.trains and not study.basis.has_private_updates and NO_DP not in study.exposures:
-        yield "The training has no differential privacy, so the model can reveal our records."
+        yield NO_PRIVACY
     if When.EXACT_QUERY in properties:
         yield "The results are exact, so they can reveal single records."
     if When.EXACT_METRICS in properties:

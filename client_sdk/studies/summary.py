@@ -50,7 +50,7 @@ def summarise_study(home: SiteHome, policy: Policy, study: Study) -> list[Answer
 
 def _describe_request(study: Study) -> list[str]:
     # The status comes first, so that no name can imitate it.
-    who = f"{'Verified' if study.is_verified else 'Unverified'}: {study.submitter or 'someone unknown'}"
+    who = f"{'Signature verified' if study.is_verified else 'Unverified'}: {study.submitter or 'someone unknown'}"
     lines = [f"{who} wants to {_describe_goal(study)}."]
     lines.append(f"Purpose: “{study.purpose}”." if study.purpose else "No purpose is stated.")
     if study.approval_reference:
@@ -86,11 +86,13 @@ def _describe_outgoing(study: Study) -> list[str]:
         is_noisy["test scores"] = When.NOISY_METRICS in found
     if found >= {When.SIZE_SENT, When.NO_DP_SGD}:
         is_noisy["training scores"] = False
-    if found & {When.SIZE_SENT, When.EXACT_METRICS}:
+    if When.EXACT_METRICS in found:
+        is_noisy["our number of test records"] = False
+    if When.SIZE_SENT in found:
         is_noisy["our record count"] = False
     elif When.WEIGHTED in found:
         is_noisy["our record count (within a sum)"] = False
-    elif basis.terms.plan is not None:
+    elif When.ACCOUNTED in found or When.SIZE_KEPT in found:
         is_noisy["our approximate record count"] = False
     is_noisy["status reports"] = False
     lines = [
@@ -98,7 +100,10 @@ def _describe_outgoing(study: Study) -> list[str]:
         for label, wanted in (("With privacy noise", True), ("Without privacy noise", False))
         if (texts := [text for text, value in is_noisy.items() if value == wanted])
     ]
-    return lines if When.SPLIT in found else [*lines, "Never: the records themselves."]
+    if When.SPLIT in found:
+        return lines
+    is_exact = study.noisy_epsilon == math.inf or When.EXACT_METRICS in found
+    return [*lines, f"Never: the records themselves{', but the results can reveal them' if is_exact else ''}."]
 
 
 def _describe_sites(study: Study, members: MemberRoster | None) -> list[str]:

@@ -43,7 +43,7 @@ STUDIES = {
         SECURE,
         {},
         {},
-        ["Verified: ada", "With privacy noise: masked model updates.", "Never", "ada and the server", "ε = 2:"],
+        ["Signature verified: ada", "With privacy noise: masked model updates.", "Never", "ada and the server", "ε = 2:"],
         ["test scores", "committee", "made up", "consent", "no differential privacy"],
     ),
     "committee": (
@@ -58,7 +58,7 @@ STUDIES = {
         OPEN,
         EXACT,
         {},
-        ["Without privacy noise: model updates, test scores", "No limit", "reveal our records", "reads our update"],
+        ["Without privacy noise: model updates, test scores", "can reveal them", "No limit", "reveal our records", "reads our update"],
         ["With privacy noise", "ε covers", "ε fails", "masked", "approximate"],
     ),
     "exact metrics": (
