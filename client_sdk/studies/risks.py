@@ -15,9 +15,13 @@ from .server_seat import SERVER_SEAT
 CONSENT = "Needs your consent: "
 NO_PRIVACY = "The training has no differential privacy, so the model can reveal our records."
 GRAVE = (CONSENT, NO_PRIVACY)  # a page highlights the risks that start with these
+_FITTING = (
+    "ε does not hold if the study's code prepares our records with their own statistics, such as their averages. "
+    "foedus cannot rule that out."
+)
 _UNITS = {
-    "example": "ε covers one record, so patients with several are protected less.",
-    "unknown": "ε may cover only one record, so patients with several may be protected less.",
+    "example": "ε protects single records. A patient with several records is protected less.",
+    "unknown": "ε may protect only single records. A patient with several records would be protected less.",
 }
 
 
@@ -39,7 +43,7 @@ def list_risks(study: Study) -> list[str]:
     if study.basis.epsilon != math.inf:
         risks.append(_UNITS.get(study.privacy_unit or "", ""))
         if study.assumption and not study.suspect_lines:
-            risks.append("ε fails if the task's code computes its own statistics of our data.")
+            risks.append(_FITTING)
     return [risk for risk in (*risks, *study.cautions) if risk]
 
 
@@ -69,18 +73,18 @@ def _list_readers(study: Study) -> Iterator[str]:
         yield study.server_seat
     if not study.exposures.keys() - {SERVER_SEAT}:  # any other exposure already names the readers
         has_own_noise = plan.example_privacy is not None and not plan.shares_noise and plan.split is None
-        yield _describe_readers(plan, "our noisy update" if has_own_noise else "our update")
+        yield _describe_readers(plan) + " The privacy noise would still protect our records." * has_own_noise
 
 
-def _describe_readers(plan: Plan, update: str) -> str:
+def _describe_readers(plan: Plan) -> str:
     if plan.gossip is not None:
-        return f"Other sites can read or approximate {update}, because they exchange models directly."
+        return "Other sites can read or approximate our update, because they exchange models directly."
     if not plan.mode.hides_updates:
-        return f"The server reads {update}, because the study has no secure aggregation."
+        return "The server reads our update, because the study has no secure aggregation."
     if plan.mode.hides_model:
-        return f"The server can read {update} with the help of one site or the submitter."
+        return "The server can read our update with the help of one site or the researcher."
     if plan.buffer is not None:
-        return f"A malicious server alone can read {update}, because the run is asynchronous."
+        return "A malicious server alone can read our update, because the run is asynchronous."
     if plan.protection == "committee":
-        return f"Two colluding partners on the aggregation committee can read {update}; the model can also expose it."
-    return f"The server can read {update} if other sites collude with it, or estimate it by comparing sums."
+        return "Any two committee members together can read our update, and the combined result can show it."
+    return "The server can read our update if other sites help it, or estimate it by comparing sums."

@@ -18,11 +18,11 @@ from .used_data import describe_data
 
 MAX_NAMES = 12
 _UPDATES = {
-    When.PLAIN: "model updates",
-    When.MASKED: "masked model updates",
-    When.SHARED: "masked model updates",
-    When.ENCRYPTED: "encrypted model updates",
-    When.GOSSIP: "our model (to other sites)",
+    When.PLAIN: "updates (our changes to the model)",
+    When.MASKED: "updates (our changes to the model, hidden among other sites' changes)",
+    When.SHARED: "updates (our changes to the model, hidden among other sites' changes)",
+    When.ENCRYPTED: "updates (our changes to the model, encrypted)",
+    When.GOSSIP: "updates (our version of the model, sent to other sites)",
 }
 
 
@@ -50,7 +50,9 @@ def summarise_study(home: SiteHome, policy: Policy, study: Study) -> list[Answer
 
 def _describe_request(study: Study) -> list[str]:
     # The status comes first, so that no name can imitate it.
-    who = f"{'Signature verified' if study.is_verified else 'Unverified'}: {study.submitter or 'someone unknown'}"
+    who = f"Unverified: someone called “{study.submitter}”" if study.submitter else "Unverified: someone unknown"
+    if study.is_verified:
+        who = f"Signature verified: the researcher “{study.submitter}”"
     lines = [f"{who} wants to {_describe_goal(study)}."]
     lines.append(f"Purpose: “{study.purpose}”." if study.purpose else "No purpose is stated.")
     if study.approval_reference:
@@ -79,7 +81,9 @@ def _describe_outgoing(study: Study) -> list[str]:
     if When.SPLIT in found:
         is_noisy["our layers of the model, and activations and possibly labels of each record"] = False
     if found & {When.NOISY_QUERY, When.EXACT_QUERY}:
-        is_noisy["masked counts and totals"] = When.NOISY_QUERY in found and basis.epsilon != math.inf
+        is_noisy["counts and totals (hidden in a sum over sites)"] = (
+            When.NOISY_QUERY in found and basis.epsilon != math.inf
+        )
     if When.SCALED in found:
         is_noisy["column histograms"] = When.DP_SGD in found  # without it, their slight noise protects nobody
     if found & {When.NOISY_METRICS, When.EXACT_METRICS}:
@@ -126,15 +130,17 @@ def _describe_recipients(study: Study) -> str:
     plan = study.basis.terms.plan
     if study.kind == "query" or (plan is not None and not plan.trains):
         return "The server and all its users get the results, and could share them."
-    submitter = study.submitter if study.is_verified else "the submitter"
-    holders = f"The sites, {submitter} and the server's administrators"
+    holders = "The sites, the researcher and the server's administrators"
     if plan is not None and plan.gossip is not None:
         holders = "The sites, but not the server,"
     elif plan is not None and plan.mode.hides_model:
-        holders = f"The sites and {submitter}, but not the server,"
+        holders = "The sites and the researcher, but not the server,"
     elif plan is not None and plan.split is not None:
-        holders = f"The sites, the split worker, {submitter} and the server's administrators"
-    return f"{holders} get the model, and could share it."
+        holders = "The sites, the split worker, the researcher and the server's administrators"
+    text = f"{holders} get the model, and could share it."
+    if plan is not None and plan.protection == "committee":
+        return f"A committee of these partners combines the updates by a fixed rule. {text}"
+    return text
 
 
 def _describe_cost(study: Study) -> list[str]:
@@ -144,6 +150,8 @@ def _describe_cost(study: Study) -> list[str]:
     # The first sentence has the figure, and the rest is advice.
     left = study.remainder if study.remainder.startswith("Before") else study.remainder.partition(". ")[0]
     left = left and f"{left.rstrip('.')}."
+    if left and study.max_epsilon is None:
+        left = "This site has set no privacy budget for these records."
     if epsilon is None:
         return ["The privacy loss ε cannot be known before the data are read.", left]
     if epsilon == math.inf:
@@ -158,7 +166,7 @@ def _describe_cost(study: Study) -> list[str]:
     )
     if percentage == 100:
         meaning = "at this level, foedus cannot rule out that an attacker recognises every record that was used"
-    lines = [f"Privacy loss ε = {epsilon:.3g}: {meaning}."]
+    lines = [f"Privacy loss ε = {epsilon:.3g} (lower is safer): {meaning}."]
     if When.EXACT_METRICS in study.basis.properties:
         lines.append("This does not cover the exact test scores.")
     return [*lines, left]

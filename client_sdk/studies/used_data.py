@@ -5,9 +5,10 @@ from __future__ import annotations
 from functools import lru_cache
 from pathlib import Path
 
+from ...core.configuration import load
 from ...errors import FoedusError
 from ...planning.tabular import TASK_NAME
-from ..analytics.step_records import identify_file
+from ..config import SiteConfig
 from ..home import SiteHome
 from ..policy import Policy
 from ..surveys import SurveyStore
@@ -24,11 +25,13 @@ def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
         columns = f"Declared input columns: {', '.join(names)}. The task also reads its labels, and may read more."
     if study.columns and study.task in ("", TASK_NAME) and policy.uses_table(study.columns):
         return [_describe_table(home, policy, study), columns]
+    source = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
+    if task := load(SiteConfig, home.config).tasks.get(study.task):  # its parameters may hold a password
+        source += f", as read by {Path(task.entry).name}"
     if survey is None or survey.num_records is None:
-        source = f"dataset {study.dataset}" if study.dataset else "the source in site.toml"
-        return [f"The records of {source}, which foedus has not counted.", columns]
+        return [f"{source}. foedus has not counted its records.", columns]
     records = "{:,} training and {:,} test records".format(*survey.num_records)
-    lines = [f"{records}{_format_people(survey.num_people)}, when last counted.", columns]
+    lines = [f"{source}. At the last count: {records}{_format_people(survey.num_people)}.", columns]
     plan = study.basis.terms.plan
     if plan is not None and any(not name.startswith("foedus.") for name in plan.training.parameters):
         lines.append("The plan's parameters may select other records.")
@@ -38,10 +41,9 @@ def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
 def _describe_table(home: SiteHome, policy: Policy, study: Study) -> str:
     try:
         entry = policy.data.find(study.columns)
-        num_records, num_people = _count_table(
-            home.path, entry.model_dump_json(), identify_file(home.path / entry.path)
-        )
-    except FoedusError as error:
+        status = (home.path / entry.path).stat()
+        num_records, num_people = _count_table(home.path, entry.model_dump_json(), (status.st_size, status.st_ctime_ns))
+    except (FoedusError, OSError) as error:
         return f"A registered table, which cannot be counted: {error}."
     return f"The table {Path(entry.path).name}, which now has {num_records:,} records{_format_people(num_people)}."
 
@@ -53,4 +55,4 @@ def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tupl
 
 
 def _format_people(count: int | None) -> str:
-    return "" if count is None else f" of {count:,} patients"
+    return " (patients are not counted)" if count is None else f" of {count:,} patients"

@@ -57,8 +57,8 @@ def specify_metric(curves: pb.Curves, name: str, *, is_noisy: bool = False) -> s
     ]
     if is_noisy:  # a small site's own value is almost pure noise
         series += [
-            Series("95% interval, low", {number: one.low for number, one in noisy.items()}, "low"),
-            Series("high", {number: one.high for number, one in noisy.items()}, "high"),
+            Series("95% interval: low", {number: one.low for number, one in noisy.items()}, "low"),
+            Series("95% interval: high", {number: one.high for number, one in noisy.items()}, "high"),
         ]
     elif name in curves.metrics[:1]:
         series += [

@@ -15,6 +15,7 @@ from foedus.client_sdk.pages.snapshot import read_snapshot
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.entries import Deviation, Proposal
+from foedus.client_sdk.studies.outgoing import Status, select_items
 from foedus.client_sdk.surveys import SurveyStore
 from foedus.client_sdk.tasks.survey import survey_task
 from foedus.planning.tabular import TASK_NAME
@@ -43,14 +44,14 @@ STUDIES = {
         SECURE,
         {},
         {},
-        ["Signature verified: ada", "With privacy noise: masked model updates.", "Never", "ada and the server", "ε = 2:"],
+        ["verified: the researcher “ada”", "With privacy noise: updates", "hidden", "Never", "ε = 2 ", "still protect"],
         ["test scores", "committee", "made up", "consent", "no differential privacy"],
     ),
     "committee": (
         SECURE,
         ROBUST | {"evaluation": {"every": 5}},
         {"server_seat": "initial"},
-        ["masked model updates, test scores.", "The server is on the committee", "Two colluding partners"],
+        ["changes), test scores.", "The server is on the committee", "Any two committee members"],
         ["exact"],
     ),
     "added seat": (SECURE, ROBUST, {"server_seat": "added"}, ["consent: The server is on the committee"], []),
@@ -58,27 +59,27 @@ STUDIES = {
         OPEN,
         EXACT,
         {},
-        ["Without privacy noise: model updates, test scores", "can reveal them", "No limit", "reveal our records", "reads our update"],
-        ["With privacy noise", "ε covers", "ε fails", "masked", "approximate"],
+        ["Without privacy noise: updates", "can reveal them", "No limit", "reveal our records", "reads our update"],
+        ["With privacy noise", "ε protects", "ε does not hold", "hidden", "approximate"],
     ),
     "exact metrics": (
         OPEN,
         {"evaluation": {"every": 1}},
         {},
-        ["Without privacy noise: test scores", "ε = 2:", "does not cover the exact test scores", "are exact"],
+        ["Without privacy noise: test scores", "ε = 2 ", "does not cover the exact test scores", "are exact"],
         ["training has no"],
     ),
     "consent": (
         STRICT,
         ROBUST | {"privacy": None, "aggregator": {"name": "krum", "f": 1}},
         {},
-        ["Without privacy noise: masked", "wrong? Needs your consent: This study has no differential", "discards"],
-        ["noisy"],
+        ["Without privacy noise: updates", "wrong? Needs your consent: This study has no differential", "discards"],
+        ["still protect"],
     ),
-    "gossip": (SECURE, GOSSIP, {}, ["to other sites", "but not the server", "consent: Any one peer"], ["masked"]),
+    "gossip": (SECURE, GOSSIP, {}, ["to other sites", "but not the server", "consent: Any one peer"], ["hidden"]),
     "asynchronous": (SECURE, ASYNCHRONOUS, {}, ["consent: A malicious server alone"], []),
     "allowed asynchronous": (OPEN, ASYNCHRONOUS, {}, ["A malicious server alone"], ["consent"]),
-    "shared noise": (OPEN, SHARED, {}, ["only if other sites add their share", "read our update"], ["noisy update"]),
+    "shared noise": (OPEN, SHARED, {}, ["only if other sites add their share", "read our update"], ["still protect"]),
     "split": (
         OPEN,
         EXACT | {"split": {"cut": "4"}},
@@ -90,7 +91,7 @@ STUDIES = {
         SECURE,
         {"cohort": {"sites": list("abcdef")}},
         UNVERIFIED,
-        ["Unverified: ada", "Changed by bob", "unverified plan names a, b", "the submitter", "made up"],
+        ["Unverified: someone called “ada”", "Changed by bob", "unverified plan names a, b", "made up"],
         ["signed plan"],
     ),
     "too costly": (
@@ -147,16 +148,27 @@ async def test_no_fact_is_lost_and_no_exposure_needs_a_click(tmp_path, name):
     assert "basis" not in study.to_json()
 
 
+@pytest.mark.parametrize("name", STUDIES)
+def test_the_noise_labels_agree_with_the_declared_fields(tmp_path, name):
+    snapshot = read_snapshot(propose(tmp_path, *STUDIES[name][:3]).home)
+    (study,), lines = snapshot.studies, snapshot.summaries["r"][2].lines
+    words = {"training": "updates", "evaluation": "test scores", "split": "activations", "query": "counts and totals"}
+    declared = {(words[one.detail], one.status) for one in select_items(study.basis.properties) if one.detail in words}
+    labels = {"With privacy noise": Status.CHARGED, "Without privacy noise": Status.EXACT}
+    stated = {(word, labels[line.partition(":")[0]]) for line in lines for word in words.values() if word in line}
+    assert stated == declared
+
+
 def test_the_cost_follows_the_approved_limit(tmp_path):
     site = propose(tmp_path, SECURE, {}, {})
     approve_study(site.home, "r", site.find("r").sha256, 1.0)
     # A Gaussian mechanism with ε = 1 at δ = 1e-5 has σ = 3.73 (Balle and Wang 2018).
     percentage = 100 * norm.cdf(norm.ppf(0.01) + 1 / 3.73)
-    stated = re.search(r"ε = 1: .* at most (\d+)%", summarise(site))
+    stated = re.search(r"ε = 1 .* at most (\d+)%", summarise(site))
     assert percentage <= int(stated[1]) <= percentage + 1.1
 
 
-@pytest.mark.parametrize(("person", "people"), [(None, ""), (2, " of 11 patients")])
+@pytest.mark.parametrize(("person", "people"), [(None, " (patients are not counted)"), (2, " of 11 patients")])
 def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     def load(ids):
         return TensorDataset(torch.randn(len(ids), 3), torch.zeros(len(ids), 1), torch.tensor(ids))
@@ -172,10 +184,7 @@ def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     site = propose(tmp_path, SECURE, {}, {})
     assert "has not counted" in summarise(site)
     SurveyStore(site.home).save("heart", "ab" * 32, survey_task(task))
-    assert (
-        f"30 training and 3 test records{people}, when last counted. Declared input columns: age, bmi, sex."
-        in summarise(site)
-    )
+    assert f"30 training and 3 test records{people}. Declared input columns: age, bmi, sex." in summarise(site)
     site.propose("p", {"training": {"steps": 5, "parameters": {"ward": "a"}}})
     assert "may select other records" in summarise(site, "p")
 

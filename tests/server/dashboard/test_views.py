@@ -76,7 +76,11 @@ async def test_noise_is_marked_rounded_and_kept_within_the_range(tmp_path, has_e
             chart = read_charts(await dashboard.view(f"runs/{run}/{tab}"))["loss"]
             del chart["Training"]
             if has_errors:
-                assert chart == {"Evaluation (noisy)": [1.2, 0.01], "95% interval, low": [0, 0], "high": [4, 0.5]}
+                assert chart == {
+                    "Evaluation (noisy)": [1.2, 0.01],
+                    "95% interval: low": [0, 0],
+                    "95% interval: high": [4, 0.5],
+                }
             else:
                 assert list(chart) == ["Evaluation (noisy)"]
         if has_errors:
@@ -103,6 +107,16 @@ async def test_a_waiting_run_says_for_whom_and_since_when(tmp_path, reason, whom
         for route in ("runs", f"runs/{run}/overview"):
             badge = re.search('<span class="badge warn long">(.*?)<', await dashboard.view(route))[1]
             assert badge == f"waiting{whom}, no progress since {format_time(START + 30)}"
+
+
+async def test_a_finished_run_opens_with_its_curves(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 1, ["a"])
+        bins = [{"predicted": 0.5, "observed": {"value": 0.4, "low": 0.3, "high": 0.5}}]
+        pooled = {"metrics": [], "performance": {"metrics": {}, "calibration": bins}}
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE rounds SET pooled = ?", (json.dumps(pooled),))
+        assert re.search("ROC and calibration curves .* Rounds completed", await dashboard.read(f"runs/{run}/overview"))
 
 
 async def test_weights_are_plotted_and_a_losing_site_is_named(tmp_path):
