@@ -14,12 +14,15 @@ from ...core.notice import Notice
 from ..interface import Vector
 from .histograms import NUM_BINS, Floats, Mask, estimate_columns, find_shares
 
-# The least factor that counts as another unit, by coefficient of variation. Sites differ more in a wide column.
-VARIATIONS, LEAST_FACTORS = (0.0, 0.7, 1.1), (6.0, 12.0, 50.0)
-SHAPE_TOLERANCE = 2.5  # a unit changes the spread as much as the values, up to this factor
+# Sites differ more in a wide column, so two limits depend on the common coefficient of variation.
+VARIATIONS = (0.0, 0.35, 0.6, 1.1)
+LEAST_FACTORS = (8.5, 9.0, 18.0, 50.0)  # that count as another unit
+MOST_SHARED = (0.25, 0.25, 0.25, 0.05)  # the site's count at the expected magnitudes, relative to its fullest bin
+SHAPE_TOLERANCE, ANY_SHAPE = 2.0, 40.0  # how much the relative spread may grow, unless the factor exceeds the second
 FAR = 7.0  # a distance of the centres, in sums of both scales, that other patients do not explain
 SWAPPED, SWAP_GAIN = 1.0, 3.0  # the least such distance of two swapped columns, and the factor by which a swap cuts it
-MOST_SHARED = 0.25  # see ``find_shares``
+# Below this distance, a swapped column also needs this share of the other's scale. Selected patients have less.
+CLEARLY_SWAPPED, SWAP_SPREAD = 1.3, 1 / 3
 MAX_LISTED = 10
 IN_LOG = "Its log has the exact comparison."
 
@@ -52,14 +55,18 @@ def compare_columns(histograms: Floats | Vector, scale_S: Sequence[float] | Vect
         distances_FF = np.abs(centres_F[:, None] - common_centres_F) / (scales_F[:, None] + common_scales_F)
         ratios_F = np.hypot(centres_F, scales_F) / np.hypot(common_centres_F, common_scales_F)
         factors_F = np.maximum(ratios_F, 1 / ratios_F)
-        is_multiple_F = factors_F > np.interp(common_scales_F / np.abs(common_centres_F), VARIATIONS, LEAST_FACTORS)
-        is_multiple_F &= scales_F < SHAPE_TOLERANCE * ratios_F * common_scales_F
+        variations_F = common_scales_F / np.abs(common_centres_F)
+        is_multiple_F = factors_F > np.interp(variations_F, VARIATIONS, LEAST_FACTORS)
+        is_multiple_F &= (scales_F < SHAPE_TOLERANCE * ratios_F * common_scales_F) | (factors_F > ANY_SHAPE)
     distances_F = distances_FF.diagonal()
     is_other_unit_F = is_multiple_F | (distances_F > FAR)
     # The noise can make a sparse column look like a flag, and the estimate for a bimodal one may follow either mode.
     is_other_unit_F &= ~_is_flag(centres_F, scales_F) & ~_is_flag(common_centres_F, common_scales_F)
-    is_other_unit_F &= (factors_F < 4) | (find_shares(counts_FH, common_centres_F) < MOST_SHARED)
+    steps_F = np.where(ratios_F < 1, 4.0, 0.25)  # one coarse bin, away from the site's values
+    shares_F = sum(find_shares(counts_FH, common_centres_F * steps_F**power) for power in range(3))
+    is_other_unit_F &= (factors_F < 4) | (shares_F < np.interp(variations_F, VARIATIONS, MOST_SHARED))
     fits_FF = (SWAP_GAIN * distances_FF < distances_F[:, None]) & (is_known_F & (distances_F > SWAPPED))
+    fits_FF &= (scales_F[:, None] > SWAP_SPREAD * common_scales_F) | (distances_F > CLEARLY_SWAPPED)
     is_swapped_FF = fits_FF & fits_FF.T
     mismatches = []
     for column in np.flatnonzero(is_known_F & (is_other_unit_F | is_swapped_FF.any(axis=1))).tolist():

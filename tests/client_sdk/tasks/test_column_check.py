@@ -35,7 +35,7 @@ def release(features, seed, noise=0.01):
 
 
 def pool(histograms, how=np.median):
-    return choose_scale(np.zeros(2 * len(histograms[0]), "float32"), how(histograms, axis=0))[0]
+    return choose_scale(np.zeros(2 * len(histograms[0]), "float32"), how(histograms, axis=0), is_mean=how is np.mean)[0]
 
 
 def scale_column(column, factor):
@@ -88,6 +88,23 @@ def test_column_with_two_modes_does_not_differ(share):
         np.where(random.random((500, 1)) < one, 500, 5) * random.lognormal(0, 0.2, (500, 1)) for one in (0.4, share)
     ]
     assert compare_columns(release(doses[1], 0), pool([release(doses[0], 1)])) == []
+
+
+@pytest.mark.parametrize("how", [np.median, np.mean])
+def test_troponin_holds_up_no_site_and_keeps_its_large_values_apart(how):
+    random = np.random.default_rng(0)
+
+    def draw_troponin(share):
+        return np.where(random.random(600) < share, random.lognormal(1.6, 1, 600), random.lognormal(-4, 0.5, 600))
+
+    histograms = [release(draw_troponin(share)[:, None], seed) for seed, share in enumerate([0.15, 0.3, 0.3, 0.6])]
+    scale = pool(histograms, how)
+    assert not any(compare_columns(own, scale) for own in histograms)
+    layer = foedus.Standardize(1)
+    layer.foedus_scale[0] = torch.tensor(scale)
+    outputs = layer(torch.tensor([[0.02], [2], [20]]))[:, 0]
+    assert (outputs.diff() > 0.3).all()
+    assert outputs.abs().max() < 9
 
 
 def test_noise_alone_does_not_differ():
