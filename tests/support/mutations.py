@@ -974,6 +974,19 @@ MUTATIONS = {
     "exact-data-check": Mutation(
         "health.is_mostly_unreadable", "test_no_outcome_proves_that_one_record_is_unreadable", " + noise", ""
     ),
+    "exact-columns-reach-the-server": Mutation(
+        "columns.compare_exactly",
+        "test_exact_comparison_never_reaches_the_server",
+        "return result.noisy",
+        "return tuple(result.sentences)",
+    ),
+    "server-searches-the-histograms": Mutation(
+        "ColumnCheck.update",
+        "test_server_cannot_compare_a_second_scale",
+        "histograms='', differing=differing",
+        "differing=differing or None",
+    ),
+    "other-unit-trains": Mutation("ColumnCheck.require", "test_only_an_approval_ends_the_wait"),
     "missing-data-is-charged": Mutation("HealthCheck.require_data", "test_a_set_that_is_mostly_unreadable_fails"),
     "new-budget-for-earlier-patients": Mutation("NewBudgets.require_unshared", "test_only_new_people_get_a_new_budget"),
     "whole-table-passes-for-twins": Mutation(
@@ -1696,7 +1709,7 @@ MUTATIONS = {
         "",
     ),
     "histograms-without-bounds-check": Mutation(
-        "torch_columns._open_encoder",
+        "torch_columns._open_reader",
         "test_no_kernel_gets_a_bad_value_while_the_columns_are_measured",
         ", check_indices(task.checked_device)",
         "",
