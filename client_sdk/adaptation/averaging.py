@@ -21,6 +21,7 @@ NUM_DISTILLED_POINTS = 4000
 MAX_DISTILLATION_STEPS = 250
 NUM_CHECKED_RECORDS = 256
 MAX_MISMATCH = 0.3  # the RMS error of the written model, over the deviation of the outputs that it should have
+LEAST_LOGIT_SPREAD = 0.3  # nearly constant risks need no closer match
 
 
 class Network(Protocol):
@@ -58,7 +59,7 @@ class Network(Protocol):
 def average(
     network: Network, federated: Model, initial: Model, examples: Integers, held_out: Integers, weight: float
 ) -> dict[str, Model]:
-    """Return the candidates that a regression gives, or none if the network cannot reproduce them."""
+    """Return the candidates that a regression gives, as far as the network can reproduce them."""
     raw = network.read(federated, examples)
     unseen = network.read(federated, held_out, held_out=True) if len(held_out) else raw
     rescaled, encode = network.rescale(federated, raw.features_NF)
@@ -86,17 +87,18 @@ def average(
     checked = np.random.default_rng(0).permutation(held_out if len(held_out) else examples)[:NUM_CHECKED_RECORDS]
     for name, (fit, start) in fits.items():
         if network.is_linear:
-            models[name] = _change_head(network, start, 0, fit.weights_FO, fit.bias_O)
+            model = _change_head(network, start, 0, fit.weights_FO, fit.bias_O)
         else:
             inputs_NF = _mix_records(raw.features_NF)
-            models[name] = _distil(
-                network, start, inputs_NF, fit(encode(inputs_NF), network.run(federated, inputs_NF)[0])
-            )
-        before, after = (network.read(one, checked, held_out=bool(len(held_out))) for one in (federated, models[name]))
+            model = _distil(network, start, inputs_NF, fit(encode(inputs_NF), network.run(federated, inputs_NF)[0]))
+        before, after = (network.read(one, checked, held_out=bool(len(held_out))) for one in (federated, model))
         errors_NO = after.outputs_NO - fit(encode(after.features_NF), before.outputs_NO)
         spread = _measure_spread(fit(training.features_NF, raw.outputs_NO))
-        if not np.sqrt(np.mean(errors_NO**2)) <= MAX_MISMATCH * max(spread, 0.3 * (network.family != "normal")):
-            return {}
+        if network.family != "normal":
+            spread = max(spread, LEAST_LOGIT_SPREAD)
+        if not np.sqrt(np.mean(errors_NO**2)) <= MAX_MISMATCH * spread:
+            break
+        models[name] = model
     return models
 
 

@@ -14,7 +14,7 @@ from .recipe import MAX_TRIALS, Fit, Progress, Split, refit, search
 from .report import ALONE, FEDERATED, FINE_TUNED
 from .scores import Learner, Scores, deal_groups
 
-MAX_FITTED_PEOPLE = 50_000  # their features are held in memory
+MAX_FITTED_PEOPLE = 20_000  # their features are held in memory
 MIN_TRAININGS = 4
 CLEAR_LEAD = 0.95  # the share of resamples that training alone must win, because it knows no other site's cases
 
@@ -43,6 +43,11 @@ def build_candidates(
     network = learner.open_network(federated)
     person_N = learner.list_people(held_out=False)
     held_out = _limit(learner.list_people(held_out=True), None)
+    if network is not None and len(held_out):
+        try:
+            network.read(federated, held_out[:8], held_out=True)
+        except Exception:  # noqa: BLE001  (held-out records may suit only the task's evaluation loss)
+            held_out = held_out[:0]
 
     def regress(examples: Integers) -> dict[str, Model]:
         if network is None:
@@ -59,6 +64,8 @@ def build_candidates(
         )
         if len(held_out):
             result.notes.append("The held-out records set the federation's share, so they flatter it slightly.")
+    elif network is not None:
+        result.notes.append("The network could not reproduce a regression on this site's records, so none was used.")
     if ALONE in result.models:
         result.notes.append("The model trained alone is this site's own regression, with a tuned penalty.")
         return result

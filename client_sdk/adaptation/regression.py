@@ -29,6 +29,7 @@ IGNORING = Prior(0, 0, 3)
 TRUSTING = Prior(1, 0.15, 0.2)
 DOUBTING = Prior(1, 0.6, 2)
 DEVIATIONS = 0.05 * 2.0 ** np.arange(12)  # of the change in an output that the site's own coefficients make
+MAX_COMPONENTS = 512  # in the others, the site keeps the federated coefficients
 NEGLIGIBLE_EVIDENCE = 8.0  # below the best log evidence
 # The federation has trained on these records, so their evidence favours it. The site's own fit keeps this share.
 OWN_SHARE = 0.4
@@ -100,7 +101,7 @@ class Regression:
         self._centre_F = features_NF.mean(axis=0)
         scaled_NF = (features_NF - self._centre_F) / (scale_F := _choose_scale(features_NF))
         variances_P, axes_FP = np.linalg.eigh(scaled_NF.T @ scaled_NF)
-        is_kept_P = variances_P > 1e-8
+        is_kept_P = variances_P > variances_P[:-MAX_COMPONENTS].max(initial=1e-8)
         self._axes_FP = axes_FP[:, is_kept_P] / scale_F[:, None]
         self._components_NP = scaled_NF @ axes_FP[:, is_kept_P]
         ridge_P1 = variances_P[is_kept_P, None] + 1 / len(scale_F)

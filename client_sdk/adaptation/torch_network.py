@@ -32,6 +32,7 @@ Call = Callable[[Callable[[Any, Any], Any], nn.Module, Any], Any]  # calls a fun
 
 MAX_DISTILLED_VALUES = 100_000  # a larger network takes minutes
 MAX_HEAD_VALUES = 100_000
+MAX_FEATURES = 4096  # their covariance is decomposed
 TOLERANCE = 0.02  # it allows for half precision
 _FAMILIES: dict[str, Family] = {
     "regression": "normal",
@@ -77,6 +78,8 @@ class TorchNetwork:
         function, _, _, options = observer.calls[0] if observer.calls else (None, None, None, {})
         if type(head) is not nn.Linear or len(self._head_names) != 2 or head.weight.numel() > MAX_HEAD_VALUES:
             raise LookupError
+        if head.in_features > MAX_FEATURES:
+            raise LookupError
         self.family = _FAMILIES[metrics.kind]
         outputs_NO, scores_NO = _to_array(seen[head][1]), _to_array(scores).reshape(size, -1)
         if function in _ROBUST_LOSSES or outputs_NO.shape != scores_NO.shape:
@@ -94,7 +97,8 @@ class TorchNetwork:
         first = called[0]
         if len(scalers) == 1 and scalers[0] in seen and torch.equal(seen[scalers[0]][1], seen[first][0]):
             first = scalers[0]
-        if first is head or seen[first][0].ndim != 2 or model.layout.num_trainable > MAX_DISTILLED_VALUES:
+        is_table = seen[first][0].ndim == 2 and seen[first][0].shape[1] <= MAX_FEATURES
+        if first is head or not is_table or model.layout.num_trainable > MAX_DISTILLED_VALUES:
             return
         self._entry = first
         with suppress(Exception):  # the outputs also depend on other inputs, or on the size of the batch

@@ -5,17 +5,22 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from foedus import Standardize, TorchTask
+from foedus import Standardize, TorchTask, predict, simulate_tabular
 from foedus.client_sdk.adaptation import averaging, recipe
 from foedus.client_sdk.adaptation.engine import adapt, open_learner
 from foedus.client_sdk.adaptation.lbfgs import minimise
 from foedus.client_sdk.adaptation.regression import Records, Regression
+from foedus.client_sdk.tables.options import ReadOptions
+from foedus.client_sdk.tabular.rows import read_file
+from foedus.client_sdk.tabular.task import TabularTask
 from foedus.client_sdk.training.conversion import view_module
+from foedus.core.parameters import use_parameters
 from foedus.models.modelfile import Model
 from scipy.optimize import rosen, rosen_der
 from scipy.special import expit, softmax
 from sklearn.linear_model import BayesianRidge, LogisticRegressionCV
 from sklearn.metrics import log_loss, r2_score
+from tabular_data import FEATURES, make_patients, make_plan, write_sites
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
@@ -213,3 +218,34 @@ def test_the_encoder_cache_does_not_change_the_result(has_hidden_layer):
     losses = [one.candidates["fine-tuned"].metrics["loss"].value for one in (cached, plain)]
     assert losses[0] == pytest.approx(losses[1], abs=0.01)
     assert cached.gains["federated"]["loss"].high < 0
+
+
+def test_held_out_records_may_suit_only_the_evaluation_loss():
+    def loss(net, batch):
+        return binary_cross_entropy_with_logits(net(batch[0]), batch[1])
+
+    task = replace(
+        make_task(lambda: nn.Linear(10, 1), loss, draw_classes),
+        test_data=lambda: [{"pair": pair} for pair in draw_classes(100, 1)],
+        evaluation_loss=lambda net, batch: loss(net, batch["pair"]),
+    )
+    comparison = adapt(task, task.initial(0), max_trainings=0).comparison
+    assert comparison.gains["federated"]["loss"].high < 0
+    assert not any("held-out records set" in note for note in comparison.notes)
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize(("target", "model"), [("outcome", "mlp"), ("readmitted", "logistic"), ("cost", "mlp")])
+def test_a_no_code_model_of_unrelated_targets_learns_from_the_site(tmp_path, target, model):
+    frame = make_patients(600)
+    frame.to_csv(tmp_path / "own.csv", index=False)
+    files = write_sites(tmp_path, frame.assign(**{target: frame[target].to_numpy()[::-1]}))
+    classes = {} if target == "cost" else {"classes": sorted(set(frame[target]))}
+    federated = simulate_tabular(make_plan(target, model, None, classes, rounds=2), files).model
+    rows = read_file(tmp_path / "own.csv", [target, *FEATURES], None, ReadOptions())
+    with use_parameters({"target": target, "features": FEATURES}):
+        adapted = adapt(TabularTask(lambda _: rows), federated, max_trainings=0).model
+    new = make_patients(2000, seed=1)
+    new.to_csv(tmp_path / "new.csv", index=False)
+    predicted = predict(adapted, tmp_path / "new.csv").columns[f"predicted_{target}"]
+    assert (r2_score(new.cost, predicted) if target == "cost" else np.mean(predicted == new[target])) > 0.8
