@@ -48,6 +48,12 @@ class Mutation:
 
 
 MUTATIONS = {
+    "page-shows-unsigned-names": Mutation(
+        "members.save_members",
+        "test_only_current_signed_names_are_shown_and_they_change_no_digest",
+        "not members.is_signed_by(",
+        "False and members.is_signed_by(",
+    ),
     "groups-omit-sites": Mutation(
         "groups.group_sizes", "test_sums_of_every_group", "size + (index < remainder)", "size"
     ),

@@ -5,7 +5,8 @@ from foedus import PooledMetrics, Standardize, TorchTask, split_records
 from torch import nn
 from torch.utils.data import TensorDataset
 
-NUM_FEATURES, NUM_CLASSES = 20, 3
+COLUMNS = [f"lab_{number}" for number in range(1, 21)]  # each site's approval page lists these names
+NUM_FEATURES, NUM_CLASSES = len(COLUMNS), 3
 SITE_SIZES = [1200, 800, 500, 300]
 
 
@@ -26,7 +27,7 @@ def load_data(site, split):
 
 def build_model():
     # The sites measure one scale for all, within ε. Return raw columns with NaN for missing values, and fit no scaler.
-    return nn.Sequential(Standardize(NUM_FEATURES), nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, NUM_CLASSES))
+    return nn.Sequential(Standardize(COLUMNS), nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, NUM_CLASSES))
 
 
 def compute_loss(model, batch):
