@@ -47,7 +47,7 @@ def evaluate(monkeypatch, files, **changes):
 
 @pytest.mark.parametrize("equal_rows", ["patients", "copies"])
 @pytest.mark.parametrize("vanishes_at", [0, 1, 70, 115])
-def test_each_record_counts_once(monkeypatch, vanishes_at, equal_rows):
+def test_an_outage_leaves_each_record_counted_once(monkeypatch, vanishes_at, equal_rows):
     wanted = evaluate(monkeypatch, Files(), equal_rows=equal_rows)
     assert len(wanted) == {"patients": 120, "copies": 60}[equal_rows]
     files = Files(vanishes_at)
