@@ -47,6 +47,7 @@ def _read_free_bytes(mount: Path, own: str, names: tuple[str, str, str]) -> floa
         with suppress(OSError, ValueError, KeyError):  # a group without a limit has no such file, or "max" in it
             limit, used = (int((mount / group / name).read_text()) for name in files)
             statistics = dict(line.split() for line in (mount / group / "memory.stat").read_text().splitlines())
+            limit = min(limit, int(statistics.get("hierarchical_memory_limit", limit)))  # of hidden ancestors, in v1
             page_cache = int(statistics[f"{prefix}inactive_file"]) + int(statistics[f"{prefix}active_file"])
             free = min(free, max(0, limit - used + page_cache))
     return free

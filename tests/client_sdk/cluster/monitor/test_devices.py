@@ -59,6 +59,9 @@ def test_cgroup_v1_limits_count_where_a_container_sees_its_group_as_the_root(tmp
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert (cgroup_free_bytes(tmp_path), count_usable_cpus(tmp_path)) == (350, 1)
+    with (tmp_path / "sys/fs/cgroup/memory/memory.stat").open("a") as file:
+        file.write("hierarchical_memory_limit 800\n")  # the limit of a parent that the container cannot see
+    assert cgroup_free_bytes(tmp_path) == 150
 
 
 def test_the_memory_errors_of_cuda_libraries_are_recognised():
