@@ -11,14 +11,15 @@ from torchvision import datasets, transforms
 
 MODEL = "resnet18.a1_in1k"  # a name that timm knows; its weights come from the Hugging Face Hub
 LABELS = ["elongated", "irregular", "round"]  # the class folders, in the same order at every site
-PIXELS = 224
+PIXELS = 224  # a transformer needs the size that it was trained on
+SETTINGS = timm.get_pretrained_cfg(MODEL)  # the normalisation that these weights expect
 
 # Random augmentation works too, but the frozen layers must then run in every step instead of once per image.
 TRANSFORM = transforms.Compose(
     [
         transforms.Resize((PIXELS, PIXELS)),
         transforms.ToTensor(),
-        transforms.Normalize(timm.data.IMAGENET_DEFAULT_MEAN, timm.data.IMAGENET_DEFAULT_STD),
+        transforms.Normalize(SETTINGS.mean, SETTINGS.std),
     ]
 )
 
@@ -70,7 +71,9 @@ def load_data(root, split):
 def build_model():
     model = timm.create_model(MODEL, pretrained=True, num_classes=len(LABELS))
     model.requires_grad_(False)  # with few patients, the noise of DP-SGD would ruin the pretrained layers
-    model.get_classifier().requires_grad_(True)
+    heads = model.get_classifier()
+    for head in heads if isinstance(heads, tuple) else [heads]:  # a distilled model has two
+        head.requires_grad_(True)
     return model
 
 

@@ -32,6 +32,20 @@ def template(tmp_path):
     return runpy.run_path(str(path))
 
 
+@pytest.mark.parametrize(
+    ("name", "mean", "num_heads"), [("vit_tiny_patch16_224", 0.5, 1), ("deit_tiny_distilled_patch16_224", 0.485, 2)]
+)
+def test_another_model_gets_its_own_normalisation_and_heads(tmp_path, name, mean, num_heads):
+    create_project(tmp_path, "images")
+    path = tmp_path / "task.py"
+    source = re.sub(r"(?m)^MODEL = .*", f"MODEL = {name!r}", path.read_text())
+    path.write_text(source.replace("pretrained=True", "pretrained=False"))
+    names = runpy.run_path(str(path))
+    assert names["TRANSFORM"].transforms[-1].mean[0] == mean
+    trainable = [tuple(one.shape) for one in names["build_model"]().parameters() if one.requires_grad]
+    assert trainable == [(3, 192), (3,)] * num_heads
+
+
 def list_patients(subset):
     return {subset.dataset.patient_id[index] for index in subset.indices}
 
