@@ -1,10 +1,13 @@
 """Benchmark a DP-SGD step of ordinary programs against the fastest mode of Opacus.
 
-    python benchmarks/private_steps.py [--only weibull minilm] [--device cuda] [--page docs/results/privacy.md]
+    python benchmarks/private_steps.py [--only weibull minilm] [--series FOLDER] [--device cuda] [--page FILE]
 
 A step collates, clips, adds noise and updates the weights. "default" is a task with only a loss, and "declared" adds
 ``example_losses`` where the program allows it. Times are medians of interleaved steps: CPU time on one thread, or wall
 time on a GPU. Operators are those that are dispatched and are not views; each would launch about one kernel.
+
+``--series`` adds two programs on real sequences, whose files ``support/programs/series.py`` describes. They pad in
+``collate``, and are also compared with padding in the dataset.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import statistics
 import warnings
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -32,6 +36,7 @@ from opacus.validators import ModuleValidator
 from support.programs import HELD_OUT, PROGRAMS
 from support.programs.large import LARGE
 from support.programs.program import Program
+from support.programs.series import PADDED, load_programs
 from support.report import make_parser, make_row, print_json, print_table, publish, table
 from support.timing import Workload, machine, time_interleaved
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -104,12 +109,16 @@ def finish(step: Workload, device: torch.device) -> None:
         torch.cuda.synchronize()
 
 
-def measure(name: str, device: torch.device, repeats: int) -> dict[str, Any]:
-    """Return a program's row. It has no ratios if no mode of Opacus runs the program."""
-    program, size = ALL[name], LARGE_BATCH_SIZE if name in LARGE else BATCH_SIZE
+def measure(program: Program, device: torch.device, repeats: int, padded: Program | None = None) -> dict[str, Any]:
+    """Return a program's row. It has no ratios to Opacus if no mode of Opacus runs the program."""
+    name = program.name
+    size = LARGE_BATCH_SIZE if name in LARGE else BATCH_SIZE
     data = Batches(program.draw(size, 0), size, program.collate, device)
     default, path = make_foedus_step(program, data, declared=False)
     steps = {"default": default, "declared": make_foedus_step(program, data, declared=True)[0]}
+    if padded is not None:
+        padded_data = Batches(padded.draw(size, 0), size, padded.collate, device)
+        steps["padded"] = make_foedus_step(padded, padded_data, declared=False)[0]
     for mode in MODES:
         with suppress(Exception):
             steps[mode] = make_opacus_step(program, data, mode)
@@ -117,6 +126,8 @@ def measure(name: str, device: torch.device, repeats: int) -> dict[str, Any]:
     seconds = {way: timing.cpu if device.type == "cpu" else timing.wall for way, timing in timings.items()}
     peer = min(seconds.keys() & MODES, key=seconds.__getitem__, default=None)
     row = make_row(name, seconds["default"], path=path, peer=peer, declared_seconds=seconds["declared"])
+    if padded is not None:
+        row["padding_time"] = seconds["default"] / seconds["padded"]
     if peer is None:
         return row
     with OperatorCount() as ours:
@@ -140,15 +151,19 @@ def summarise(rows: list[dict[str, Any]]) -> str:
         [label, *format_ratios({key: reduce(row[key] for row in compared) for key in COLUMNS})]
         for label, reduce in summaries.items()
     ]
-    cells += [[row["name"], *format_ratios(row)] for row in compared if row["name"] in LARGE]
+    cells += [[row["name"], *format_ratios(row)] for row in compared if row["name"] in LARGE or "padding_time" in row]
+    paddings = [f"{row['padding_time']:.1f} for {row['name']}" for row in rows if "padding_time" in row]
     looped = f"{sum(row['path'] == LOOP for row in rows)} of {len(rows)} programs run one example at a time."
+    if paddings:
+        looped += f" Relative to padding in the dataset, padding in `collate` takes {' and '.join(paddings)}."
     return f"{table(['Relative to Opacus', *COLUMNS.values()], cells)}\n\n{looped}"
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = make_parser(__doc__, page=True)
-    parser.add_argument("--only", nargs="+", choices=ALL, default=list(ALL), help="measure only these programs")
+    parser.add_argument("--only", nargs="*", choices=ALL, default=list(ALL), help="measure only these programs")
+    parser.add_argument("--series", help="a folder with icu.npz and abstracts.csv.gz")
     parser.add_argument("--device", default="cpu", help="cpu or cuda")
     parser.add_argument("--repeats", type=int, default=3, help="number of measurements")
     options = parser.parse_args()
@@ -157,7 +172,13 @@ def main() -> None:
     warnings.simplefilter("ignore")  # Opacus' hooks warn at every step
     device = torch.device(options.device)
     hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU"
-    rows = [measure(name, device, options.repeats) for name in options.only]
+    rows = [measure(ALL[name], device, options.repeats) for name in options.only]
+    series = load_programs(Path(options.series)) if options.series else {}
+    rows += [
+        measure(one, device, options.repeats, series[name + PADDED])
+        for name, one in series.items()
+        if name + PADDED in series
+    ]
     cells = [
         [row["name"], row["path"], f"{1000 * row['seconds']:.0f}", row["peer"] or "fails", *format_ratios(row)]
         for row in rows
