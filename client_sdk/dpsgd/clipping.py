@@ -59,12 +59,20 @@ def disable_tf32(device: torch.device) -> Iterator[None]:
             if device.type == "cuda":
                 flag = torch.backends.cudnn, "allow_tf32"
                 _turn_off(_CUDNN, partial(getattr, *flag), partial(setattr, *flag), False)
+                _turn_off_planning()
         yield
     finally:
         with _LOCK:
             _open_blocks.pop()
             if not _open_blocks:
                 _changes.close()
+
+
+def _turn_off_planning() -> None:
+    """Keep cuDNN from preparing its kernels for each new shape. With Poisson sampling, most steps have one."""
+    flag = torch.backends.cudnn, "benchmark"
+    _turn_off([], partial(getattr, *flag), partial(setattr, *flag), False)
+    _turn_off([], torch.backends.cuda.cudnn_sdp_enabled, torch.backends.cuda.enable_cudnn_sdp, False)
 
 
 def _turn_off(backends: list[Any], read: Callable[[], Any], write: Callable[[Any], None], off: str | bool) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..devices.memory import free_bytes
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.hooks import force_eager
@@ -22,7 +23,8 @@ from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from .torch_pass import SEED
 
-MAX_BYTES = 64 << 20  # of the loaded examples, and of the activations of one pass
+MAX_BYTES = 64 << 20  # of the loaded examples, and of the activations of one pass on a CPU
+_GPU_SHARE, _HOST_SHARE = 0.25, 0.05  # of the free memory, for the activations and the examples of a GPU's pass
 
 
 class MappedEvaluation:
@@ -38,21 +40,24 @@ class MappedEvaluation:
 
     def __iter__(self) -> Iterator[Any]:
         """Yield each example's nested results on the host, or None if it fails alone under ``vmap``."""
-        start = 0
+        start, pass_bytes, load_bytes = 0, MAX_BYTES, MAX_BYTES
+        if self._data.device.type == "cuda":
+            pass_bytes = max(MAX_BYTES, int(_GPU_SHARE * free_bytes(self._data.device)))
+            load_bytes = max(MAX_BYTES, min(pass_bytes, int(_HOST_SHARE * free_bytes(CPU))))
         while start < len(self._data.examples):
             results: dict[int, Any] = {}
             with isolated_randomness(SEED, self._data.device), torch.no_grad(), force_eager():
-                singles = self._load(start)
+                singles = self._load(start, load_bytes)
                 for first, *others in list_stackable(singles):
                     with MemoryMeter(self._data.device) as meter:
                         results |= self._run(singles, [first])
-                    size = max(1, MAX_BYTES // max(1, meter.peak_bytes)) if first in results else 1
+                    size = max(1, pass_bytes // max(1, meter.peak_bytes)) if first in results else 1
                     for offset in range(0, len(others), size):
                         results |= self._run(singles, others[offset : offset + size])
             yield from map(results.get, range(len(singles)))
             start += len(singles)
 
-    def _load(self, start: int) -> list[Any]:
+    def _load(self, start: int, max_bytes: int) -> list[Any]:
         """Return the next batches of one, with None for an example that raises."""
         singles: list[Any] = []
         num_bytes = 0
@@ -62,7 +67,7 @@ class MappedEvaluation:
             with suppress(Exception):
                 singles[-1] = self._data.load([index])
             num_bytes += count_bytes(singles[-1])
-            if num_bytes > MAX_BYTES:
+            if num_bytes > max_bytes:
                 break
         return singles
 

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import bad_values
+import busy_cases
 import cluster_resident_task
 import gpu_cases
 import gpu_sites
@@ -129,6 +130,10 @@ def run_case(name, ranks=0, **arguments):
     if not ranks:
         return getattr(gpu_cases, name)(DEVICE, **arguments)
     return launch(getattr(gpu_cases, name), ranks, DEVICE, *arguments.values())
+
+
+def run_busy_case(case, **arguments):
+    return getattr(busy_cases, case)(DEVICE, **arguments)
 
 
 def check_site(name, **arguments):

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 from torch.nn.functional import cross_entropy, nll_loss, one_hot, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
@@ -108,7 +109,19 @@ class MappedOperations(TorchFunctionMode):
             return self._attend(*args, **kwargs)
         if func in (cross_entropy, nll_loss) and _is_plain_class_loss(args, kwargs):
             return self._compute_class_loss(func, *args, **kwargs)
+        if func is functional.batch_norm and _is_frozen_norm(args, kwargs):
+            return self._normalize(*args, **kwargs)
+        if func is functional.triplet_margin_loss and kwargs["size_average"] is None and kwargs["reduce"] is None:
+            return _compute_triplet_loss(*args, **kwargs)
+        if func is Tensor.scatter_:  # only the form that returns a copy has a batching rule
+            return args[0].copy_(Tensor.scatter(*args, **kwargs))
         return func(*args, **kwargs)
+
+    def _normalize(self, values: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        """Join the examples' rows for a fixed ``batch_norm``. ``vmap`` has no rule for some of cuDNN's inputs."""
+        values_B = self._group.unwrap(values)
+        with self._group.suspend():
+            return self._group.wrap(functional.batch_norm(values_B.flatten(0, 1), *args, **kwargs).view(values_B.shape))
 
     def _is_shared(self, tensor: Tensor) -> bool:
         """Return whether the examples have the same memory. A weight is batched, but only by expanding it."""
@@ -321,6 +334,18 @@ def _is_plain_class_loss(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool
     scores, labels = args
     is_matched = scores.dim() == 2 and labels.shape == scores.shape[:1] and labels.dtype == torch.int64
     return is_matched and kwargs.get("reduction") in ("none", "sum", "mean")
+
+
+def _is_frozen_norm(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether ``batch_norm`` scales and shifts all examples alike."""
+    return not kwargs["training"] and args[0].dim() > 1 and not any(map(is_batched, (*args[1:], *kwargs.values())))
+
+
+def _compute_triplet_loss(*triplet: Tensor, p: float, eps: float, **kwargs: Any) -> Tensor:
+    """Compose the loss from functions that have batching rules."""
+    options = {name: kwargs[name] for name in ("margin", "swap", "reduction")}
+    distance = partial(functional.pairwise_distance, p=p, eps=eps)
+    return functional.triplet_margin_with_distance_loss(*triplet, distance_function=distance, **options)
 
 
 def _is_mask(index: Any, tensor: Tensor) -> bool:

@@ -21,6 +21,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ..fallback import is_checkpointed
+from .embedding_bag import embed_bags
 from .group import get_group, is_dense
 from .recurrent import LAYERS, run_cell, run_recurrent
 
@@ -179,6 +180,7 @@ _REPLACEMENTS: dict[Any, Callable[..., Any]] = {
     torch.gru_cell: _Mode.recur_once,
     torch.rnn_tanh_cell: partial(_Mode.recur_once, activation=torch.tanh),
     torch.rnn_relu_cell: partial(_Mode.recur_once, activation=torch.relu),
+    functional.embedding_bag: lambda _mode, /, *args, **kwargs: embed_bags(*args, **kwargs),
     Tensor.uniform_: _Mode.uniform,
     Tensor.normal_: _Mode.normal,
     Tensor.bernoulli: _Mode.bernoulli,

@@ -73,7 +73,7 @@ class RecurrentLayers(TorchFunctionMode):
             return None
         length_1 = length_1.clone()
         is_valid_T = torch.arange(len(values_TNF)) < length_1
-        data_TF = values_TNF[:, 0].where(is_valid_T[:, None].to(values.device), 0)
+        data_TF = values_TNF[:, 0].where(is_valid_T[:, None].to(values.device, non_blocking=True), 0)
         batch_sizes_T = torch.tensor([1] * len(values_TNF), device="cpu")
         self._padded |= {id(tensor): (tensor, length_1) for tensor in (data_TF, batch_sizes_T)}
         return data_TF, batch_sizes_T
@@ -84,7 +84,7 @@ class RecurrentLayers(TorchFunctionMode):
         data, batch_sizes = (self._padded.get(id(tensor)) for tensor in args[:2])
         if data is None or batch_sizes is None or data[1] is not batch_sizes[1] or self._is_padded(args[2:]):
             return None
-        result = run_recurrent(func, args, functional.dropout, data[1].to(args[0].device))
+        result = run_recurrent(func, args, functional.dropout, data[1].to(args[0].device, non_blocking=True))
         if result is not None:
             self._padded[id(result[0])] = result[0], data[1]
         return result

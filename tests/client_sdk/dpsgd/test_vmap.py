@@ -10,6 +10,7 @@ import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
 from foedus.client_sdk.dpsgd.clipper import SingleExampleClipper
+from foedus.client_sdk.dpsgd.fallback import watch_loops
 from foedus.client_sdk.dpsgd.losses import Losses
 from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
 from foedus.client_sdk.dpsgd.sampling import micro_batches
@@ -216,6 +217,37 @@ LAYERS = {
 def test_layers_take_one_pass(name):
     layer, loss = LAYERS[name]
     assert compare_with_loop(Network(layer), loss) == 1
+
+
+def embed(*arguments):
+    return with_hidden(
+        lambda m, h: h + m.layer((h[0].detach() > 0).sum(1).clamp(max=3).view(arguments[0]), *arguments[1:])
+    )
+
+
+JOINED = {
+    "bag of a row": (partial(nn.EmbeddingBag, 4, 4), embed((1, 5))),
+    "only bag": (partial(nn.EmbeddingBag, 4, 4, mode="sum"), embed(5, torch.tensor([0]))),
+    "padded bags": (partial(nn.EmbeddingBag, 4, 4, padding_idx=-2), embed((5, 1))),
+    "padded sum": (partial(nn.EmbeddingBag, 4, 4, mode="sum", padding_idx=1), embed((1, 5))),
+    "batch norm": (partial(nn.BatchNorm1d, 5), plain),
+    "triplet": (nn.Identity, with_hidden(lambda _, h: h * F.triplet_margin_loss(*h[0, :3, None], p=1, swap=True))),
+}
+
+
+@pytest.mark.parametrize("name", JOINED)
+def test_common_layers_do_not_run_once_per_example(name):
+    layer, loss = JOINED[name]
+    with watch_loops() as looped:
+        assert compare_with_loop(Network(layer), loss) == 1
+    assert not looped
+
+
+def test_other_bags_run_once_per_example():
+    with watch_loops() as looped:
+        compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4)), embed(5, torch.arange(5)))
+        compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4, mode="max")), embed((1, 5)))
+    assert list(looped) == ["embedding_bag"]
 
 
 @pytest.mark.parametrize("name", ["class weights", "random branch"])

@@ -110,6 +110,29 @@ def _all_reduce(tensor, op=dist.ReduceOp.SUM, group=None, async_op=False):
     return SimpleNamespace(wait=_no_op, is_completed=lambda: True, get_future=lambda: done)
 
 
+def _add_biases(by_input, by_hidden, input_bias, hidden_bias):
+    return (by_input, by_hidden) if input_bias is None else (by_input + input_bias, by_hidden + hidden_bias)
+
+
+def _gru_cell(by_input, by_hidden, state, input_bias=None, hidden_bias=None):
+    by_input, by_hidden = _add_biases(by_input, by_hidden, input_bias, hidden_bias)
+    reset, update, _ = (by_input + by_hidden).sigmoid().chunk(3, 1)
+    new = (by_input.chunk(3, 1)[2] + reset * by_hidden.chunk(3, 1)[2]).tanh()
+    return new.lerp(state, update), new
+
+
+def _lstm_cell(by_input, by_hidden, cell, input_bias=None, hidden_bias=None):
+    gates = torch.add(*_add_biases(by_input, by_hidden, input_bias, hidden_bias))
+    admit, forget, _, emit = gates.sigmoid().chunk(4, 1)
+    cell = forget * cell + admit * gates.chunk(4, 1)[2].tanh()
+    return emit * cell.tanh(), cell, gates
+
+
+# Without cuDNN, recurrent layers call these kernels, which a CPU lacks.
+_kernels = torch.library.Library("aten", "IMPL")
+_kernels.impl("_thnn_fused_gru_cell", _gru_cell, "AutogradCUDA")
+_kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, "AutogradCUDA")
+
 torch.UntypedStorage.resize_ = _resize
 dist.all_reduce = _all_reduce
 dist.init_process_group = lambda backend, **options: _torch_init(backend.replace("nccl", "gloo"), **options)

@@ -1,0 +1,27 @@
+"""A private pass gives a GPU its whole sample at once."""
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test also compiles the emulated GPU
+
+
+@pytest.mark.parametrize(("name", "most_waits"), [("long lstm", 1), ("packed gru", 3), ("batch norm", 1)])
+def test_kernels_and_waits_do_not_grow_with_the_sample(worker, name, most_waits):
+    worker.require_emulator()
+    few, many = (worker.call("run_busy_case", case="count_step", name=name, size=size) for size in (16, 256))
+    print(name, few, many)
+    assert many["distance"] < 1e-4
+    assert many["kernels"] == few["kernels"]
+    assert many["synchronisations"] <= most_waits
+
+
+def test_cudnn_does_not_plan_for_each_size_of_the_sample(worker):
+    worker.require_emulator()
+    assert worker.call("run_busy_case", case="read_cudnn_flags") == [[False, False], [True, True]]
+
+
+def test_private_evaluation_uses_the_free_memory_of_the_device(worker):
+    worker.require_emulator()
+    passes = worker.call("run_busy_case", case="count_evaluation_passes")
+    print(passes)
+    assert passes.count("cuda") <= 3 < passes.count("cpu")  # single examples come first, to measure the memory
