@@ -9,15 +9,21 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..training.batch_types import map_batch
+from ..training.batch_types import batch_leaves, map_batch
 from .padding import Padding
 from .sampling import MicroBatch, describe_row
 from .vmap.group import is_dense
 from .vmap.stacks import list_stackable
 
 
-def merge_parts(parts: Sequence[MicroBatch], padding: Padding | None, limit: int) -> Iterator[MicroBatch]:
+def merge_parts(loaded: Sequence[MicroBatch], padding: Padding | None, limit: int) -> Iterator[MicroBatch]:
     """Yield the examples in as few micro-batches as their shapes allow."""
+    parts: list[MicroBatch] = []
+    for part in loaded:
+        if all(is_dense(leaf) for leaf in batch_leaves(part.batch) if isinstance(leaf, Tensor)):
+            parts.append(part)
+        else:
+            yield part
     stacks, padded = [], set()
     for place, part in enumerate(parts):
         stacks.append(_select(part.batch, None if part.size == 1 else ... if part.seeds else (slice(None), None)))
@@ -45,7 +51,7 @@ def _select(batch: Any, index: Any) -> Any:
 
 
 def _select_leaf(index: Any, leaf: Any) -> Any:
-    return leaf[index] if is_dense(leaf) else leaf
+    return leaf[index] if isinstance(leaf, Tensor) else leaf
 
 
 def _join(*leaves: Any) -> Any:

@@ -47,7 +47,7 @@ def read_outline(example: Any) -> Outline | None:
     found: list[tuple[Leaf, Any]] = []
     try:
         structure = _read(example, found)
-    except TypeError:
+    except (TypeError, RuntimeError):  # a nested tensor has no shape
         return None
     sizes = {size for leaf, _ in found for size in leaf.shape}
     leaves = (leaf._replace(length=int(value)) if _is_length(leaf, value, sizes) else leaf for leaf, value in found)

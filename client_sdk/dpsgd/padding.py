@@ -7,6 +7,7 @@ In an outline here, the size -n stands for all lengths that are padded to n.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -42,6 +43,7 @@ _LONGEST = {-length: length - 1 for length in LENGTHS}
 _FULL = {-length: length for length in LENGTHS}
 # A sequence that repeats one step, or its negative, shows whether a maximum or a minimum ignores the padding.
 _TRIALS = ((_SHORTEST, 0), (_LONGEST, 1), (_SHORTEST, -1))
+_MOST_VALUES = 1 << 16  # of an example; a trial runs three at once, whatever the physical batch size
 _TOLERANCE = 1e-4  # of the gradient's norm
 _UNCLIPPED = ClipBound(1e30)
 
@@ -83,7 +85,12 @@ class Padding:
         results: Any = {}, {}, {}
         with suppress(UncacheableError):
             kept = [*self._padding_rows.values(), *(one for one in model.parameters() if not one.requires_grad)]
-            settings = describe_settings(), variant, losses.weights.clips_by_class
+            settings = (
+                describe_settings(),
+                variant,
+                losses.weights.clips_by_class,
+                getattr(data.collate, "__name__", ""),
+            )
             digest = hash_batch([hash_module(model, parameters=False), [one.cpu() for one in kept], settings])
             results = losses.paddings.get(digest, results)
             losses.paddings.clear()
@@ -99,7 +106,7 @@ class Padding:
         pads = self._pads[outline]
         try:
             return None if pads is None else _pad(stacked, pads)
-        except ValueError:  # the collate function's shapes depend on the example's values
+        except (ValueError, RuntimeError):  # the collate function's shapes or dtypes depend on the example's values
             return None
 
     def _choose_pads(self, outline: Outline) -> list[_Pad] | None:
@@ -122,6 +129,8 @@ class Padding:
 
     def _read_pads(self, outline: Outline) -> list[_Pad] | None:
         """Return how the collate function pads a short example beside a long one, if it appends a constant."""
+        if sum(math.prod(leaf.shape) for leaf in outline.resize(_FULL).leaves) > _MOST_VALUES:
+            return None
         short, full = (partial(_synthesize, outline, lengths, 0, is_wide=True) for lengths in (_SHORTEST, _FULL))
         alone, padded, pair = (_list_tensors(self._collate(*makers)) for makers in ([short], [full], [short, full]))
         if [one.shape for one in alone] == [one.shape for one in padded]:

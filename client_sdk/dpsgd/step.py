@@ -47,6 +47,7 @@ from .weight_rules import WeightRules
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
 _FEWEST_PADDED = 64  # examples per round; for fewer, the trials of padding cost more than they save
+_MOST_PADDED = 1 << 25  # values of the model, of which a trial keeps several copies
 
 
 @dataclass
@@ -283,6 +284,8 @@ class DpSgd:
         if self._is_alone or is_stacking(self.data.collate):
             return None
         if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED or can_cache(self.module):
+            return None
+        if sum(parameter.numel() for parameter in self.module.parameters()) > _MOST_PADDED:
             return None
         # A trial would need all ranks at once, or would depend on the rank or the step in which it runs.
         if self._runner.is_sharded or self.ranks.num_replicas > 1 or trains_spectral_norm(self.module):

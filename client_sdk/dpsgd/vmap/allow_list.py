@@ -18,11 +18,11 @@ from .group import is_batched
 
 # Functions of torch and methods of Tensor.
 ELEMENTWISE = """
-    abs add addcmul clamp clamp_max clamp_min clip cos div erf erfinv exp expm1 floor floor_divide lerp lgamma log log1p
-    log2 logaddexp maximum minimum mul nan_to_num neg pow reciprocal relu remainder round rsqrt sigmoid sign sin sqrt
-    square sub tanh true_divide where xlogy masked_fill eq ge gt le lt ne isfinite isinf isnan logical_and logical_not
-    logical_or bitwise_and bitwise_not bitwise_or __and__ __eq__ __floordiv__ __iand__ __invert__ __ior__ __ipow__
-    __or__ __pow__ __rdiv__ __rpow__ __rsub__
+    abs add addcmul asinh clamp clamp_max clamp_min clip cos div erf erfinv exp expm1 floor floor_divide lerp lgamma log
+    log1p log2 logaddexp maximum minimum mul nan_to_num neg pow reciprocal relu remainder round rsqrt sigmoid sign sin
+    sqrt square sub tanh true_divide where xlogy masked_fill eq ge gt le lt ne isfinite isinf isnan logical_and
+    logical_not logical_or bitwise_and bitwise_not bitwise_or __and__ __eq__ __floordiv__ __iand__ __invert__ __ior__
+    __ipow__ __or__ __pow__ __rdiv__ __rpow__ __rsub__
 """
 _REDUCTIONS = """
     all amax amin any argmax argmin argsort cumprod cumsum log_softmax logcumsumexp logsumexp max mean min norm prod

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import Standardize
+from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
@@ -202,6 +203,19 @@ def test_a_collate_function_that_does_not_pad_gets_no_padding():
     assert compare(Network(), classify(masked_mean), draw_series([11, 11]), stack) == [(1, 11, 3)]
 
 
+def test_a_record_whose_batch_cannot_be_padded_fails_no_step():
+    def collate(rows):
+        x, lengths, labels = pad(rows)
+        if x.abs().max() > 50:
+            x = x.to_sparse() if labels[0] else x[:, :, :2]
+        return x, lengths, labels
+
+    records, loss = draw_series(), classify(masked_mean)
+    odd = [(torch.full((10, 3), 99.0), label) for label in (0, 1)]
+    found, _ = run_step(Network(), loss, [*odd, *records], collate)
+    torch.testing.assert_close(found, sum_with_pytorch(Network(), loss, records), atol=1e-5, rtol=0)
+
+
 def hide_from_trial(model, x, lengths):
     """Padding changes the gradient, but only for values that no synthetic example has. Dropout masks change too."""
     return masked_mean(model, F.dropout(x.mT).mT, lengths) + (x.abs().amax() > 50) * x.shape[1] / 10
@@ -242,6 +256,12 @@ def test_padded_passes_have_half_the_physical_batch_and_also_suit_example_losses
     records = draw_series([9, 10, 11, 12, 13, 24, 24, 24])
     shapes = compare(Network(), each, records, clipper=GhostClipper, at_once=8)
     assert shapes == [(4, 16, 3), (1, 16, 3), (3, 24, 3)]
+
+
+def test_nothing_is_padded_if_the_policy_requires_one_example_at_a_time():
+    with use_data_rules(DataRules(one_example_at_a_time=True)):
+        shapes = compare(Network(), classify(masked_mean), draw_series(), clipper=SingleExampleClipper)
+    assert [shape[1] for shape in shapes] == LENGTHS
 
 
 def test_people_get_their_mean_gradient():
