@@ -19,7 +19,7 @@ from ..model_state import local_values
 
 _SCALARS = (str, bytes, int, float, type(None), np.generic, torch.dtype, torch.device)
 _PLAIN = frozenset({bool, int, float, str, type(None)})
-_UNHASHED = frozenset({"_modules", "_parameters", "_buffers", "train"})
+_UNHASHED = frozenset({"_modules", "_parameters", "_buffers", "train", "_flat_weight_refs"})  # the last shows addresses
 _GMAC = AESGCM(AESGCM.generate_key(128))
 _MAX_UNSHORTENED_BYTES = 1024
 _BLOCK_BYTES = 1 << 30

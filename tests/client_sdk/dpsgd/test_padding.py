@@ -157,6 +157,15 @@ def test_the_trial_follows_the_servers_buffers_and_padding_rows():
         assert len(compare(model, classify(features), records, paddings=paddings)) == len(LENGTHS)
 
 
+def test_later_rounds_repeat_no_trial():
+    paddings, calls = {}, []
+    loss = classify(lambda m, x, n: calls.append(None) or masked_mean(m, x, n))
+    for model, num_trial_passes in ((Network(), 8), (Network(), 0)):
+        calls.clear()
+        run_step(model, loss, draw_series(), paddings=paddings)
+        assert len(calls) == 2 * 2 + num_trial_passes
+
+
 def test_a_length_from_the_dataset_is_imitated():
     def collate(rows):
         sequences, lengths, labels = zip(*rows, strict=True)
