@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from .network import Floats
+from .preprocessing import Numeric
 from .statistics import Statistics
 
 CLIP_PER_SKEWNESS, MAX_SKEW_FACTOR = 1.5, 4.0
@@ -17,12 +18,22 @@ RARE_VARIANCE = 0.055  # of a label; a rarer outcome has smaller gradients, and 
 PRIOR_VARIANCE, NETWORK_PRIOR_VARIANCE = 2.5, 5.0  # of the output, which all coefficients share
 MAX_WEIGHT_DECAY = 0.2
 HIDDEN_SCALE = 0.1
+LONG_ROW = 1.3  # relative to the root mean square of the rows' norms
 
 
 def choose_clip_factor(statistics: Statistics, *, is_network: bool) -> float:
     """Return the factor for the clip norm. Clipping does not move the mean of symmetric errors."""
     factor = min(max(1.0, CLIP_PER_SKEWNESS * abs(statistics.target_skewness)), MAX_SKEW_FACTOR)
     return factor * NETWORK_CLIP_FACTOR if is_network else factor
+
+
+def bound_logistic_gradient(statistics: Statistics) -> float:
+    """Return the norm of a long row. A larger clip norm only adds noise, and many categories make no row longer."""
+    variances = (
+        1.0 if isinstance(one, Numeric) else sum(share * (1 - share) for share in one.shares.values())
+        for one in statistics.preprocessing.features
+    )
+    return LONG_ROW * math.sqrt(1 + sum(variances))
 
 
 def choose_max_rate(statistics: Statistics) -> float:

@@ -21,6 +21,7 @@ MAGNITUDES = (*(-power for power in reversed(_POWERS)), *_POWERS)  # the first e
 SIGNIFICANT = 4.0  # deviations above which a single count is taken as real
 MAX_BINS = 96
 _WIDE_GAP = 16  # two bins of the first histogram
+_NARROW = 0.02  # a spread, relative to the mean
 _WINDOW = 1.25  # the ratio of the ends of a range in which ``find_modes`` counts values
 
 
@@ -149,6 +150,12 @@ def is_resolved(bins: Sequence[Bin]) -> bool:
     """Return whether the fullest bin is narrow compared with the spread. Years and pH values need more zoom."""
     fullest = max(bins, key=lambda one: one.count)
     return fullest.high - fullest.low <= 1.5 * compute_moments(bins)[1]
+
+
+def looks_constant(bins: Sequence[Bin]) -> bool:
+    """Return whether the last zoom still shows a single value. Its spread is then only the width of a bin."""
+    mean, spread = compute_moments(bins)
+    return not is_resolved(bins) and spread < _NARROW * abs(mean)
 
 
 def _make_bin(low: float, high: float, count: float, deviation: float) -> Bin:

@@ -38,19 +38,39 @@ SPARE_ROUNDS = 2  # a site that crashes while it trains is charged again, and mu
 
 
 def build_run(
-    plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str] = (), level: Level = CURRENT
+    plan: TabularPlan,
+    statistics: Statistics,
+    query_ids: Sequence[str] = (),
+    level: Level = CURRENT,
+    *,
+    as_released: bool = False,
 ) -> tuple[Plan, Model]:
     """Return the plan and the initial model. Sites add the queries with ``query_ids`` to the run's ε.
+
+    With ``as_released``, return those of release 0.6.0, by which a submission recognises its unfinished run.
 
     Raises:
         ConfigError: A setting is invalid, or the model is too large.
     """
-    values, model = _build_values(plan, statistics, query_ids, level)
+    if not as_released:
+        statistics = replace(statistics, preprocessing=_widen_constants(statistics))
+    values, model = _build_values(plan, statistics, query_ids, level, as_released=as_released)
     return validate(Plan, values, f"the plan {plan.name!r}"), model
 
 
+def _widen_constants(statistics: Statistics) -> Preprocessing:
+    """Give the columns that look constant a scale that suits a rare code, which would otherwise be a huge input."""
+    features = tuple(
+        one.model_copy(update={"scale": max(one.scale, min(1.0, abs(one.centre)))})
+        if isinstance(one, Numeric) and one.column in statistics.constants
+        else one
+        for one in statistics.preprocessing.features
+    )
+    return statistics.preprocessing.model_copy(update={"features": features})
+
+
 def _build_values(
-    plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str], level: Level
+    plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str], level: Level, *, as_released: bool = False
 ) -> tuple[dict[str, Any], Model]:
     preprocessing = statistics.preprocessing
     if preprocessing.num_inputs > MAX_WIDTH:
@@ -79,7 +99,9 @@ def _build_values(
     } | ({TOTAL_EPSILON: plan.privacy.target_epsilon} if plan.privacy else {})
     if digest := hash_dictionary(preprocessing.dictionary):
         parameters[DICTIONARY] = digest
-    training, optimizer, clip_norm = _choose_settings(plan, statistics, num_rows, is_debiased=is_debiased)
+    training, optimizer, clip_norm = _choose_settings(
+        plan, statistics, num_rows, is_debiased=is_debiased, as_released=as_released
+    )
     training |= plan.training.model_dump(exclude_none=True)
     values = {
         **plan.model_dump(include={"name", "rounds", "seed", "protection", "secure", "aggregator", "algorithm"}),
@@ -117,7 +139,7 @@ def draft_plan(plan: TabularPlan, num_sites: int, level: Level = CURRENT) -> dic
 
 
 def _choose_settings(
-    plan: TabularPlan, statistics: Statistics, num_rows: float, *, is_debiased: bool
+    plan: TabularPlan, statistics: Statistics, num_rows: float, *, is_debiased: bool, as_released: bool
 ) -> tuple[dict[str, Any], dict[str, Any], float]:
     """Return the default local training, server optimizer and clip norm.
 
@@ -153,6 +175,8 @@ def _choose_settings(
     rate = min(0.1, max(0.015, 0.0035 * math.sqrt(signal)))
     clip_norm = min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
     is_network = bool(plan.tabular.widths)
+    if not as_released and not is_network and len(plan.tabular.labels) == 2:
+        clip_norm = min(clip_norm, debiasing.bound_logistic_gradient(statistics))
     if is_debiased:
         clip_norm *= debiasing.choose_clip_factor(statistics, is_network=is_network)
         if is_network and plan.tabular.labels:

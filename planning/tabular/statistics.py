@@ -47,6 +47,7 @@ from .histograms import (
     find_magnitudes,
     find_modes,
     is_resolved,
+    looks_constant,
     refine_bins,
     split_bins,
 )
@@ -85,6 +86,7 @@ class Statistics:
         class_counts: The noisy, positive number of rows of each class.
         flow: The noisy numbers of people who are filtered out, lack a usable target, or are used.
         target_skewness: The estimated skewness of a numeric target.
+        constants: The numeric columns in which the noise hides all values but one.
     """
 
     preprocessing: Preprocessing
@@ -95,6 +97,7 @@ class Statistics:
     class_counts: tuple[float, ...] = ()
     flow: Flow | None = None
     target_skewness: float = 0.0
+    constants: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +224,10 @@ def gather_statistics(
     )
     skewness = compute_skewness(bins.get(tabular.target, ()))
     events = tuple(survey.events)
-    return Statistics(preprocessing, num_rows, len(sites), events, tuple(warnings), class_counts, flow, skewness)
+    constants = tuple(name for name, found in bins.items() if looks_constant(found))
+    return Statistics(
+        preprocessing, num_rows, len(sites), events, tuple(warnings), class_counts, flow, skewness, constants
+    )
 
 
 def describe_flow(statistics: Statistics, conventions: Conventions) -> str:

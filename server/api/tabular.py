@@ -132,7 +132,8 @@ async def find_tabular_level(stub: Stub, sites: list[str]) -> Level:
 
 def derive_plans(plan: TabularPlan, statistics: Statistics, query_ids: list[str]) -> list[Plan]:
     """Return every plan that an earlier submission may have stored. Parties may have upgraded since."""
-    built = [build_run(plan, statistics, query_ids, level)[0] for level in TABULAR_LEVELS]
+    variants = product(TABULAR_LEVELS, (False, True))
+    built = [build_run(plan, statistics, query_ids, level, as_released=old)[0] for level, old in variants]
     pairs = product(built, TABULAR_LEVELS)  # a committee candidate can lower the level of the rule alone
     return [resolve(one, statistics.num_sites, levels={SERVER: level}).plan for one, level in pairs]
 
