@@ -60,6 +60,25 @@ MUTATIONS = {
     "groups-ignore-colluders": Mutation(
         "_require_groups", "test_policy_assumes_worst_case_colluders_per_group", "policy.require_sum(group)", "pass"
     ),
+    "sites-risks-unchecked": Mutation(
+        "assess_counts", "test_a_site_with_wrong_risks_is_named", "len(pooled.risk_curves) == 1", "False"
+    ),
+    "verdict-hides-its-gaps": Mutation(
+        "describe_unchecked",
+        "test_without_counts_the_verdict_says_what_it_could_not_check",
+        "'skill' not in performance",
+        "False",
+    ),
+    "outage-not-awaited": Mutation("OutageWait.wait", "test_an_outage_leaves_each_record_counted_once"),
+    "corrupt-record-delays": Mutation(
+        "outage._is_gone", "test_a_corrupt_record_causes_no_delay", "return False", "continue"
+    ),
+    "copies-of-an-outage-cached": Mutation(
+        "CopyFinder.__call__",
+        "test_an_outage_leaves_each_record_counted_once",
+        "_probe(examples, check, rule) == probes",
+        "True",
+    ),
     "groups-fail-together": Mutation(
         "GroupServer.close",
         "test_a_dealer_whose_shares_do_not_open_costs_its_group_and_is_named",
