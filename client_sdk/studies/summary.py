@@ -139,7 +139,7 @@ def _describe_recipients(study: Study) -> str:
         holders = "The sites, the split worker, the researcher and the server's administrators"
     text = f"{holders} get the model, and could share it."
     if plan is not None and plan.protection == "committee":
-        return f"A committee of these partners combines the updates by a fixed rule. {text}"
+        return f"A committee of partners combines the updates by a fixed rule. {text}"
     return text
 
 

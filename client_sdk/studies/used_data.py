@@ -27,11 +27,11 @@ def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
         return [_describe_table(home, policy, study), columns]
     source = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
     if task := load(SiteConfig, home.config).tasks.get(study.task):  # its parameters may hold a password
-        source += f", as read by {Path(task.entry).name}"
+        source += f", read by {Path(task.entry).name}"
     if survey is None or survey.num_records is None:
         return [f"{source}. foedus has not counted its records.", columns]
     records = "{:,} training and {:,} test records".format(*survey.num_records)
-    lines = [f"{source}. At the last count: {records}{_format_people(survey.num_people)}.", columns]
+    lines = [f"{source}. Last count: {records}{_format_people(survey.num_people)}.", columns]
     plan = study.basis.terms.plan
     if plan is not None and any(not name.startswith("foedus.") for name in plan.training.parameters):
         lines.append("The plan's parameters may select other records.")
@@ -55,4 +55,4 @@ def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tupl
 
 
 def _format_people(count: int | None) -> str:
-    return " (patients are not counted)" if count is None else f" of {count:,} patients"
+    return " (patients not counted)" if count is None else f" of {count:,} patients"
