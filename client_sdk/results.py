@@ -45,6 +45,7 @@ from .storage.run_labels import LabelStore
 from .storage.state_store import StateStore
 from .studies.record import StudyRecord
 from .studies.terms import read_terms
+from .surveys import SurveyStore
 from .task_source import load_task
 from .tasks.personal.store import PersonalStore
 from .transport.rpc import translate_rpc_errors
@@ -122,6 +123,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
         history = histories.by_run.get(fetched.run)
     proposal = history.find_latest(fetched.run) if history else None
     plan = read_terms(proposal).plan if proposal else None
+    survey = SurveyStore(home).read(proposal.task, proposal.code_sha256) if proposal else None
     subject = f"copy of the {'best' if best else 'last'} model"
     privacy = _describe_privacy(home, fetched.run, plan)
     if personal:
@@ -139,6 +141,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
             "Model": [f"This card describes one site's {subject} of run {fetched.run}."],
             "Purpose": [proposal.purpose if proposal else ""],
             "Classes": [tabulate_classes(read_class_names(fetched.path))],
+            "Input columns": [tabulate_classes(survey.columns if survey else ())],
             **describe_tabular_model(fetched.path),
             "Evaluation": ["Sites do not receive the run's metrics or verdict. The operator's report has them."],
             "Privacy": privacy,

@@ -79,7 +79,7 @@ def compare_columns(histograms: Floats | Vector, scale_S: Sequence[float] | Vect
 
 
 def _is_flag(centres_F: Floats, scales_F: Floats) -> Mask:
-    return (scales_F == 1) & (centres_F >= 0) & (centres_F <= 1)
+    return np.asarray((scales_F == 1) & (centres_F >= 0) & (centres_F <= 1))
 
 
 def warn_of_mismatch(site: str, columns: Sequence[str], details: str = IN_LOG, *, is_accepted: bool = False) -> Notice:
