@@ -57,13 +57,16 @@ def build_candidates(
         return average(network, federated, initial, examples, held_out, weight)
 
     result = Candidates({FEDERATED: federated, **regress(examples)}, FEDERATED, [])
-    if FINE_TUNED in result.models:
+    if network is not None and FINE_TUNED in result.models:
         result.chosen = FINE_TUNED
         result.notes.append(
             "The fine-tuned model averages the federation's model with a regression on this site's records."
         )
         if len(held_out):
             result.notes.append("The held-out records set the federation's share, so they flatter it slightly.")
+        if network.offset_O.any():
+            offsets = ", ".join(f"{one:.3f}" for one in network.offset_O)
+            result.notes.append(f"The loss's class weights shift the logits. To get risks, first subtract {offsets}.")
     elif network is not None:
         result.notes.append("The network could not reproduce a regression on this site's records, so none was used.")
     if ALONE in result.models:

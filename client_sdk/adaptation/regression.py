@@ -139,7 +139,7 @@ class Regression:
                 outputs_NO = start_NO + moves_NOD @ (mean_D + deviation_D * point_D)
                 loss, errors_NO, _ = compute_likelihood(self._family, outputs_NO / noise, records.targets_NO / noise)
                 gradient_D = deviation_D * np.tensordot(errors_NO, moves_NOD) / noise
-                return self._weight * loss + point_D @ point_D / 2, self._weight * gradient_D + point_D
+                return self._weight * loss + float(point_D @ point_D) / 2, self._weight * gradient_D + point_D
 
             return np.asarray(mean_D + deviation_D * minimise(objective, 0 * mean_D, 50, 1e-6)[0])
 
@@ -177,7 +177,7 @@ class Regression:
             point_D = step_D * scaled_D
             loss, errors_NO, _ = compute_likelihood(family, predict(point_D), targets_NO)
             gradient_D = np.append(design_NP.T @ errors_NO, (errors_NO * slope_NO).sum())
-            return weight * loss + point_D @ point_D / 2, step_D * (weight * gradient_D + point_D)
+            return weight * loss + float(point_D @ point_D) / 2, step_D * (weight * gradient_D + point_D)
 
         point_D, loss = minimise(objective, 0 * step_D, 200, 1e-3)
         point_D = step_D * point_D

@@ -165,7 +165,7 @@ class TorchNetwork:
 
     def _observe(
         self, layers: list[nn.Module], function: Callable[[Any, Any], Any], batch: Any
-    ) -> tuple[dict[nn.Module, tuple[Tensor, Tensor]], Any]:
+    ) -> tuple[dict[nn.Module, tuple[Tensor, ...]], Any]:
         """Return the input and the output of each layer, in the order of their calls, and the function's result."""
         seen = {}
 

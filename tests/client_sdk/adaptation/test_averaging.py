@@ -125,7 +125,9 @@ def test_class_weights_keep_their_effect(width):
     biases = []
     for weight in (1.0, 5.0):
         arrays = {"weight": np.vstack([np.zeros(10), TRUTH[:, 0]])[-width:], "bias": [0, np.log(weight)][-width:]}
-        biases.append(adapt(make(weight), Model.of(make(weight).layout(), arrays)).model.arrays()["bias"])
+        result = adapt(make(weight), Model.of(make(weight).layout(), arrays))
+        biases.append(result.model.arrays()["bias"])
+    assert any(note.endswith(" 1.609.") for note in result.comparison.notes)
     assert (biases[1] - biases[0]).tolist() == pytest.approx([0, np.log(5)][-width:], abs=1e-3)
 
 
