@@ -84,7 +84,7 @@ def test_ignored_labels_are_not_counted_and_need_no_further_pass():
     table = sum(example.source[0].table for example in task.evaluate_examples(model))
     predicted = task.load_module(model)(INPUTS).argmax(1)
     assert (table == reference.confusion_matrix(LABELS, predicted, labels=range(3), sample_weight=LABELS)).all()
-    assert len(calls) == 2  # one example alone, to measure its memory, and then the others
+    assert len(calls) == 3  # one example is watched for logging, one measures the memory, and then the others
 
 
 def test_a_lack_of_memory_is_not_taken_for_a_lack_of_predictions():
