@@ -1090,7 +1090,7 @@ MUTATIONS = {
         "TaskDpSgd._rehearse", "test_a_review_does_not_show_the_first_record", "keep_typical(data)", "data"
     ),
     "head-from-first-record": Mutation(
-        "torch_layers.inspect_model", "test_the_head_is_that_of_a_typical_record", "keep_typical(data)", "data"
+        "torch_layers._measure", "test_the_head_is_that_of_a_typical_record", "keep_typical(data)", "data"
     ),
     "metrics-tried-on-first-record": Mutation(
         "typical.keep_typical", "test_metrics_are_tried_on_the_shapes_of_a_typical_record", "not indices", "True"
