@@ -365,6 +365,9 @@ MUTATIONS = {
         "deviation(event.noise_multiplier, 1.0, len(sum_S))",
         "deviation(event.noise_multiplier, 0.5, len(sum_S))",
     ),
+    "resumed-run-changes-its-recipe": Mutation(
+        "algorithm._read_recipe", "test_a_run_that_began_on_0_6_keeps_its_recipe", "np.array([4])", "np.array([5])"
+    ),
     "unclipped-statistics": Mutation(
         "statistics._clip", "test_no_record_has_statistics_longer_than_one", "np.maximum(1.0, norm)", "1.0"
     ),
