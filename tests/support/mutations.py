@@ -607,6 +607,24 @@ MUTATIONS = {
     "masks-by-position": Mutation(
         "ExampleRandomness._get_keys", "test_layers_take_one_pass", "self._seeds", "range(len(self._seeds))"
     ),
+    "padding-without-a-trial": Mutation(
+        "Padding._choose_pads",
+        "test_a_model_that_sees_padding_keeps_its_gradients",
+        "self._verdicts.get(outline)",
+        "True",
+    ),
+    "padding-trial-with-the-servers-weights": Mutation(
+        "Padding._randomize",
+        "test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights",
+        "trainable_parameters(self._model)",
+        "{}",
+    ),
+    "packed-sequence-keeps-its-padding": Mutation(
+        "RecurrentLayers.remove_padding",
+        "test_other_uses_of_a_packed_sequence_see_its_own_length",
+        "value[:length]",
+        "value",
+    ),
     "state-outlasts-its-pass": Mutation("ModelState.restore", "test_an_example_that_leaves_its_group_changes_no_other"),
     "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
     "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
