@@ -87,7 +87,7 @@ def _build(structure: Any, leaves: Iterator[Any]) -> Any:
 
 def _make_leaf(leaf: Leaf, place: int, draw: Callable[[int, tuple[int, ...], bool], Any]) -> Any:
     if leaf.kind in (str, type(None)):
-        return leaf.kind()
+        return "" if leaf.kind is str else None
     values = np.array(leaf.length) if leaf.length else draw(place, leaf.shape, "float" in str(leaf.dtype))
     if leaf.kind is Tensor:
         return torch.tensor(values).to(leaf.dtype)

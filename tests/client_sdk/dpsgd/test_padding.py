@@ -2,13 +2,15 @@
 
 import logging
 import math
+from functools import partial
 from itertools import count
 
 import numpy as np
 import pytest
 import torch
-from foedus import Standardize
+from foedus import Standardize, TorchTask
 from foedus.client_sdk.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
@@ -16,7 +18,7 @@ from foedus.client_sdk.people.identifiers import group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.client_sdk.training.workers import WorkerOptions
-from foedus.plan import ExamplePrivacy
+from foedus.plan import ExamplePrivacy, Plan
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence, pad_sequence
@@ -305,3 +307,15 @@ def test_what_runs_per_example_is_named_once_with_its_cost(features, lengths, re
             DpSgd(model, data, loss, None, terms, VmapClipper(model)).differentiate(step, np.arange(40))
     reasons = [record.fields["reason"] for record in caplog.records if record.msg == "dp_sgd_slow_passes"]
     assert [reason in found for found in reasons] == [True] * bool(reason)
+
+
+def test_task_check_names_slow_passes():
+    loss = classify(SEE_PADDING["mean without a mask"])
+    loss.__qualname__ = f"slow-{next(NAMES)}"
+    records = draw_series(range(9, 109))
+    model = partial(nn.ModuleDict, {"head": nn.Linear(3, 2)})
+    task = TorchTask(name="t", model=model, loss=loss, collate=pad, train_data=lambda: records)
+    privacy = ExamplePrivacy(noise_multiplier=1.0)
+    plan = Plan(name="p", task="t", rounds=2, training={"steps": 1, "batch_size": 80}, privacy=privacy)
+    report = check_task(task, plan, task.initial(0), num_sites=3, seconds=0.1)
+    assert sum("the examples differ in shape" in finding.detail for finding in report.findings) == 1
