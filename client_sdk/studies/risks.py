@@ -12,12 +12,12 @@ from .outgoing import When
 from .overview import Study
 from .server_seat import SERVER_SEAT
 
-CONSENT = "Needs your consent: "
+CONSENT = "You must accept this risk: "
 NO_PRIVACY = "The training has no differential privacy, so the model can reveal our records."
 GRAVE = (CONSENT, NO_PRIVACY)  # a page highlights the risks that start with these
 _FITTING = (
-    "ε does not hold if the study's code prepares our records with their own statistics, such as their averages. "
-    "foedus cannot rule that out."
+    "ε does not hold if the study's code computes something from all our records before training, such as "
+    "averages for scaling. foedus cannot rule that out."
 )
 _UNITS = {
     "example": "ε protects single records. A patient with several records is protected less.",
@@ -28,7 +28,8 @@ _UNITS = {
 def list_risks(study: Study) -> list[str]:
     """Return the risks that apply to a study."""
     consents = sorted(study.exposures, key=lambda name: name != NO_DP)
-    risks = [CONSENT + study.exposures[name] for name in consents]
+    # The details and the JSON keep the technical term.
+    risks = [CONSENT + study.exposures[name].replace("The rule's result", "The merged update") for name in consents]
     risks += _list_exact_results(study)
     risks += (f"It can reveal: {finding}" for finding in study.findings)
     risks.append(study.new_sites)
@@ -39,11 +40,11 @@ def list_risks(study: Study) -> list[str]:
         risks.append(f"The server has asked for {study.deviation}, which the plan does not state.")
     if not study.is_verified:
         risks.append("The server may have made up who asks, and why.")
-    risks += _list_readers(study)
     if study.basis.epsilon != math.inf:
-        risks.append(_UNITS.get(study.privacy_unit or "", ""))
         if study.assumption and not study.suspect_lines:
             risks.append(_FITTING)
+        risks.append(_UNITS.get(study.privacy_unit or "", ""))
+    risks += _list_readers(study)
     return [risk for risk in (*risks, *study.cautions) if risk]
 
 
@@ -58,7 +59,7 @@ def _list_exact_results(study: Study) -> Iterator[str]:
     if When.EXACT_QUERY in properties:
         yield "The results are exact, so they can reveal single records."
     if When.EXACT_METRICS in properties:
-        yield "The test scores are exact, so they can reveal the records that are held out for testing."
+        yield "The accuracy figures are exact, so they can reveal the records that are used for evaluation."
 
 
 def _list_readers(study: Study) -> Iterator[str]:
@@ -73,7 +74,7 @@ def _list_readers(study: Study) -> Iterator[str]:
         yield study.server_seat
     if not study.exposures.keys() - {SERVER_SEAT}:  # any other exposure already names the readers
         has_own_noise = plan.example_privacy is not None and not plan.shares_noise and plan.split is None
-        yield _describe_readers(plan) + " The privacy noise would still protect our records." * has_own_noise
+        yield _describe_readers(plan) + " This would not raise ε." * has_own_noise
 
 
 def _describe_readers(plan: Plan) -> str:
@@ -86,5 +87,8 @@ def _describe_readers(plan: Plan) -> str:
     if plan.buffer is not None:
         return "A malicious server alone can read our update, because the run is asynchronous."
     if plan.protection == "committee":
-        return "Any two committee members together can read our update, and the combined result can show it."
+        return (
+            "Any two committee members together can read our update, and the server may be one of them. "
+            "The merged update can also show it."
+        )
     return "The server can read our update if other sites help it, or estimate it by comparing sums."

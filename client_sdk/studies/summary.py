@@ -6,8 +6,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from ...core.configuration import load
 from ...planning.epsilon_meaning import FALSE_POSITIVE_RATE, bound_detection
 from ...privacy.submitters.members import MemberRoster, Role
+from ..config import SiteConfig
 from ..home import SiteHome
 from ..policy import Policy
 from .members import read_members
@@ -37,7 +39,8 @@ class Answer:
 
 def summarise_study(home: SiteHome, policy: Policy, study: Study) -> list[Answer]:
     """Answer the questions on which a decision rests, from the plan and the site's own files."""
-    parties = [*_describe_sites(study, read_members(home, study.id)), _describe_recipients(study)]
+    server = load(SiteConfig, home.config).server
+    parties = [*_describe_sites(study, read_members(home, study.id), server), _describe_recipients(study)]
     return [
         Answer("Who asks, and for what?", _describe_request(study)),
         Answer("Which data is used?", describe_data(home, policy, study)),
@@ -54,7 +57,7 @@ def _describe_request(study: Study) -> list[str]:
     if study.is_verified:
         who = f"Signature verified: the researcher “{study.submitter}”"
     lines = [f"{who} wants to {_describe_goal(study)}."]
-    lines.append(f"Purpose: “{study.purpose}”." if study.purpose else "No purpose is stated.")
+    lines.append(f"Their stated purpose: “{study.purpose}”." if study.purpose else "No purpose is stated.")
     if study.approval_reference:
         lines.append(f"Approval reference, not checked: “{study.approval_reference}”.")
     if study.changed_by:
@@ -81,46 +84,54 @@ def _describe_outgoing(study: Study) -> list[str]:
     if When.SPLIT in found:
         is_noisy["our layers of the model, and activations and possibly labels of each record"] = False
     if found & {When.NOISY_QUERY, When.EXACT_QUERY}:
-        is_noisy["counts and totals (hidden in a sum over sites)"] = (
+        is_noisy["counts and totals (added to those of other sites)"] = (
             When.NOISY_QUERY in found and basis.epsilon != math.inf
         )
     if When.SCALED in found:
         is_noisy["column histograms"] = When.DP_SGD in found  # without it, their slight noise protects nobody
     if found & {When.NOISY_METRICS, When.EXACT_METRICS}:
-        is_noisy["test scores"] = When.NOISY_METRICS in found
+        is_noisy["accuracy figures"] = When.NOISY_METRICS in found
     if found >= {When.SIZE_SENT, When.NO_DP_SGD}:
-        is_noisy["training scores"] = False
+        is_noisy["figures on the progress of training"] = False
     if When.EXACT_METRICS in found:
-        is_noisy["our number of test records"] = False
+        is_noisy["our number of evaluation records"] = False
     if When.SIZE_SENT in found:
         is_noisy["our record count"] = False
     elif When.WEIGHTED in found:
-        is_noisy["our record count (within a sum)"] = False
+        is_noisy["our record count (added to other sites' counts)"] = False
     elif When.ACCOUNTED in found or When.SIZE_KEPT in found:
         is_noisy["our approximate record count"] = False
     is_noisy["status reports"] = False
     lines = [
         f"{label}: {', '.join(texts)}."
-        for label, wanted in (("With privacy noise", True), ("Without privacy noise", False))
+        for label, wanted in (
+            ("With differential privacy (added noise)", True),
+            ("Without differential privacy", False),
+        )
         if (texts := [text for text, value in is_noisy.items() if value == wanted])
     ]
     if When.SPLIT in found:
         return lines
     is_exact = study.noisy_epsilon == math.inf or When.EXACT_METRICS in found
-    return [*lines, f"Never: the records themselves{', but the results can reveal them' if is_exact else ''}."]
+    return [
+        *lines,
+        "These results can reveal our records, which are not sent themselves."
+        if is_exact
+        else "Never: the records themselves.",
+    ]
 
 
-def _describe_sites(study: Study, members: MemberRoster | None) -> list[str]:
+def _describe_sites(study: Study, members: MemberRoster | None, server: str) -> list[str]:
     plan, query = study.basis.terms.plan, study.basis.terms.query
     named = plan.cohort.sites if plan else (query.sites or ()) if query else ()
-    count = f"The server says {study.num_sites} take part." if study.num_sites else ""
+    count = f"The server at {server} says {study.num_sites} take part." if study.num_sites else ""
     if named:
         source = "The signed plan" if study.is_verified else "The unverified plan"
         return [f"{source} names {_join_names(named)}.", count]
     if members is None:
         return ["This site has no signed list of the sites' names.", count]
     names = [name if role is Role.SITE else f"{name} (no data)" for name, role in members.roles.items()]
-    lines = [f"Signed list of sites: {_join_names(names)}."]
+    lines = [f"Sites on the list that the federation's operator has signed: {_join_names(names)}."]
     if plan is not None and plan.cohort.exclude:
         lines.append(f"The plan excludes {_join_names(plan.cohort.exclude)}.")
     return [*lines, count]
@@ -139,7 +150,7 @@ def _describe_recipients(study: Study) -> str:
         holders = "The sites, the split worker, the researcher and the server's administrators"
     text = f"{holders} get the model, and could share it."
     if plan is not None and plan.protection == "committee":
-        return f"A committee of partners combines the updates by a fixed rule. {text}"
+        return f"A few of the partners, called the committee, merge all updates into one. {text}"
     return text
 
 
@@ -147,9 +158,7 @@ def _describe_cost(study: Study) -> list[str]:
     epsilon, terms = study.basis.epsilon, study.basis.terms
     if not study.request:
         epsilon = study.spent_epsilon or None
-    # The first sentence has the figure, and the rest is advice.
-    left = study.remainder if study.remainder.startswith("Before") else study.remainder.partition(". ")[0]
-    left = left and f"{left.rstrip('.')}."
+    left = study.remainder.partition(" To leave room")[0]  # that advice has another ε, and stays in the details
     if left and study.max_epsilon is None:
         left = "This site has set no privacy budget for these records."
     if epsilon is None:
@@ -167,8 +176,10 @@ def _describe_cost(study: Study) -> list[str]:
     if percentage == 100:
         meaning = "at this level, foedus cannot rule out that an attacker recognises every record that was used"
     lines = [f"Privacy loss ε = {epsilon:.3g} (lower is safer): {meaning}."]
+    if percentage < 100 and percentage == math.ceil(100 * bound_detection(epsilon, study.delta, None)):
+        lines.append("That percentage holds for any kind of noise, so the true one may be much lower.")
     if When.EXACT_METRICS in study.basis.properties:
-        lines.append("This does not cover the exact test scores.")
+        lines.append("This does not cover the exact accuracy figures.")
     return [*lines, left]
 
 

@@ -22,7 +22,9 @@ def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
     names = study.columns or (survey.columns if survey else ())
     columns = f"Columns: {', '.join(names) or 'not declared'}."
     if names and not study.columns:  # a layer declares only the columns that pass through it
-        columns = f"Declared input columns: {', '.join(names)}. The task also reads its labels, and may read more."
+        columns = (
+            f"Declared input columns: {', '.join(names)}. The task also reads its labels, and may read other columns."
+        )
     if study.columns and study.task in ("", TASK_NAME) and policy.uses_table(study.columns):
         return [_describe_table(home, policy, study), columns]
     source = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
@@ -30,7 +32,7 @@ def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
         source += f", read by {Path(task.entry).name}"
     if survey is None or survey.num_records is None:
         return [f"{source}. foedus has not counted its records.", columns]
-    records = "{:,} training and {:,} test records".format(*survey.num_records)
+    records = "{:,} records for training and {:,} for evaluation".format(*survey.num_records)
     lines = [f"{source}. Last count: {records}{_format_people(survey.num_people)}.", columns]
     plan = study.basis.terms.plan
     if plan is not None and any(not name.startswith("foedus.") for name in plan.training.parameters):
@@ -55,4 +57,4 @@ def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tupl
 
 
 def _format_people(count: int | None) -> str:
-    return " (patients not counted)" if count is None else f" of {count:,} patients"
+    return " (patients not counted)" if count is None else f", of {count:,} patients"

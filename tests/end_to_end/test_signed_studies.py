@@ -444,8 +444,12 @@ async def test_only_current_signed_names_are_shown_and_they_change_no_digest(tmp
             return snapshot.summaries[run][3].lines[:2], snapshot.studies[0].to_json()
 
         lines, study = show(b"")
-        assert lines == ["This site has no signed list of the sites' names.", "The server says 4 take part."]
+        assert lines == [
+            "This site has no signed list of the sites' names.",
+            "The server at 127.0.0.1:1 says 4 take part.",
+        ]
         for members in (b"junk", old.to_bytes(), replace(new, members=new.members[1:]).to_bytes()):
             assert show(members) == (lines, study)
+        signed = "Sites on the list that the federation's operator has signed"
         for members in (new, old):
-            assert show(members.to_bytes()) == (["Signed list of sites: a, b, h (no data).", lines[1]], study)
+            assert show(members.to_bytes()) == ([f"{signed}: a, b, h (no data).", lines[1]], study)

@@ -115,7 +115,7 @@ def test_consent_is_explicit_and_covers_one_study(site, mode):
 
     lines = CliRunner().invoke(root, command, input="y\n").output.splitlines()
     worst = lines[lines.index("What could go wrong?") + 1]
-    assert worst.startswith("  - Needs your consent:")
+    assert worst.startswith("  - You must accept this risk:")
     assert "can read this site's noisy" in worst
     assert allows(site, assign(mode, "r1"))
     assert not allows(site, assign(mode, "r2"))

@@ -44,48 +44,84 @@ STUDIES = {
         SECURE,
         {},
         {},
-        ["verified: the researcher “ada”", "With privacy noise: updates", "hidden", "Never", "ε = 2 ", "still protect"],
-        ["test scores", "committee", "made up", "consent", "no differential privacy"],
+        [
+            "verified: the researcher “ada”",
+            "With differential privacy (added noise): updates",
+            "hidden",
+            "Never",
+            "ε = 2 ",
+            "cost less than the sum",
+            "ε does not hold",
+            "would not raise ε",
+        ],
+        ["accuracy figures", "committee", "made up", "must accept", "no differential privacy"],
     ),
     "committee": (
         SECURE,
         ROBUST | {"evaluation": {"every": 5}},
         {"server_seat": "initial"},
-        ["changes), test scores.", "The server is on the committee", "Any two committee members"],
+        ["changes), accuracy figures.", "The server is on the committee", "Any two committee members"],
         ["exact"],
     ),
-    "added seat": (SECURE, ROBUST, {"server_seat": "added"}, ["consent: The server is on the committee"], []),
+    "added seat": (SECURE, ROBUST, {"server_seat": "added"}, ["accept this risk: The server is on the committee"], []),
     "exact": (
         OPEN,
         EXACT,
         {},
-        ["Without privacy noise: updates", "can reveal them", "No limit", "reveal our records", "reads our update"],
-        ["With privacy noise", "ε protects", "ε does not hold", "hidden", "approximate"],
+        [
+            "Without differential privacy: updates",
+            "These results can reveal",
+            "No limit",
+            "reveal our records",
+            "reads our update",
+        ],
+        ["With differential privacy (added noise)", "ε protects", "ε does not hold", "hidden", "approximate"],
     ),
     "exact metrics": (
         OPEN,
         {"evaluation": {"every": 1}},
         {},
-        ["Without privacy noise: test scores", "ε = 2 ", "does not cover the exact test scores", "are exact"],
+        [
+            "Without differential privacy: accuracy figures",
+            "ε = 2 ",
+            "does not cover the exact accuracy figures",
+            "are exact",
+        ],
         ["training has no"],
     ),
     "consent": (
         STRICT,
         ROBUST | {"privacy": None, "aggregator": {"name": "krum", "f": 1}},
         {},
-        ["Without privacy noise: updates", "wrong? Needs your consent: This study has no differential", "discards"],
-        ["still protect"],
+        [
+            "Without differential privacy: updates",
+            "wrong? You must accept this risk: This study has no differential",
+            "discards",
+        ],
+        ["would not raise ε"],
     ),
-    "gossip": (SECURE, GOSSIP, {}, ["to other sites", "but not the server", "consent: Any one peer"], ["hidden"]),
-    "asynchronous": (SECURE, ASYNCHRONOUS, {}, ["consent: A malicious server alone"], []),
-    "allowed asynchronous": (OPEN, ASYNCHRONOUS, {}, ["A malicious server alone"], ["consent"]),
-    "shared noise": (OPEN, SHARED, {}, ["only if other sites add their share", "read our update"], ["still protect"]),
+    "gossip": (
+        SECURE,
+        GOSSIP,
+        {},
+        ["to other sites", "but not the server", "accept this risk: Any one peer"],
+        ["hidden"],
+    ),
+    "asynchronous": (SECURE, ASYNCHRONOUS, {}, ["accept this risk: A malicious server alone"], []),
+    "allowed asynchronous": (OPEN, ASYNCHRONOUS, {}, ["A malicious server alone"], ["must accept"]),
+    "shared noise": (
+        OPEN,
+        SHARED,
+        {},
+        ["only if other sites add their share", "read our update"],
+        ["would not raise ε"],
+    ),
     "split": (
         OPEN,
         EXACT | {"split": {"cut": "4"}},
         {},
         ["activations", "split worker", "reveal its inputs"],
-        ["Never", "With privacy noise"],
+        ["Never", "With differential privacy (added noise)"],
     ),
     "unverified": (
         SECURE,
@@ -101,7 +137,7 @@ STUDIES = {
         ["ε = 200", "cannot rule out", "The study asks for more."],
         ["at most"],
     ),
-    "no plan": (SECURE, {}, {"request_json": ""}, ["Unknown", "cannot say"], ["Never", "privacy noise"]),
+    "no plan": (SECURE, {}, {"request_json": ""}, ["Unknown", "cannot say"], ["Never", "differential privacy"]),
 }
 
 
@@ -141,7 +177,11 @@ async def test_no_fact_is_lost_and_no_exposure_needs_a_click(tmp_path, name):
     for label, text in list_facts(study):
         assert text in shown
         assert label == "asked by" or text in to_text(page)
-    urgent = [*study.exposures.values(), *study.conflicts, *study.cautions]
+    urgent = [
+        *(text.replace("The rule's result", "The merged update") for text in study.exposures.values()),
+        *study.conflicts,
+        *study.cautions,
+    ]
     for text in (*urgent, study.server_seat, study.fallback, study.objection, study.deviation):
         assert text in to_text(page.partition('id="decision"')[0])
         assert text in shown.partition("\nDecision\n")[0]
@@ -152,9 +192,14 @@ async def test_no_fact_is_lost_and_no_exposure_needs_a_click(tmp_path, name):
 def test_the_noise_labels_agree_with_the_declared_fields(tmp_path, name):
     snapshot = read_snapshot(propose(tmp_path, *STUDIES[name][:3]).home)
     (study,), lines = snapshot.studies, snapshot.summaries["r"][2].lines
-    words = {"training": "updates", "evaluation": "test scores", "split": "activations", "query": "counts and totals"}
+    words = {
+        "training": "updates",
+        "evaluation": "accuracy figures",
+        "split": "activations",
+        "query": "counts and totals",
+    }
     declared = {(words[one.detail], one.status) for one in select_items(study.basis.properties) if one.detail in words}
-    labels = {"With privacy noise": Status.CHARGED, "Without privacy noise": Status.EXACT}
+    labels = {"With differential privacy (added noise)": Status.CHARGED, "Without differential privacy": Status.EXACT}
     stated = {(word, labels[line.partition(":")[0]]) for line in lines for word in words.values() if word in line}
     assert stated == declared
 
@@ -168,7 +213,7 @@ def test_the_cost_follows_the_approved_limit(tmp_path):
     assert percentage <= int(stated[1]) <= percentage + 1.1
 
 
-@pytest.mark.parametrize(("person", "people"), [(None, " (patients not counted)"), (2, " of 11 patients")])
+@pytest.mark.parametrize(("person", "people"), [(None, " (patients not counted)"), (2, ", of 11 patients")])
 def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     def load(ids):
         return TensorDataset(torch.randn(len(ids), 3), torch.zeros(len(ids), 1), torch.tensor(ids))
@@ -184,7 +229,9 @@ def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     site = propose(tmp_path, SECURE, {}, {})
     assert "has not counted" in summarise(site)
     SurveyStore(site.home).save("heart", "ab" * 32, survey_task(task))
-    assert f"30 training and 3 test records{people}. Declared input columns: age, bmi, sex." in summarise(site)
+    assert f"30 records for training and 3 for evaluation{people}. Declared input columns: age, bmi, sex." in summarise(
+        site
+    )
     site.propose("p", {"training": {"steps": 5, "parameters": {"ward": "a"}}})
     assert "may select other records" in summarise(site, "p")
 
@@ -202,7 +249,7 @@ def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tab
     assert "cannot be counted" in summarise(site)
     (tmp_path / "t.csv").write_text("id,age,ill\n1,50,0\n1,51,0\n2,60,1\n")
     text = summarise(site)
-    assert f"t.csv, which now has 3 records of 2 patients. Columns: {'ill, ' * is_tabular}age." in text
+    assert f"t.csv, which now has 3 records, of 2 patients. Columns: {'ill, ' * is_tabular}age." in text
     assert ("predicts ill" if is_tabular else "all its users get the results") in text
     assert ("model can reveal our records" if is_tabular else "can reveal single records") in text
-    assert "With privacy noise" not in text
+    assert "With differential privacy (added noise)" not in text
