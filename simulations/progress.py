@@ -34,9 +34,9 @@ def show_round(number: int, num_rounds: int) -> None:
 
 
 def _draw(*parts: str) -> None:
-    stream = sys.stderr
+    stream = sys.__stderr__
     with suppress(OSError, ValueError):  # a closed terminal must not end the simulation
         # A replaced stream may belong to another display.
-        if stream and stream is sys.__stderr__ and stream.isatty() and environ.get("TERM") != "dumb":
+        if stream is sys.stderr and stream and stream.isatty() and environ.get("TERM") != "dumb":
             line = ", ".join(parts)[: shutil.get_terminal_size().columns - 1]
             print(f"\r\x1b[K{line}\r", end="", file=stream, flush=True)
