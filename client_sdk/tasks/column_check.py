@@ -110,7 +110,7 @@ def _find_padding(series: Sequence[Floats]) -> float:
     is_zero_R = ~rows_RF.any(axis=1)
     if len(rows_RF) <= len(series) or is_zero_R.mean() < LEAST_PADDING:
         return 0.0
-    num_inside = sum(np.count_nonzero(np.trim_zeros(one_RF.any(axis=1)) == 0) for one_RF in series)
+    num_inside = sum(np.trim_zeros(np.count_nonzero(one_RF, axis=1)).tolist().count(0) for one_RF in series)
     is_at_ends = num_inside < 0.2 * is_zero_R.sum()
     has_measurement = rows_RF.shape[1] > 1 and rows_RF[~is_zero_R].all(axis=0).any()  # a channel without other zeros
     return float(is_zero_R.mean()) if is_at_ends or has_measurement else 0.0

@@ -35,7 +35,7 @@ class Standardize(nn.Module):
     def __init__(self, num_features: int | Sequence[str], dim: int = -1, *, padding_value: float | None = None) -> None:
         super().__init__()
         self.names: tuple[str, ...] = ()
-        if isinstance(num_features, Iterable) and getattr(num_features, "ndim", 1):
+        if isinstance(num_features, Iterable) and getattr(num_features, "ndim", None) != 0:
             self.names = _validate_names(num_features)
         self.num_features: int = len(self.names) or operator.index(cast(int, num_features))
         if self.num_features < 1:
@@ -45,7 +45,8 @@ class Standardize(nn.Module):
         self.register_buffer(SCALE_NAME, torch.zeros(self.num_features, 2))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__({"names": (), "padding_value": None} | state)  # pickles of 0.6.0 lack them
+        missing = {"names": (), "padding_value": None}  # from pickles of 0.6.0
+        super().__setstate__(missing | state)  # type: ignore[no-untyped-call]
 
     @property
     def center(self) -> Tensor:
@@ -71,7 +72,7 @@ class Standardize(nn.Module):
 
     def forward(self, input: Tensor) -> Tensor:
         """Return the standardised values, in the layer's dtype."""
-        if not torch.jit.is_scripting():
+        if not torch.jit.is_scripting():  # type: ignore[attr-defined]
             _require_columns(self, input)
             _require_precision(self)
         elif input.size(self.dim) != self.num_features:
