@@ -113,7 +113,8 @@ class Feed:
     def _retry_alone(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
         if part.size == 1:
             if part.seeds:  # an example leaves vmap only if it fails there alone, so no other example has a say
-                yield replace(part, seeds=())
+                # In a merged stack, it may carry another example's strings, which only vmap hides.
+                yield from (replace(single, seeds=()) for single in self._load_groups(step, [part.members]))
             else:
                 self._failures.add(part, error)
             return

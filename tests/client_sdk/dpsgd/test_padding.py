@@ -242,6 +242,20 @@ def test_no_record_or_path_changes_the_padding_of_another(clipper):
     torch.testing.assert_close(together, alone, atol=1e-5, rtol=0)
 
 
+def test_a_record_that_leaves_vmap_reads_its_own_string():
+    def collate(rows):
+        return *pad([row[:2] for row in rows]), [row[2] for row in rows]
+
+    def loss(model, batch):
+        x, lengths, labels, units = batch
+        if x.abs().max() > 50 and units[0] == "umol/L":
+            x = x / 88
+        return F.cross_entropy(model.head(masked_mean(model, x, lengths)), labels)
+
+    records = [(*record, "mg/dL") for record in draw_series([10] * 4)]
+    compare(Network(), loss, [*records, (torch.full((10, 3), 99.0), 1, "umol/L")], collate, at_once=8)
+
+
 def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
     def trace(records, scale):
         seen, model = [], Network()
