@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -47,7 +48,8 @@ def read_outline(example: Any) -> Outline | None:
     found: list[tuple[Leaf, Any]] = []
     try:
         structure = _read(example, found)
-    except (TypeError, RuntimeError):  # a nested tensor has no shape
+        ForkingPickler.dumps(structure)  # a worker that cannot send its result, as for a local class, never answers
+    except Exception:  # noqa: BLE001  (a nested tensor has no shape, and a task's own containers may raise anything)
         return None
     sizes = {size for leaf, _ in found for size in leaf.shape}
     leaves = (leaf._replace(length=int(value)) if _is_length(leaf, value, sizes) else leaf for leaf, value in found)

@@ -2,6 +2,7 @@
 
 import logging
 import math
+from collections import namedtuple
 from functools import partial
 from itertools import count
 
@@ -86,7 +87,7 @@ def run_step(model, loss, records, collate=pad, clipper=VmapClipper, *, workers=
         return loss(model, batch, **keywords)
 
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 100, 1.0)
-    data = Batches(records, units, collate, CPU, workers=WorkerOptions(num_workers=workers))
+    data = Batches(records, units, collate, CPU, workers=WorkerOptions(workers, timeout=60 if workers else 0))
     each = observed if clipper is GhostClipper else None
     method = DpSgd(model, data, observed, each, terms, clipper(model), **options)
     before = [one.clone() for one in model.state_dict().values()]
@@ -301,6 +302,13 @@ def test_people_get_their_mean_gradient():
 @pytest.mark.filterwarnings("ignore:This DataLoader")
 def test_pieces_from_several_workers_share_a_pass():
     assert compare(Network(), classify(masked_mean), draw_series(), workers=3) == [(1, 16, 3), (1, 24, 3)]
+
+
+@pytest.mark.middle
+@pytest.mark.filterwarnings("ignore:This DataLoader")
+def test_workers_load_examples_whose_class_cannot_be_pickled():
+    row = namedtuple("Row", "x y")  # as in DataFrame.itertuples
+    compare(Network(), classify(masked_mean), [row(*record) for record in draw_series()], workers=1)
 
 
 @pytest.mark.parametrize(
