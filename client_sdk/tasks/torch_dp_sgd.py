@@ -95,10 +95,11 @@ class TaskDpSgd:
         return borrow_module(self.task._cached.encoder_outputs, received, self.task.load_module)
 
     def begin_run(self, run: str) -> None:
-        """Forget the last run's module and clipping path, since the task may read settings that have changed."""
+        """Forget the last run's module, clipping path and padding, since the task may read changed settings."""
         self.task._cached.run = run
         self.task._cached.encoder_outputs.pop(MODULE_KEY)
         self.task.private_losses.verdicts.clear()
+        self.task.private_losses.paddings.clear()
 
     def require_rehearsal(self, job: TrainingJob, data: Batches | None = None) -> None:
         """Take a step on synthetic values if one is due, and raise its error."""

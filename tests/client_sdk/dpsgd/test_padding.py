@@ -17,6 +17,7 @@ from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
 from foedus.client_sdk.people.identifiers import group_by_person
 from foedus.client_sdk.task import DpSgdParameters
+from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.client_sdk.training.workers import WorkerOptions
 from foedus.plan import ExamplePrivacy, Plan
@@ -167,6 +168,16 @@ def test_later_rounds_repeat_no_trial():
         calls.clear()
         run_step(model, loss, draw_series(), paddings=paddings)
         assert len(calls) == 2 * 2 + num_trial_passes
+
+
+def test_a_new_run_repeats_the_trial():
+    poolings = [masked_mean]
+    loss = classify(lambda *inputs: poolings[-1](*inputs))
+    task = TorchTask(name="t", model=Network, loss=loss, train_data=list)
+    assert len(compare(Network(), loss, draw_series(), paddings=task.private_losses.paddings)) == 2
+    poolings.append(SEE_PADDING["mean without a mask"])
+    TaskDpSgd(task).begin_run("second")
+    assert len(compare(Network(), loss, draw_series(), paddings=task.private_losses.paddings)) == len(LENGTHS)
 
 
 def test_a_length_from_the_dataset_is_imitated():
