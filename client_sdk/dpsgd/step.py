@@ -283,6 +283,9 @@ class DpSgd:
         """Return the padding, if any. Records have a say in the clipper and the cache, so neither may decide this."""
         if self._is_alone or is_stacking(self.data.collate):
             return None
+        # example_losses sees all rows of a batch, and promises independence only for rows of one shape.
+        if self.losses is not None:
+            return None
         if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED or can_cache(self.module):
             return None
         if sum(parameter.numel() for parameter in self.module.parameters()) > _MOST_PADDED:

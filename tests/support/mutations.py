@@ -607,6 +607,12 @@ MUTATIONS = {
     "masks-by-position": Mutation(
         "ExampleRandomness._get_keys", "test_layers_take_one_pass", "self._seeds", "range(len(self._seeds))"
     ),
+    "padded-rows-share-a-batch": Mutation(
+        "DpSgd._open_padding",
+        "test_example_losses_never_get_rows_of_different_lengths",
+        "self.losses is not None",
+        "False",
+    ),
     "padding-without-a-trial": Mutation(
         "Padding._choose_pads",
         "test_a_model_that_sees_padding_keeps_its_gradients",

@@ -286,13 +286,19 @@ def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
     torch.testing.assert_close(first, second, atol=0, rtol=0)
 
 
-def test_padded_passes_have_half_the_physical_batch_and_also_suit_example_losses():
-    def each(model, batch):
-        return F.cross_entropy(model.head(masked_mean(model, *batch[:2])), batch[2], reduction="none")
+def test_padded_passes_have_half_the_physical_batch():
+    shapes = compare(Network(), classify(masked_mean), draw_series([9, 10, 11, 12, 13, 24, 24, 24]), at_once=8)
+    assert shapes == [(1, 16, 3), (1, 16, 3), (1, 24, 3)]
 
-    records = draw_series([9, 10, 11, 12, 13, 24, 24, 24])
-    shapes = compare(Network(), each, records, clipper=GhostClipper, at_once=8)
-    assert shapes == [(4, 16, 3), (1, 16, 3), (3, 24, 3)]
+
+def test_example_losses_never_get_rows_of_different_lengths():
+    def each(model, batch):
+        x, lengths, labels = batch
+        features = masked_mean(model, x, lengths) * (lengths / lengths.max())[:, None]
+        return F.cross_entropy(model.head(features), labels, reduction="none")
+
+    shapes = compare(Network(), each, draw_series([9, 9, 15]), clipper=GhostClipper)
+    assert shapes == [(2, 9, 3), (1, 15, 3)]
 
 
 def test_nothing_is_padded_if_the_policy_requires_one_example_at_a_time():
