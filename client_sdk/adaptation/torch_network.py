@@ -33,6 +33,7 @@ Call = Callable[[Callable[[Any, Any], Any], nn.Module, Any], Any]  # calls a fun
 MAX_DISTILLED_VALUES = 100_000  # a larger network takes minutes
 MAX_HEAD_VALUES = 100_000
 MAX_FEATURES = 4096  # their covariance is decomposed
+STRAY_DISTANCE = 30.0  # in median distances from the centre; one code such as 999 must not set a column's scale
 TOLERANCE = 0.02  # it allows for half precision
 _FAMILIES: dict[str, Family] = {
     "regression": "normal",
@@ -127,7 +128,11 @@ class TorchNetwork:
         # The noise of a small study's common scale can cost more than the federation gains.
         inputs_NF = np.where(np.isfinite(inputs_NF), inputs_NF, np.nan)
         with warnings.catch_warnings(action="ignore"):  # a column may be empty
-            own_F2 = np.column_stack([np.nanmedian(inputs_NF, axis=0), np.nanstd(inputs_NF, axis=0)])
+            centre_F = np.nanmedian(inputs_NF, axis=0)
+            distances_NF = np.abs(inputs_NF - centre_F)
+            typical_F = np.nanmedian(np.where(distances_NF > 0, distances_NF, np.nan), axis=0)
+            usual_NF = np.where(distances_NF > STRAY_DISTANCE * typical_F, np.nan, inputs_NF)
+            own_F2 = np.column_stack([centre_F, np.nanstd(usual_NF, axis=0)])
             is_between_NF = (np.nanmin(inputs_NF, axis=0) < inputs_NF) & (inputs_NF < np.nanmax(inputs_NF, axis=0))
         # A flag or a constant keeps the common scale.
         scale_F2 = np.where(is_between_NF.any(axis=0)[:, None], own_F2, model.scale.reshape(-1, 2)).astype(np.float32)

@@ -181,6 +181,25 @@ def test_the_file_holds_both_the_network_and_the_sites_regression(costs, monkeyp
     assert scores["fine-tuned"] > 0.92
 
 
+def test_one_stray_value_does_not_erase_a_column():
+    def draw_data(size, seed):
+        generator = torch.Generator().manual_seed(seed)
+        values = torch.randn(size, 2, generator=generator)
+        targets = 2 * values[:, 0] + torch.randn(size, generator=generator)
+        if seed == 0:
+            values[0, 0] = 9999
+        return TensorDataset(values, targets)
+
+    task = make_task(
+        lambda: nn.Sequential(Standardize(2), nn.Linear(2, 1)),
+        lambda net, batch: mse_loss(net(batch[0])[:, 0], batch[1]),
+        draw_data,
+    )
+    inputs, targets = draw_data(2000, 2).tensors
+    network = task.load_module(adapt(task, task.initial(0)).model)
+    assert r2_score(targets, network(inputs).detach()) > 0.75
+
+
 def test_a_network_that_does_not_match_the_regression_is_not_used(costs, monkeypatch):
     monkeypatch.setattr(averaging, "MAX_DISTILLATION_STEPS", 0)
     assert adapt(*costs, max_trainings=0).comparison.chosen == "federated"
