@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -12,11 +13,14 @@ from .averaging import average
 from .metrics import resample
 from .recipe import MAX_TRIALS, Fit, Progress, Split, refit, search
 from .report import ALONE, FEDERATED, FINE_TUNED
-from .scores import Learner, Scores, deal_groups
+from .scores import Classified, Learner, Scores, deal_groups
 
 MAX_FITTED_PEOPLE = 20_000  # their features are held in memory
 MIN_TRAININGS = 4
 CLEAR_LEAD = 0.95  # the share of resamples that training alone must win, because it knows no other site's cases
+CLEAR_LOSS = 0.975  # the same for the federated model on the held-out records
+MIN_CASES = 5
+MIN_EVIDENCE = 7.0  # a log likelihood ratio; true risks lose by this much in about 1 of 1,000 samples
 
 
 @dataclass
@@ -98,6 +102,32 @@ def build_candidates(
     result.chosen = ALONE if is_alone else FINE_TUNED
     result.notes.append(f"Further training of all trainable layers has a share of {share:.0%} in the fine-tuned model.")
     return result
+
+
+def find_objection(
+    learner: Learner, models: Mapping[str, Model], chosen: str, held_out: Mapping[str, Scores]
+) -> str | None:
+    """Return the reason to keep the federated model instead of the chosen one, if there is any."""
+    if chosen == FEDERATED:
+        return None
+    # Without cases, the resamples would agree that the lower risks are better.
+    can_judge = bool(held_out) and not _lacks_cases(held_out[FEDERATED].classified)
+    if can_judge and _count_wins(held_out[FEDERATED], held_out[chosen]) > CLEAR_LOSS:
+        return f"The federation's model is kept, because the {chosen} one is clearly worse on the held-out records."
+    groups = [_limit(learner.list_people(held_out=False), None)]
+    before = learner.score(models[FEDERATED], groups).classified
+    if before is None or not _lacks_cases(before):
+        return None
+    after = learner.score(models[chosen], groups).classified
+    if after is not None and before.sum_log_loss() - after.sum_log_loss() > MIN_EVIDENCE:
+        return None
+    return f"The federation's model is kept, because this site has fewer than {MIN_CASES} cases to learn from."
+
+
+def _lacks_cases(found: Classified | None) -> bool:
+    if found is None:
+        return False
+    return bool(np.minimum(*((found.targets_PC == label).sum(axis=0) for label in (0, 1))).max() < MIN_CASES)
 
 
 def _limit(person_N: Integers, examples: Integers | None) -> Integers:

@@ -21,7 +21,7 @@ from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
-from .candidates import build_candidates
+from .candidates import build_candidates, find_objection
 from .metrics import measure_decisions, resample, to_interval
 from .recipe import Progress, Split, refit, search, split_people
 from .report import FEDERATED, SiteComparison, SiteEvaluation
@@ -185,6 +185,9 @@ def _compare(
 ) -> SiteComparison:
     scores = _score_held_out(learner, models)
     notes = []
+    if objection := find_objection(learner, models, chosen, scores):
+        chosen = FEDERATED
+        notes.append(objection)
     threshold = None
     if thresholds:
         index, threshold = thresholds[chosen]

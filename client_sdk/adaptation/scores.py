@@ -50,6 +50,13 @@ class Classified:
             return self.logits_PO > 0
         return np.asarray(self.probabilities_PC.argmax(axis=1)[:, None] == np.arange(self.targets_PC.shape[1]))
 
+    def sum_log_loss(self) -> float:
+        """Return the negative log likelihood of the targets."""
+        likelihoods = self.probabilities_PC[self.targets_PC == 1]
+        if self.is_multilabel:
+            likelihoods = np.append(likelihoods, 1 - self.probabilities_PC[self.targets_PC == 0])
+        return -float(np.log(likelihoods.clip(min=1e-12)).sum())
+
 
 @dataclass(frozen=True, eq=False)
 class Scores:

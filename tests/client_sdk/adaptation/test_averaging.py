@@ -131,6 +131,27 @@ def test_class_weights_keep_their_effect(width):
     assert (biases[1] - biases[0]).tolist() == pytest.approx([0, np.log(5)][-width:], abs=1e-3)
 
 
+@pytest.mark.parametrize(("bias", "chosen"), [(-4.5, "federated"), (0, "fine-tuned")])
+def test_a_site_without_cases_changes_the_risks_only_on_evidence(bias, chosen):
+    task = make_task(
+        lambda: nn.Linear(10, 1),
+        lambda net, batch: binary_cross_entropy_with_logits(net(batch[0]), batch[1]),
+        lambda size, seed: TensorDataset(draw_classes(size, seed).tensors[0], torch.zeros(size, 1)),
+        size=60,
+    )
+    federated = Model.of(task.layout(), {"weight": TRUTH[:, :1].T, "bias": [bias]})
+    assert adapt(task, federated).comparison.chosen == chosen
+
+
+def test_a_clearly_worse_average_is_not_written():
+    def loss(net, batch):
+        return binary_cross_entropy_with_logits(net(batch[0]), batch[1], weight=1 + 19 * batch[1])
+
+    task = make_task(lambda: nn.Linear(10, 1), loss, draw_classes)
+    federated = Model.of(task.layout(), {"weight": TRUTH[:, :1].T, "bias": [np.log(20)]})
+    assert adapt(task, federated).model is federated
+
+
 def test_a_flag_that_the_site_lacks_keeps_the_federations_weight():
     def draw_data(size, seed):
         features, labels = draw_classes(size, seed).tensors
