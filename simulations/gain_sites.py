@@ -75,7 +75,10 @@ def make_linear(task: TorchTask, model: Model) -> TorchTask | None:
     data = []
     for held_out in (False, True):
         person_N = learner.list_people(held_out=held_out)
-        inputs_NF, outputs_NO, targets_NO = network.read(model, np.arange(len(person_N)), held_out=held_out)
+        try:
+            inputs_NF, outputs_NO, targets_NO = network.read(model, np.arange(len(person_N)), held_out=held_out)
+        except Exception:  # noqa: BLE001  (held-out records may suit only the task's evaluation loss)
+            return None
         if len(inputs_NF) < len(person_N):  # some labels are missing
             return None
         tensors = [torch.tensor(inputs_NF).float(), torch.tensor(targets_NO).float()]

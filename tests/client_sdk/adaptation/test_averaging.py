@@ -16,6 +16,7 @@ from foedus.client_sdk.tabular.task import TabularTask
 from foedus.client_sdk.training.conversion import view_module
 from foedus.core.parameters import use_parameters
 from foedus.models.modelfile import Model
+from foedus.simulations.gain_sites import make_linear
 from scipy.optimize import rosen, rosen_der
 from scipy.special import expit, softmax
 from sklearn.linear_model import BayesianRidge, LogisticRegressionCV
@@ -274,6 +275,8 @@ def test_held_out_records_may_suit_only_the_evaluation_loss():
     comparison = adapt(task, task.initial(0), max_trainings=0).comparison
     assert comparison.gains["federated"]["loss"].high < 0
     assert not any("held-out records set" in note for note in comparison.notes)
+    deep = replace(task, model=lambda: nn.Sequential(nn.Linear(10, 4), nn.ReLU(), nn.Linear(4, 1)))
+    assert make_linear(deep, deep.initial(0)) is None
 
 
 @pytest.mark.middle
