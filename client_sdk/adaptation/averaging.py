@@ -15,7 +15,7 @@ from ...core.counts.ranks import Floats, Integers
 from ...models.modelfile import Model
 from .lbfgs import minimise
 from .regression import Combination, Family, Records, Regression
-from .report import ALONE, FINE_TUNED, RECALIBRATED
+from .report import ALONE, FINE_TUNED
 
 NUM_DISTILLED_POINTS = 4000
 MAX_DISTILLATION_STEPS = 250
@@ -78,9 +78,6 @@ def average(
         return replace(fit, bias_O=fit.bias_O + (1 - fit.factor) * network.offset_O)
 
     models = {}
-    if network.family != "normal":
-        fit = restore_offset(regression.recalibrate())
-        models[RECALIBRATED] = _change_head(network, federated, fit.factor, 0, fit.bias_O)
     fits = {FINE_TUNED: (restore_offset(regression.average(unseen, is_linear=network.is_linear)), rescaled)}
     if network.is_whole:
         fits[ALONE] = restore_offset(regression.alone), initial.with_scale(rescaled.scale)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -10,17 +9,15 @@ import numpy as np
 from ...core.counts.ranks import Integers
 from ...models.modelfile import Model
 from .averaging import average
-from .metrics import resample
-from .recipe import MAX_TRIALS, Fit, Progress, Split, refit, search
-from .report import ALONE, FEDERATED, FINE_TUNED
-from .scores import Classified, Learner, Scores, deal_groups
+from .calibration import recalibrate
+from .choice import clearly_beats, count_wins
+from .recipe import MAX_SCORED_PEOPLE, MAX_TRIALS, NUM_GROUPS, Fit, Progress, Split, refit, search
+from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED
+from .scores import Learner, deal_groups
 
 MAX_FITTED_PEOPLE = 20_000  # their features are held in memory
 MIN_TRAININGS = 4
 CLEAR_LEAD = 0.95  # the share of resamples that training alone must win, because it knows no other site's cases
-CLEAR_LOSS = 0.975  # the same for the federated model on the held-out records
-MIN_CASES = 5
-MIN_EVIDENCE = 7.0  # a log likelihood ratio; true risks lose by this much in about 1 of 1,000 samples
 
 
 @dataclass
@@ -60,7 +57,11 @@ def build_candidates(
         weight = len(np.unique(person_N[examples])) / len(examples)
         return average(network, federated, initial, examples, held_out, weight)
 
-    result = Candidates({FEDERATED: federated, **regress(examples)}, FEDERATED, [])
+    result = Candidates({FEDERATED: federated}, FEDERATED, [])
+    groups = deal_groups(person_N, examples, NUM_GROUPS, 2 * MAX_SCORED_PEOPLE)
+    if recalibrated := recalibrate(learner, federated, groups):
+        result.models[RECALIBRATED] = recalibrated
+    result.models |= regress(examples)
     if network is not None and FINE_TUNED in result.models:
         result.chosen = FINE_TUNED
         result.notes.append(
@@ -73,6 +74,9 @@ def build_candidates(
             result.notes.append(f"The loss's class weights shift the logits. To get risks, first subtract {offsets}.")
     elif network is not None:
         result.notes.append("The network could not reproduce a regression on this site's records, so none was used.")
+    if result.chosen == FEDERATED and recalibrated:
+        is_better = clearly_beats(learner.score(recalibrated, groups), learner.score(federated, groups))
+        result.chosen = RECALIBRATED if is_better else FEDERATED
     if ALONE in result.models:
         result.notes.append("The model trained alone is this site's own regression, with a tuned penalty.")
         return result
@@ -85,7 +89,9 @@ def build_candidates(
         return lambda share: progress((step + share) / 4)
 
     start = result.models[result.chosen]
-    unvalidated = regress(split.fitting).get(FINE_TUNED, federated)  # the regression has seen the validation records
+    unvalidated = start
+    if result.chosen == FINE_TUNED:  # the regression has seen the validation records
+        unvalidated = regress(split.fitting).get(FINE_TUNED, federated)
     before = learner.score(unvalidated, split.validation)
     tuned = search(learner, unvalidated, split, seed, track(0), limit)
     alone = search(learner, initial, split, seed, track(1), limit)
@@ -95,50 +101,18 @@ def build_candidates(
         return fit.model if is_done else refit(learner, fit, examples, seed, track(step)) or fit.model
 
     # The best of several trials wins half of the resamples even if none is better.
-    share = max(0.0, 2 * _count_wins(tuned.scores, before) - 1)
+    share = max(0.0, 2 * count_wins(tuned.scores, before) - 1)
     result.models[FINE_TUNED] = _interpolate(start, finish(replace(tuned, start=start), 2), share) if share else start
     result.models[ALONE] = finish(alone, 3)
-    is_alone = min(_count_wins(alone.scores, other) for other in (before, tuned.scores)) > CLEAR_LEAD
+    is_alone = min(count_wins(alone.scores, other) for other in (before, tuned.scores)) > CLEAR_LEAD
     result.chosen = ALONE if is_alone else FINE_TUNED
     result.notes.append(f"Further training of all trainable layers has a share of {share:.0%} in the fine-tuned model.")
     return result
 
 
-def find_objection(
-    learner: Learner, models: Mapping[str, Model], chosen: str, held_out: Mapping[str, Scores]
-) -> str | None:
-    """Return the reason to keep the federated model instead of the chosen one, if there is any."""
-    if chosen == FEDERATED:
-        return None
-    # Without cases, the resamples would agree that the lower risks are better.
-    can_judge = bool(held_out) and not _lacks_cases(held_out[FEDERATED].classified)
-    if can_judge and _count_wins(held_out[FEDERATED], held_out[chosen]) > CLEAR_LOSS:
-        return f"The federation's model is kept, because the {chosen} one is clearly worse on the held-out records."
-    groups = [_limit(learner.list_people(held_out=False), None)]
-    before = learner.score(models[FEDERATED], groups).classified
-    if before is None or not _lacks_cases(before):
-        return None
-    after = learner.score(models[chosen], groups).classified
-    if after is not None and before.sum_log_loss() - after.sum_log_loss() > MIN_EVIDENCE:
-        return None
-    return f"The federation's model is kept, because this site has fewer than {MIN_CASES} cases to learn from."
-
-
-def _lacks_cases(found: Classified | None) -> bool:
-    if found is None:
-        return False
-    return bool(np.minimum(*((found.targets_PC == label).sum(axis=0) for label in (0, 1))).max() < MIN_CASES)
-
-
 def _limit(person_N: Integers, examples: Integers | None) -> Integers:
     examples = np.arange(len(person_N)) if examples is None else examples
     return deal_groups(person_N, examples, 1, MAX_FITTED_PEOPLE)[0]
-
-
-def _count_wins(first: Scores, second: Scores) -> float:
-    """Return the share of resamples in which the first loss is the lower one."""
-    first_S, second_S = (resample(one).metrics.get("loss", np.inf) for one in (first, second))
-    return float(np.mean(first_S < second_S))
 
 
 def _interpolate(start: Model, end: Model, share: float) -> Model:

@@ -21,9 +21,10 @@ from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
-from .candidates import build_candidates, find_objection
+from .candidates import MAX_FITTED_PEOPLE, build_candidates
+from .choice import find_objection
 from .metrics import measure_decisions, resample, to_interval
-from .recipe import Progress, Split, refit, search, split_people
+from .recipe import NUM_GROUPS, Progress, Split, refit, search, split_people
 from .report import FEDERATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
 from .tabular_learner import TabularLearner
@@ -185,9 +186,13 @@ def _compare(
 ) -> SiteComparison:
     scores = _score_held_out(learner, models)
     notes = []
-    if objection := find_objection(learner, models, chosen, scores):
-        chosen = FEDERATED
-        notes.append(objection)
+    if chosen != FEDERATED:
+        person_N = learner.list_people(held_out=False)
+        groups = deal_groups(person_N, np.arange(len(person_N)), NUM_GROUPS, MAX_FITTED_PEOPLE)
+        training = {name: learner.score(models[name], groups) for name in (FEDERATED, chosen)}
+        if objection := find_objection(chosen, training, scores):
+            chosen = FEDERATED
+            notes.append(f"The federation's model is kept, because {objection}.")
     threshold = None
     if thresholds:
         index, threshold = thresholds[chosen]

@@ -114,10 +114,6 @@ class Regression:
         self._own_fits = self._fit_all(Combination(0, 0 * guess_FO, mean_O), IGNORING)
         self.alone = _average_by_evidence(self._own_fits)
 
-    def recalibrate(self) -> Combination:
-        """Return the federated model with a new slope and intercepts."""
-        return self._fit(self._federated, DOUBTING, 0)[1]
-
     def average(self, held_out: Records, *, is_linear: bool) -> Combination:
         """Average over all priors. Then ``held_out`` sets the shares of the federated model's two parts."""
         fits = self._own_fits + self._fit_all(self._linear, TRUSTING) + self._fit_all(self._linear, DOUBTING)

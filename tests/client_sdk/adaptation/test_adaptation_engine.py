@@ -7,9 +7,11 @@ import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.adaptation import recipe
+from foedus.client_sdk.adaptation.calibration import PRIOR, fit_calibration, recalibrate
+from foedus.client_sdk.adaptation.choice import count_wins
 from foedus.client_sdk.adaptation.engine import adapt, evaluate, open_learner
 from foedus.client_sdk.adaptation.metrics import resample, to_interval
-from foedus.client_sdk.adaptation.scores import Scores, deal_groups
+from foedus.client_sdk.adaptation.scores import Classified, Scores, deal_groups
 from foedus.errors import ConfigError
 from foedus.models.modelfile import Model
 from sklearn.metrics import recall_score, roc_auc_score
@@ -100,13 +102,19 @@ def test_a_rare_outcome_keeps_its_auc_and_gets_a_threshold():
         adapt(task, make_federated(task), sensitivity=0.999)
 
 
-def test_a_small_site_without_a_case_keeps_the_federations_ranking():
-    task = make_task(train_data=lambda: draw(40, 0, 0.0), test_data=lambda: draw(10, 1, 0.0))
+def test_the_choice_does_not_reward_predicting_the_majority():
+    task = make_task(train_data=lambda: draw(1000, 0, 0.03))
+    constant = Model.of(task.layout(), {"weight": np.zeros((2, 8)), "bias": [0, -3.5]})
+    learner = open_learner(task, constant)
+    useful, majority = (learner.score(one, np.split(np.arange(1000), 20)) for one in (make_federated(task), constant))
+    assert majority.loss < useful.loss
+    assert count_wins(majority, useful) == 0
+
+
+def test_a_small_site_without_a_case_keeps_the_federations_model():
+    task = make_task(train_data=lambda: draw(40, 0, 0.0))
     federated = Model.of(task.layout(), {"weight": [[0] * 8, [0.6] * 8], "bias": [0, -4.4]})
-    features, labels = draw(4000, 2, 0.05).tensors
-    risks = task.load_module(adapt(task, federated).model)(features).softmax(1)[:, 1].detach()
-    assert roc_auc_score(labels, risks) > roc_auc_score(labels, features.sum(1)) - 0.02
-    assert risks.mean() > 0.005
+    assert adapt(task, federated, max_trainings=0).comparison.chosen == "federated"
 
 
 @pytest.mark.parametrize(("limit", "most"), [(3, 0), (4, 4), (None, 6)])
@@ -156,6 +164,75 @@ def test_a_loss_that_compares_patients_is_scored_on_whole_batches():
 def test_no_regression_replaces_what_it_does_not_fit(changes):
     task = make_task(**changes)
     assert open_learner(task, task.initial(0)).open_network(task.initial(0)) is None
+
+
+@pytest.mark.parametrize("factor", [0.05, 1, 100])
+def test_calibration_reaches_a_stationary_point(factor):
+    rng = np.random.default_rng(0)
+    labels = rng.choice(4, 500, p=[0.8, 0.15, 0.05, 0])
+    logits = factor * (rng.normal(size=(500, 4)) + 2 * np.eye(4)[labels])
+    fitted = fit_calibration(Classified(logits, np.eye(4)[labels], labels, False))
+    scale, bias = (torch.tensor(one, dtype=torch.float64, requires_grad=True) for one in fitted)
+    loss = cross_entropy(scale * torch.tensor(logits) + bias, torch.tensor(labels), reduction="sum")
+    (loss + PRIOR / 2 * ((scale - 1) ** 2 + bias.square().sum())).backward()
+    assert max(scale.grad.abs(), *bias.grad.abs()) < 1e-3
+
+
+def test_calibration_is_not_folded_into_a_layer_that_only_looks_like_the_output():
+    task = make_task(model=lambda: nn.Sequential(nn.Linear(8, 2), nn.Tanh()))
+    model = task.initial(0)
+    assert recalibrate(open_learner(task, model), model, np.split(np.arange(200), 10)) is None
+
+
+def write_loss(weight):
+    def loss(model, batch):
+        return -(model(batch[0]).log_softmax(1).gather(1, batch[1][:, None])[:, 0] * weight ** batch[1]).mean()
+
+    return loss
+
+
+WEIGHTED_LOSSES = {
+    "declared": lambda model, batch: cross_entropy(model(batch[0]), batch[1], torch.tensor([1.0, 9.0])),
+    "written out": write_loss(9.0),
+}
+
+
+def make_rare_task(loss, size):
+    return make_task(loss=loss, train_data=lambda: draw(size, 0, 0.1), test_data=lambda: draw(size // 3, 1, 0.1))
+
+
+def measure_mean_risk(task, model):
+    return float(task.load_module(model)(draw(4000, 2, 0.1).tensors[0]).detach().softmax(1)[:, 1].mean())
+
+
+@pytest.mark.parametrize("loss", WEIGHTED_LOSSES)
+def test_the_recalibrated_model_gives_true_risks_despite_class_weights(loss):
+    task = make_rare_task(WEIGHTED_LOSSES[loss], 900)
+    result = adapt(task, make_federated(task), max_trainings=0)
+    assert "recalibrated" in result.comparison.candidates
+    assert measure_mean_risk(task, result.models["recalibrated"]) == pytest.approx(0.1, abs=0.02)
+    assert measure_mean_risk(task, result.model) > 0.2
+
+
+@pytest.mark.parametrize("loss", WEIGHTED_LOSSES)
+@pytest.mark.parametrize(("size", "keeps_risks"), [(90, True), (1500, False)])
+def test_class_weights_replace_true_risks_only_on_clear_evidence(loss, size, keeps_risks):
+    task = make_rare_task(WEIGHTED_LOSSES[loss], size)
+    federated = Model.of(task.layout(), {"weight": [[0] * 8, [0.6] * 8], "bias": [0, -1.44 - np.log(9)]})
+    assert (abs(measure_mean_risk(task, adapt(task, federated).model) - 0.1) < 0.04) == keeps_risks
+
+
+def test_without_training_a_written_out_loss_is_recalibrated():
+    task = make_rare_task(write_loss(1.0), 900)
+    assert adapt(task, make_federated(task), max_trainings=0).comparison.chosen == "recalibrated"
+
+
+@pytest.mark.parametrize("changes", [{}, {"loss": write_loss(1.0)}], ids=["regression", "training"])
+def test_adapting_discounts_weights_that_are_mostly_noise(changes):
+    task = make_task(**changes)
+    noisy = replace(task.initial(0), trainable_D=30 * task.initial(1).trainable_D)
+    comparison = adapt(task, noisy).comparison
+    assert comparison.candidates[comparison.chosen].metrics["auc"].value > 0.8
 
 
 class Stream(IterableDataset):
