@@ -105,7 +105,9 @@ def test_baselines_match_scikit_learn_and_each_epsilon_is_simulated(tmp_path, ca
         for kind, fitted in {"alone": LogisticRegression().fit(*site.train_data().tensors), "pooled": pooled}.items():
             expected = [fitted.score(*one.test_data().tensors) for one in (site, TASK)]
             assert gain.scores[8][kind][name] == pytest.approx(expected, abs=0.04)
-    assert "adapted, ε = 8" in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert "adapted, ε = 8" in printed
+    assert "held-out records also set two weights" in printed
     assert (tmp_path / "gain.html").read_text().count("<polyline") == 8
 
 
