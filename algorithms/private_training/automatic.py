@@ -68,7 +68,7 @@ class AutomaticDpSgd(PrivateTraining):
             return replace(longer, momentum=0.0)
         return longer
 
-    def calibrate(self, num_units: int, round: int) -> DpSgdParameters:
+    def calibrate(self, num_units: int, round: int, *, noise_multiplier: float | None = None) -> DpSgdParameters:
         if num_units < 1:
             raise ConfigError("DP-SGD cannot run: the training set has no examples")
         longer = self.choose_lengthening(num_units)
@@ -81,7 +81,7 @@ class AutomaticDpSgd(PrivateTraining):
         others = (*measurements.values(), *columns.values())
         target = self.privacy.target_epsilon or 0.0
         total_steps = steps * self.num_training_rounds
-        noise_multiplier = find_noise_multiplier(
+        noise_multiplier = noise_multiplier or find_noise_multiplier(
             target, self.privacy.delta, batch_size / num_units, total_steps, others
         )
         return DpSgdParameters(

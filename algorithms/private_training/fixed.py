@@ -17,9 +17,12 @@ class FixedDpSgd(PrivateTraining):
 
     privacy: ExamplePrivacy
 
-    def calibrate(self, num_units: int, round: int) -> DpSgdParameters:
+    def calibrate(self, num_units: int, round: int, *, noise_multiplier: float | None = None) -> DpSgdParameters:
         columns = self.plan_columns(max(1, num_units))
-        terms = calibrate_dp_sgd(self.privacy, self.training, num_units, self.num_training_rounds, *columns.values())
+        privacy = self.privacy
+        if noise_multiplier is not None:
+            privacy = privacy.model_copy(update={"noise_multiplier": noise_multiplier})
+        terms = calibrate_dp_sgd(privacy, self.training, num_units, self.num_training_rounds, *columns.values())
         if round not in columns:
             return terms
         return replace(terms, trains=False, histograms=columns[round])

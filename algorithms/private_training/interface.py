@@ -145,10 +145,14 @@ class PrivateTraining:
             averaged *= num_sites
         return terms.noise_multiplier / terms.batch_size * math.sqrt(num_values / averaged)
 
-    def calibrate(self, num_units: int, round: int) -> DpSgdParameters:
+    def calibrate(self, num_units: int, round: int, *, noise_multiplier: float | None = None) -> DpSgdParameters:
         """Return a round's parameters for a dataset size. Their ``events`` are the round's privacy cost.
 
         Two rounds have the same parameters if they agree in ``measures`` and ``trains``.
+
+        Args:
+            noise_multiplier: Replaces the slow search for the noise of the steps, so the result may miss the target ε.
+                It is for estimates that read only the steps and the sampling rates.
 
         Raises:
             ConfigError: The run has no DP-SGD, the dataset is empty, or the target ε is unreachable.

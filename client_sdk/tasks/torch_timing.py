@@ -64,7 +64,7 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: floa
     num_steps = 0
     num_epochs = 0.0
     for rounds in method.group_rounds(1, job.rounds):
-        events = method.calibrate(num_units, rounds[0]).events
+        events = method.calibrate(num_units, rounds[0], noise_multiplier=1.0).events  # any noise takes as long
         num_steps += len(rounds) * sum(event.steps for event in events)
         num_epochs += len(rounds) * sum(event.sampling_probability * event.steps for event in events)
     seconds = num_steps * speed.step + num_epochs * num_examples * speed.example

@@ -12,7 +12,9 @@ from unittest.mock import Mock
 import pytest
 import torch
 from class_folders import NAMES, ImageFolder, build_task
+from dp_accounting.pld import privacy_loss_distribution
 from foedus.algorithms.private_training.interface import PrivateTraining
+from foedus.algorithms.private_training.selection import select_private_training
 from foedus.client_sdk.analytics.consent import declare_equal_rows
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.dpsgd import physical_batch
@@ -924,3 +926,18 @@ def test_evaluation_is_tried_on_no_rare_shape():
     rehearse_evaluation(Evaluator.for_task(task), Stays(), task.test_batches(stays, CPU))
     find_pooled_metrics(task, Stays(), task.test_batches(stays, CPU))
     assert lengths == {10}
+
+
+@pytest.mark.parametrize("tune", ["auto", "none"])
+def test_the_time_is_estimated_without_a_search_for_the_noise(monkeypatch, timed, tune):
+    privacy = {"unit": "example", "target_epsilon": 3.21, "tune": tune}
+    plan = make_plan(privacy=privacy, training={"steps": 2, "batch_size": 10})
+    job = TrainingJob(
+        run="r", round=1, site="a", seed=0, rounds=4, training=plan.training, privacy=plan.example_privacy
+    )
+    method, task = select_private_training(job), make_stays([10] * 100)
+    with monkeypatch.context() as patch:
+        patch.setattr(privacy_loss_distribution, "from_gaussian_mechanism", Mock(side_effect=AssertionError))
+        seconds = torch_timing.estimate_training_seconds(task, job, None)
+    events = [event for number in range(1, 5) for event in method.calibrate(100, number).events]
+    assert seconds == pytest.approx(1000 * sum(event.sampling_probability * event.steps for event in events))
