@@ -386,6 +386,12 @@ MUTATIONS = {
         "tuning.centres.items()",
         "()",
     ),
+    "segmentation-has-a-head": Mutation(
+        "observation._find_other_heads", "test_head_is_the_only_last_layer", "== 1", ">= 1"
+    ),
+    "new-head-for-older-sites": Mutation(
+        "fit_review", "test_earlier_levels_get_the_review_of_their_release", "LEVELS[level].has_other_heads", "True"
+    ),
     "uncharged-statistics": Mutation(
         "AutomaticDpSgd.calibrate",
         "test_all_rounds_together_spend_the_target_epsilon",
