@@ -13,7 +13,10 @@ from .layout import Layout, Role, names
 # Weights are identified by their positions among the trainable tensors.
 MAX_PADDING_ROWS = 256
 _PADDING = r",pad=([0-9]{1,6}):([0-9]{1,9})"
-ENCODING = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?" + f"(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}"
+# A head that is a convolution or has no bias. Release 0.6.0 lacks this key, and sends the same text without it.
+OTHER_HEAD = re.compile(r",last=([0-9]{0,6})")
+_LAYERS = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?"
+ENCODING = f"{_LAYERS}(?:{OTHER_HEAD.pattern})?(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}"
 UNCLEAR = "head=,first="
 DEBIASED = ",debiased"  # the suffix with which the server selects debiased clipping
 SMALL_NETWORK_VALUES = 50_000
@@ -22,7 +25,7 @@ FEW_OUTPUTS = 2  # a logit, two classes, or a location and a scale
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """A linear layer with a trainable weight and bias. Its ``width`` inputs are centred."""
+    """A linear layer or a 1x1 convolution with ``width`` inputs. ``bias`` is "" if it has no trainable one."""
 
     weight: str
     bias: str
@@ -45,7 +48,7 @@ class Structure:
         has_frozen_part: Whether the model has frozen tensors, which marks it as pretrained.
         is_observed: Whether the sites have observed the structure. Runs of release 0.4.0 and earlier guess it.
         has_only_adapters: Whether they have observed that all trainable tensors are low-rank adapters.
-        is_debiased: Whether the run removes the bias of clipping, which needs a head.
+        is_debiased: Whether the run removes the bias of clipping, which needs a head with a bias.
         is_small_network: Whether such a run trains all of a small network that predicts one outcome.
         num_outputs: The number of the head's outputs in such a run.
     """
@@ -62,8 +65,13 @@ class Structure:
 
     @property
     def layers(self) -> tuple[Layer, ...]:
-        """The layers whose inputs are centred."""
-        return tuple(layer for layer in (self.first, self.head) if layer is not None)
+        """The layers whose inputs are centred. That needs a bias."""
+        return tuple(layer for layer in (self.first, self.head) if layer is not None and layer.bias)
+
+    @property
+    def has_bias(self) -> bool:
+        """Whether there is a head with a bias, whose gradient is a record's error."""
+        return self.head is not None and bool(self.head.bias)
 
     @property
     def is_lora_only(self) -> bool:
@@ -78,7 +86,8 @@ class Structure:
     def groups(self) -> dict[str, tuple[str, ...]]:
         """The tensors that share a clip norm and a learning rate, by group: "body", "head" and its "bias"."""
         groups = {"body": self.body} if self.body else {}
-        return groups | ({"head": (self.head.weight,), "bias": (self.head.bias,)} if self.head else {})
+        head = {"head": self.head.weight, "bias": self.head.bias} if self.head else {}
+        return groups | {group: (name,) for group, name in head.items() if name}
 
 
 def find_structure(layout: Layout) -> Structure:
@@ -89,7 +98,7 @@ def find_structure(layout: Layout) -> Structure:
     tensors, layers = names(layout.of(Role.TRAINABLE)), list_linear_layers(layout)
     is_lora = False
     if match := re.fullmatch(ENCODING, layout.structure.removesuffix(DEBIASED)):
-        head = layers.pop(int(match[1] or -1), None)
+        head = layers.pop(int(match[1] or -1), None) or list_other_heads(layout).get(int(match[4] or -1))
         first = layers.get(int(match[2] or -1))
         is_lora = bool(match[3])
     else:
@@ -97,7 +106,7 @@ def find_structure(layout: Layout) -> Structure:
         first = next(iter(layers.values()), None)
     body = tuple(name for name in tensors if head is None or name not in (head.weight, head.bias))
     structure = Structure(head, body, first, bool(layout.of(Role.FROZEN)), match is not None, is_lora)
-    if match is None or head is None or not layout.structure.endswith(DEBIASED):
+    if match is None or head is None or not head.bias or not layout.structure.endswith(DEBIASED):
         return structure
     num_outputs = next(tensor.size for tensor in layout.tensors if tensor.name == head.bias)
     is_small = layout.num_trainable <= SMALL_NETWORK_VALUES and num_outputs <= FEW_OUTPUTS
@@ -108,7 +117,10 @@ def find_structure(layout: Layout) -> Structure:
 def encode_structure(layout: Layout, head: Layer | None, first: Layer | None, *, is_lora: bool = False) -> str:
     """Return the text for ``Layout.structure``."""
     positions: dict[Layer | None, int] = {layer: index for index, layer in list_linear_layers(layout).items()}
-    return f"head={positions.get(head, '')},first={positions.get(first, '')}{',lora' * is_lora}"
+    other = "".join(f",last={index}" for index, layer in list_other_heads(layout).items() if layer == head)
+    if head is not None and not head.bias and len(layout.of(Role.TRAINABLE)) > 1 and not layout.of(Role.FROZEN):
+        other = ",last="  # without centring, a whole network learns better as one group
+    return f"head={positions.get(head, '')},first={positions.get(first, '')}{',lora' * is_lora}{other}"
 
 
 def encode_padding_rows(layout: Layout, rows: Mapping[str, int]) -> str:
@@ -133,6 +145,19 @@ def list_linear_layers(layout: Layout) -> dict[int, Layer]:
         is_linear = len(weight.shape) == 2 and bias.shape == weight.shape[:1] and weight.size > 0
         if is_linear and (weight.name, bias.name) == (f"{prefix}weight", f"{prefix}bias"):
             layers[index] = Layer(weight.name, bias.name, weight.shape[1])
+    return layers
+
+
+def list_other_heads(layout: Layout) -> dict[int, Layer]:
+    """Return the possible 1x1 convolutions and linear layers without a bias, by the weight's position."""
+    tensors, layers = layout.of(Role.TRAINABLE), {}
+    shapes = {tensor.name: tensor.shape for tensor in tensors}
+    for index, weight in enumerate(tensors):
+        is_matrix = len(weight.shape) > 1 and 0 < weight.size == math.prod(weight.shape[:2])
+        bias = weight.name.removesuffix("weight") + "bias"
+        has_bias = shapes.get(bias) == weight.shape[:1]
+        if is_matrix and weight.name.endswith("weight") and (len(weight.shape) > 2 or not has_bias):
+            layers[index] = Layer(weight.name, bias if has_bias else "", weight.shape[1])
     return layers
 
 

@@ -12,7 +12,7 @@ from ..errors import ConfigError
 from ..models.base_state import BaseState
 from ..models.head_only import freeze_layout, is_large_network
 from ..models.layout import Layout, Role
-from ..models.structure import list_linear_layers
+from ..models.structure import list_linear_layers, list_other_heads
 from ..plan import HeadSchedule, Plan
 from ..protos.levels import Parties
 from ..protos.messages import LayerReport
@@ -48,6 +48,8 @@ def plan_head_schedule(plan: Plan, layout: Layout, parties: Parties) -> HeadSche
         ConfigError: The plan asks for the head, which this run cannot give it.
     """
     layers = [layer for layer in list_linear_layers(layout).values() if layer.path]
+    if not layers and parties.choices.has_other_heads:
+        layers = [layer for layer in list_other_heads(layout).values() if layer.path]
     is_possible = bool(layers) and parties.choices.chooses_layers and not plan.mode.hides_model
     if is_possible and watches_noise(plan, layout):
         head_only = freeze_layout(layout, layers[-1].path)
@@ -62,7 +64,7 @@ def plan_head_schedule(plan: Plan, layout: Layout, parties: Parties) -> HeadSche
     if privacy is not None and privacy.layers == "head" and len(layout.of(Role.TRAINABLE)) > 2:
         raise ConfigError(
             'privacy.layers = "head" needs a model with a linear head and nothing frozen, a protection other than '
-            '"homomorphic", and foedus 0.6.0 at all sites',
+            '"homomorphic", and foedus 0.6.0 at all sites, or 0.7.0 if the head is a convolution or has no bias',
             hint=f"remove the key, and {_FREEZE}",
         )
     return None
@@ -92,7 +94,7 @@ def choose_layers(plan: Plan, reports: Mapping[str, LayerReport]) -> LayerChoice
         others = format_sites([site for site, report in reports.items() if not head or report.head != head])
         raise ConfigError(
             f'privacy.layers = "head", but {others} cannot train only a head',
-            hint=f"remove the key, and {_FREEZE}. The head must be an nn.Linear and the model's only output layer",
+            hint=f"remove the key, and {_FREEZE}. The head must be linear and the model's only output layer",
         )
     num_drowned = sum(report.is_drowned for report in reports.values())
     is_drowned = 2 * num_drowned > len(reports)

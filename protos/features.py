@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..models.structure import DEBIASED
+from ..models.structure import DEBIASED, OTHER_HEAD
 from ..plan import AGREEMENT, AggregatorPlan, Plan
 from .levels import Level, find_first_level, find_level
 from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
@@ -46,10 +46,12 @@ def list_required_levels(settings: Plan | Assignment) -> dict[str, Level]:
         required[PRIVATE_COORDINATORS] = Level.V0_4
     if isinstance(settings, Plan) and needs_short_rounds(settings):
         required["support for the schedule of this run"] = max(Level.V0_5, find_rule_level(settings.aggregator))
-    if _is_debiased(settings):
+    if _get_structure(settings).endswith(DEBIASED):
         required["support for the clipping of this run"] = Level.V0_6
     if isinstance(settings, Plan) and _chooses_layers(settings):
         required["support for the choice of the layers that train"] = Level.V0_6
+    if OTHER_HEAD.search(_get_structure(settings)):
+        required["support for the head of this model"] = Level.V0_7
     return required
 
 
@@ -79,11 +81,11 @@ def _chooses_layers(plan: Plan) -> bool:
     return privacy is not None and (privacy.layers != "auto" or privacy.head_schedule is not None)
 
 
-def _is_debiased(settings: Plan | Assignment) -> bool:
+def _get_structure(settings: Plan | Assignment) -> str:
     algorithm = settings.algorithm
     if algorithm is None or algorithm.name != "auto-tune":
-        return False
-    return str(algorithm.options.get("structure", "")).endswith(DEBIASED)
+        return ""
+    return str(algorithm.options.get("structure", ""))
 
 
 def needs_short_rounds(plan: Plan) -> bool:

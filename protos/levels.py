@@ -20,6 +20,7 @@ class Level(IntEnum):
     V0_4 = 4
     V0_5 = 5
     V0_6 = 6
+    V0_7 = 7
 
     @property
     def release(self) -> str:
@@ -39,6 +40,7 @@ class Choices:
         rule_version: Version of the rule "agreement", or 0 without that rule.
         favours_last: Whether the last evaluation gets the largest share of the metrics' privacy budget.
         committee_version: Highest committee protocol, or 0 without committees.
+        has_other_heads: Whether a 1x1 convolution, or a linear layer without a bias, can be the head.
     """
 
     recipe: int
@@ -46,6 +48,7 @@ class Choices:
     rule_version: int
     favours_last: bool
     committee_version: int
+    has_other_heads: bool = False
 
     @property
     def has_noise_units(self) -> bool:
@@ -79,6 +82,9 @@ LEVELS: Final = {
     Level.V0_4: Choices(recipe=2, short_rounds=False, rule_version=1, favours_last=False, committee_version=3),
     Level.V0_5: Choices(recipe=3, short_rounds=True, rule_version=2, favours_last=True, committee_version=4),
     Level.V0_6: Choices(recipe=4, short_rounds=True, rule_version=3, favours_last=True, committee_version=4),
+    Level.V0_7: Choices(
+        recipe=4, short_rounds=True, rule_version=3, favours_last=True, committee_version=4, has_other_heads=True
+    ),
 }
 CURRENT: Final = max(LEVELS)
 SERVER: Final = "the server"  # its name as a party

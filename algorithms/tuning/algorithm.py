@@ -463,6 +463,8 @@ def _write_scales(structure: Structure, scales: Scales) -> Tensors:
         values["tail"] = [scales.tail]
     if scales.least_body:
         values["least_body"] = [scales.least_body]
+    if scales.least_head:
+        values["least_head"] = [scales.least_head]
     return {name: np.array(one, np.float32) for name, one in values.items()}
 
 
@@ -473,7 +475,8 @@ def _read_scales(structure: Structure, state: Tensors) -> Scales:
     if "loss_scale" in state:
         tail = float(state.get("tail", np.ones(1))[0])
         return Scales(centres, norms, share, LossScale(*state["loss_scale"].tolist()), tail=tail)
-    return Scales(centres, norms, share, least_body=float(state.get("least_body", np.zeros(1))[0]))
+    least_body, least_head = (float(state.get(name, np.zeros(1))[0]) for name in ("least_body", "least_head"))
+    return Scales(centres, norms, share, least_body=least_body, least_head=least_head)
 
 
 def _bound_clip_norm(structure: Structure, clip_norm: float) -> float:

@@ -66,7 +66,7 @@ def precondition(layout: Layout, tuning: Tuning, mean_D: Floats) -> Floats:
         for name in structure.groups[group]:
             views[name] *= tuning.groups[group].step / fraction
     for layer, centre_I in tuning.centres.items():  # a step of the weight must not move the mean output
-        views[layer.bias] -= views[layer.weight] @ centre_I
+        views[layer.bias] -= views[layer.weight].reshape(-1, layer.width) @ centre_I
     for name, row in list_padding_rows(layout).items():
         views[name][row] = 0
     return step_D
@@ -77,7 +77,7 @@ def undo_precondition(layout: Layout, tuning: Tuning, step_D: Floats) -> Floats:
     structure, mean_D = find_structure(layout), step_D.copy()
     views = view_tensors(layout, mean_D)
     for layer, centre_I in tuning.centres.items():
-        views[layer.bias] += views[layer.weight] @ centre_I
+        views[layer.bias] += views[layer.weight].reshape(-1, layer.width) @ centre_I
     for group, fraction in divide_sensitivity(structure).items():
         for name in structure.groups[group]:
             views[name] *= fraction / (tuning.groups[group].step or math.inf)

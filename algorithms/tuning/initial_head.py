@@ -27,9 +27,9 @@ _STANDARD_ERRORS = 4.0
 
 
 def has_untrained_head(layout: Layout, weights_D: Vector) -> bool:
-    """Return whether only a head trains, and its values are distributed like those of a new ``nn.Linear``."""
+    """Return whether only a head with a bias trains, and its values are distributed as in a new ``nn.Linear``."""
     structure = find_structure(layout)
-    if structure.head is None or structure.body:
+    if structure.head is None or not structure.has_bias or structure.body:
         return False
     return looks_untrained(weights_D, structure.head.width)
 

@@ -66,7 +66,8 @@ def divide_sensitivity(structure: Structure) -> dict[str, float]:
     if structure.is_small_network:
         return {group: math.sqrt(share) for group, share in SMALL_NETWORK_SHARES.items()}
     body = 0.0 if not structure.body else ADAPTER_SHARE if structure.has_frozen_part else BODY_SHARE
-    squares = {"body": (1 - BIAS_SHARE) * body, "head": (1 - BIAS_SHARE) * (1 - body), "bias": BIAS_SHARE}
+    bias = BIAS_SHARE if structure.has_bias else 0.0
+    squares = {"body": (1 - bias) * body, "head": (1 - bias) * (1 - body), "bias": bias}
     return {group: math.sqrt(squares[group]) for group in structure.groups}
 
 
@@ -100,6 +101,10 @@ def choose_settings(
         elif structure.body and not structure.has_frozen_part:
             step *= min(1.0, norms[group] / LEAST_GROWING_INPUT)
         settings[group] = GroupSettings(CLIP_FACTOR * gradient_norm, step)
+    if structure.body and structure.head and not structure.has_bias:
+        # Without centring, a higher learning rate in the body would shift the mean output faster than the head follows.
+        own, head = settings["body"], settings["head"]
+        settings["body"] = GroupSettings(own.clip_norm, min(own.step, own.clip_norm * head.step / head.clip_norm))
     return settings
 
 

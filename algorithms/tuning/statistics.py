@@ -60,8 +60,9 @@ class Scales:
     """The estimates after a measurement: the mean inputs of the centred layers, and the typical norms by name.
 
     ``share`` is an upper estimate of the records' mean share of the clip norm, which only class weights bring below 1.
-    With an observed head, ``loss_scale`` yields the error and the loss. Without one, the norm of the body stays
-    above ``least_body``. ``tail`` is the ratio of the largest errors of round 1 to the typical one.
+    With an observed head, ``loss_scale`` yields the error and the loss. Without one, or without its bias, the norms
+    stay above ``least_body`` and ``least_head``. ``tail`` is the ratio of the largest errors of round 1 to the typical
+    one.
     """
 
     centres: Mapping[Layer, Floats]
@@ -70,6 +71,7 @@ class Scales:
     loss_scale: LossScale | None = None
     least_body: float = 0.0
     tail: float = 1.0
+    least_head: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -100,12 +102,12 @@ def count_statistics(structure: Structure) -> int:
 
 def list_norms(structure: Structure) -> list[str]:
     """Return the names of the norms that are estimated for a model."""
-    has = {"body": structure.body, "first": structure.first, "head": structure.head, "error": structure.head}
+    has = {"body": structure.body, "first": structure.first, "head": structure.head, "error": structure.has_bias}
     return [name for name in _EXPECTED if has.get(name, True)]
 
 
 def _follows_loss(structure: Structure) -> bool:
-    return structure.is_observed and structure.head is not None
+    return structure.is_observed and structure.has_bias
 
 
 def _list_measured(structure: Structure, *, initial: bool) -> list[str]:
@@ -130,7 +132,7 @@ def encode_record(structure: Structure, record: RecordGradient, *, initial: bool
         ratio = error / record.scale / -np.expm1(-loss / record.scale)
     if "loss" in _list_measured(structure, initial=initial):
         # Under a log loss, records that the model already predicts well would understate the others' errors.
-        is_log_loss = (head is not None) & (ratio > 0.9) & (ratio < 1.45)
+        is_log_loss = structure.has_bias & (ratio > 0.9) & (ratio < 1.45)
         norms["error"] = np.where(is_log_loss, np.maximum(error, 0.5 * record.scale), error)
         norms["loss"] = np.where(is_log_loss, np.maximum(loss, math.log(2) * record.scale), loss)
     if _follows_loss(structure):
@@ -173,13 +175,14 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
         norms["error"], norms["loss"] = choose_loss_units(loss_scale)
         tail = before.tail if before else _estimate_tail(loss_scale, histograms["error"], noise)
         return Scales(centres, norms, share, loss_scale, tail=tail)
-    if structure.head:
+    if structure.has_bias:
         return Scales(centres, norms, share)
-    least = before.least_body if before else 0.0
+    least = {"body": before.least_body if before else 0.0, "head": before.least_head if before else 0.0}
     if before is None and structure.is_observed:
         # The gradients of a majority class vanish. A clip norm that followed them would let it outvote the rest.
-        least = norms["body"] * min(1.0, UNIT / norms["loss"])
-    return Scales(centres, norms | {"error": 1.0, "body": max(norms["body"], least)}, share, least_body=least)
+        least |= {group: norms[group] * min(1.0, UNIT / norms["loss"]) for group in structure.groups}
+    norms |= {group: max(norms[group], least[group]) for group in structure.groups}
+    return Scales(centres, norms | {"error": 1.0}, share, least_body=least["body"], least_head=least["head"])
 
 
 def _estimate_loss_scale(

@@ -31,7 +31,7 @@ def find_accepted_version(failure: FoedusError | None) -> str:
 
 def add_server_fallback(proposal: StudyProposal, level: Level) -> StudyProposal:
     """Name the server as a party that must upgrade, if it has fitted automatic DP-SGD settings at a lower level."""
-    if proposal.is_query or proposal.must_upgrade or LEVELS[level] == LEVELS[CURRENT]:
+    if proposal.is_query or proposal.must_upgrade or LEVELS[level].recipe == LEVELS[CURRENT].recipe:
         return proposal
     with suppress(ConfigError):  # recording the study reports it
         if validate_json(Plan, proposal.request_json, "the plan").is_tuned:

@@ -12,6 +12,7 @@ from ...models.structure import find_structure
 from ...plan import Plan
 from ...protos.levels import LEVELS, Level
 from ...protos.messages import StudyProposal, StudyReview
+from ...protos.reviews import fit_review
 from ..approval import load_policy
 from ..isolation.call import Control
 from ..isolation.site_tasks import read_layout, refresh_task
@@ -21,7 +22,7 @@ from .assessment import Assessor
 
 def review_for_server(assessor: Assessor, level: Level, proposal: StudyProposal, control: Control) -> StudyReview:
     """Review a run, and object if it guesses the wrong head. A server of 0.4.0 ignores the structure in a review."""
-    review = assessor.review_proposal(proposal, control)
+    review = fit_review(assessor.review_proposal(proposal, control), level)
     if not review.structure or LEVELS[level].observes_structure:
         return review
     plan = validate_json(Plan, proposal.request_json, "the plan")

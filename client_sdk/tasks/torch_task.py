@@ -162,7 +162,7 @@ class TorchTask:
         clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
             weights. By default it does so if they weight all or most of the loss.
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
-            ``nn.Linear`` with a bias. By default, foedus observes on synthetic examples which layer ends the model.
+            ``nn.Linear`` or a 1x1 convolution. By default, foedus observes which layer ends the model.
         source_files: The files in which DP-SGD looks for class weights. Those that create the task are added.
     """
 

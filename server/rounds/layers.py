@@ -17,7 +17,7 @@ from ..storage.bases import SplitModel, scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
 from ..studies.proposals import propose_run
-from ..studies.review import list_reviews
+from .structure import list_usable_reviews
 
 
 def awaits_choice(fed: Federation, run: Run) -> bool:
@@ -33,7 +33,7 @@ async def settle_layers(fed: Federation, run: Run, sites: Collection[str]) -> No
     Raises:
         ConfigError: The plan asks for the head, and the sites have found none.
     """
-    reviews = list_reviews(fed, run.id)
+    reviews = list_usable_reviews(fed, run)
     reports = {site: reviews[site].layers if site in reviews else LayerReport() for site in sites}
     choice = choose_layers(run.plan, reports)
     if choice.head:

@@ -8,11 +8,19 @@ from ...algorithms.tuning.run_structure import choose_structure, get_structure, 
 from ...core.notice import Notice
 from ...core.site_names import format_sites
 from ...protos.features import find_required_level
-from ...protos.levels import LEVELS, Parties
+from ...protos.levels import LEVELS, Level, Parties
+from ...protos.messages import StudyReview
+from ...protos.reviews import fit_review
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Run
 from ..studies.review import list_levels, list_reviews
+
+
+def list_usable_reviews(fed: Federation, run: Run) -> dict[str, StudyReview]:
+    """Return the sites' reviews, without a head that the run's level or one of its parties lacks."""
+    level = min(run.level or Level.V0_1, Parties(list_levels(fed, run.plan)).level)
+    return {site: fit_review(review, level) for site, review in list_reviews(fed, run.id).items()}
 
 
 def settle_structure(fed: Federation, run: Run, sites: Collection[str]) -> None:
@@ -23,8 +31,7 @@ def settle_structure(fed: Federation, run: Run, sites: Collection[str]) -> None:
     """
     if not run.plan.is_tuned or get_structure(run.plan.algorithm) or fed.rounds.last(run.id) is not None:
         return
-    reviews = list_reviews(fed, run.id)
-    reports = {site: reviews[site].structure for site in sites if site in reviews}
+    reports = {site: review.structure for site, review in list_usable_reviews(fed, run).items() if site in sites}
     level = max(find_required_level(run.plan), Parties(list_levels(fed, run.plan)).level)
     if run.guesses_structure or not LEVELS[level].observes_structure:
         require_right_guess(fed.layout(run.initial_sha256), choose_structure([*filter(None, reports.values())]))

@@ -175,7 +175,7 @@ def _centre_gradient(layout: Layout, gradient_D: Reals, tuning: Tuning | None) -
     if tuning is not None:
         views = view_tensors(layout, gradient_D)
         for layer, centre_I in tuning.centres.items():
-            views[layer.weight] -= np.outer(views[layer.bias], centre_I)
+            views[layer.weight] -= np.outer(views[layer.bias], centre_I).reshape(views[layer.weight].shape)
     return gradient_D
 
 

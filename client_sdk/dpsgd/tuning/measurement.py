@@ -115,7 +115,7 @@ class _StatisticsClipper:
         if layer in self.centred and layer.weight in gradients:
             # The weight's gradient is the outer product of the error and the input.
             unit_B1O = (error_BO / error_B1)[:, None]
-            input_BI = multiply_batched(unit_B1O, gradients[layer.weight].materialise())[:, 0] / error_B1
+            input_BI = multiply_batched(unit_B1O, gradients[layer.weight].materialise().flatten(2))[:, 0] / error_B1
             factors[_INPUT + layer.bias] = torch.where(error_B1 > 0, input_BI, 0)
         return factors
 

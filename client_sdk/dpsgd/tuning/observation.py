@@ -17,7 +17,14 @@ from torch.autograd.graph import Node
 from ....algorithms.private_training.selection import select_private_training
 from ....errors import ConfigError
 from ....models.layout import Layout, Role, names
-from ....models.structure import Layer, encode_padding_rows, encode_structure, has_only_factors, list_linear_layers
+from ....models.structure import (
+    Layer,
+    encode_padding_rows,
+    encode_structure,
+    has_only_factors,
+    list_linear_layers,
+    list_other_heads,
+)
 from ...task import TrainingJob
 from ...training.batch_types import batch_leaves
 from ...training.loading import Batches
@@ -26,7 +33,7 @@ from ..checks.passes import open_passes, read_templates, trial_mode
 from ..checks.probe import Runner
 from ..losses import Losses
 from ..model_state import local_values
-from .centring import CentredLayer
+from .centring import CentredLayer, is_pointwise
 
 # The operations with which a weight acts as a layer. A weight penalty only adds to the loss.
 _PRODUCTS = ("Mm", "Addmm", "Bmm", "Baddbmm", "Mv", "Addmv", "Linear", "Convolution", "Trilinear", "Cdist")
@@ -48,32 +55,35 @@ def observe_structure(
     Only the structure, dtypes and shapes of a few examples of ``data`` are used. On a cluster, the call is collective.
 
     Raises:
-        ConfigError: ``declared_head`` is not the path of a trainable ``nn.Linear`` with a bias.
+        ConfigError: ``declared_head`` is not the path of a layer that can be the head.
     """
     if not select_private_training(job).measuring_rounds:
         return ""
     used: list[nn.Module] = []
     last: set[nn.Module | None] = set()
+    positions: Counter[nn.Module] = Counter()
     for trace, reached in _trace_examples(runner, losses, data, layout):
         used += trace.list_used(reached)
         last |= trace.find_last(reached)
+        positions |= trace.count_positions()
+    others = _find_other_heads(runner.model, layout, last, positions)
     linears = _find_linears(runner.model, layout)
     centred = {module: layer for module, layer in linears.items() if kind.supports(module)}
     # A subclass is not centred. As the head, it still gets its own clip norms and steps.
     linears = {module: layer for module, layer in linears.items() if module in centred or module in used}
     head = None
     if declared_head is not None:
-        head = _find_declared(declared_head, linears.values())
+        head = _find_declared(declared_head, linears.values(), others.values())
     elif len(last) == 1:
-        head = next((linears[module] for module in used if module in last and module in linears), None)
+        layers = {**linears, **others}
+        head = next((layers[module] for module in used if module in last and module in layers), None)
     elif last and last <= linears.keys():
         main = _find_main_output(runner, losses, data, [module for module in linears if module in last])
         head = None if main is None else linears[main]
     elif not last and len(layout.of(Role.TRAINABLE)) == 2:  # no values suit the task, but only one layer trains
         head = next(iter(linears.values()), None)
     first = next((centred[module] for module in used if centred.get(module) not in (None, head)), None)
-    is_lora = has_only_factors(layout) or _has_only_peft_lora(runner.model)
-    structure = encode_structure(layout, head, first, is_lora=is_lora)
+    structure = encode_structure(layout, head, first, is_lora=_has_only_lora(runner.model, layout))
     if job.privacy is None or job.privacy.noise != "shared":
         return structure
     # Only the server can discard shared noise.
@@ -86,14 +96,16 @@ def find_only_output(
 ) -> Layer | None:
     """Return the model's head if no other layer leads to the loss. Raises like ``observe_structure``."""
     last: set[nn.Module | None] = set()
+    positions: Counter[nn.Module] = Counter()
     for trace, reached in _trace_examples(runner, losses, data, layout):
         last |= trace.find_last(reached)
-    linears = _find_linears(runner.model, layout)
+        positions |= trace.count_positions()
+    linears, others = _find_linears(runner.model, layout), _find_other_heads(runner.model, layout, last, positions)
     if len(last) > 1:
         return None
     if declared_head is not None:
-        return _find_declared(declared_head, linears.values())
-    return next((layer for module, layer in linears.items() if module in last), None)
+        return _find_declared(declared_head, linears.values(), others.values())
+    return next((layer for module, layer in {**linears, **others}.items() if module in last), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,9 +129,10 @@ class _Trace:
         self._calls: list[_Call] = []
         self._starts: dict[nn.Module, int] = {}
         self._roots: frozenset[Node] = frozenset()
+        self._positions: Counter[nn.Module] = Counter()
 
     def __call__(self, model: Any, batch: Any, size: int) -> Tensor:
-        self._calls = []
+        self._calls, self._positions = [], Counter()
         with ExitStack() as hooks:
             for module, tensors in self._tensors.items():
                 if tensors and not isinstance(module, torch.jit.ScriptModule):  # it supports no hooks
@@ -151,12 +164,28 @@ class _Trace:
             last.add(None)
         return last
 
+    def count_positions(self) -> Counter[nn.Module]:
+        """Return the number of each layer's output positions, or nothing if a product such as a frozen layer follows.
+
+        A linear layer's position needs a gradient to count, because a sequence classifier uses one token's scores.
+        """
+        after = _walk(self._roots, _walk(node for call in self._calls for node in call.nodes))
+        return Counter() if any(node.name().startswith(_PRODUCTS) for node in after) else self._positions
+
+    def _count_used(self, module: nn.Module, gradient: Tensor | None) -> None:
+        if gradient is not None:
+            self._positions[module] += int(local_values(gradient).ne(0).any(-1).sum())
+
     def _enter(self, module: nn.Module, _inputs: Any) -> None:
         self._starts[module] = len(self._calls)
 
     def _leave(self, module: nn.Module, inputs: tuple[Any, ...], outputs: Any) -> None:
         if self._starts[module] == len(self._calls):
             self._calls.append(_Call(module, _find_nodes(outputs), bool(inputs)))
+        if isinstance(outputs, Tensor) and is_pointwise(module):
+            self._positions[module] += outputs.numel() // cast("nn.Conv2d", module).out_channels
+        elif isinstance(outputs, Tensor) and isinstance(module, nn.Linear) and outputs.requires_grad:
+            outputs.register_hook(partial(self._count_used, module))  # type: ignore[no-untyped-call]
 
 
 def _trace_examples(runner: Runner, losses: Losses, data: Batches, layout: Layout) -> Iterator[tuple[_Trace, set[str]]]:
@@ -241,26 +270,50 @@ def _applies_weight(node: Node, covered: set[Node]) -> bool:
 
 def _find_linears(model: nn.Module, layout: Layout) -> Mapping[nn.Module, Layer]:
     """Return the ``nn.Linear`` modules that have a trainable weight and bias of their own."""
+    layers = _find_modules(model, list_linear_layers(layout).values())
+    return {module: layer for module, layer in layers.items() if isinstance(module, nn.Linear)}
+
+
+def _find_other_heads(
+    model: nn.Module, layout: Layout, last: Collection[nn.Module | None], positions: Counter[nn.Module]
+) -> Mapping[nn.Module, Layer]:
+    """Return the last layers that are 1x1 convolutions or have no bias, and make one prediction per example.
+
+    That leaves out the output layers of segmentation and language models, and LoRA's second matrix.
+    """
+    if _has_only_lora(model, layout):
+        return {}
+    layers = _find_modules(model, list_other_heads(layout).values())
+    return {module: layer for module, layer in layers.items() if module in last and positions[module] == 1}
+
+
+def _find_modules(model: nn.Module, layers: Iterable[Layer]) -> Mapping[nn.Module, Layer]:
+    """Return the layers' modules, without those that share a parameter."""
     modules = dict(model.named_modules())
     owners = Counter(parameter for module in modules.values() for parameter in module.parameters(recurse=False))
-    linears: dict[nn.Module, Layer] = {}
-    for layer in list_linear_layers(layout).values():
+    found: dict[nn.Module, Layer] = {}
+    for layer in layers:
         module = modules.get(layer.path)
-        if isinstance(module, nn.Linear) and all(owners[one] == 1 for one in module.parameters()):
-            linears[module] = layer
-    return linears
+        if module is not None and all(owners[one] == 1 for one in module.parameters()):
+            found[module] = layer
+    return found
 
 
-def _find_declared(path: str, layers: Collection[Layer]) -> Layer:
+def _find_declared(path: str, linears: Collection[Layer], others: Collection[Layer]) -> Layer:
     """Return the only layer at or below a path. PEFT wraps a head in further modules."""
-    matches = [layer for layer in layers if layer.path == path or layer.path.startswith(f"{path}.")]
-    if len(matches) == 1:
-        return matches[0]
+    for layers in (linears, [*linears, *others]):
+        matches = [layer for layer in layers if layer.path == path or layer.path.startswith(f"{path}.")]
+        if len(matches) == 1:
+            return matches[0]
     paths = [repr(layer.path) for layer in matches or layers]
     raise ConfigError(
-        f"the task has head = {path!r}, which is not the path of one nn.Linear with its own trainable weight and bias",
+        f"the task has head = {path!r}, which is not the path of one linear output layer with its own trainable weight",
         hint=f"remove it, or use a path such as {', '.join(paths[-5:])}" if paths else "remove it",
     )
+
+
+def _has_only_lora(model: nn.Module, layout: Layout) -> bool:
+    return has_only_factors(layout) or _has_only_peft_lora(model)
 
 
 def _has_only_peft_lora(model: nn.Module) -> bool:

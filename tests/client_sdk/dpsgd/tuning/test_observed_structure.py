@@ -69,7 +69,8 @@ FORWARDS = {
     "attention": (lambda m, x: plain(m, m.attention(*[x[:, None]] * 3)[0][:, 0]), "head"),
     "checkpointed head": (lambda m, x: checkpoint(m.head, m.trunk(x), use_reentrant=True), "head"),
     "two heads": (lambda m, x: plain(m, x) + m.spare(m.trunk(x)), None),
-    "convolution": (lambda m, x: m.convolution(m.trunk(x)[..., None])[..., 0], None),
+    "convolution": (lambda m, x: m.convolution(m.trunk(x)[..., None])[..., 0], "convolution"),
+    "segmentation": (lambda m, x: m.convolution(m.trunk(x)[..., None].expand(-1, -1, 3)).mean(2), None),
     "tied embedding": (lambda m, x: m.trunk(x) @ m.embedding.weight.T, None),
     "functional head": (lambda m, x: functional.linear(m.trunk(x), m.spare.weight, m.spare.bias), None),
 }
