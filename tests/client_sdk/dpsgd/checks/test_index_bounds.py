@@ -160,4 +160,5 @@ def test_examples_share_their_passes_despite_the_check(as_on_a_gpu):
 
     as_on_a_gpu()
     bad_values.release_task(replace(plain, loss=loss))
-    assert {(True, bad_values.COUNT), (False, bad_values.COUNT - 1)} <= set(sizes)  # evaluation tries one alone
+    # Evaluation watches one example for logging, and measures the memory of another.
+    assert {(True, bad_values.COUNT), (False, bad_values.COUNT - 2)} <= set(sizes)
