@@ -136,8 +136,8 @@ class TorchNetwork:
             is_between_NF = (np.nanmin(inputs_NF, axis=0) < inputs_NF) & (inputs_NF < np.nanmax(inputs_NF, axis=0))
         # A flag or a constant keeps the common scale.
         scale_F2 = np.where(is_between_NF.any(axis=0)[:, None], own_F2, model.scale.reshape(-1, 2)).astype(np.float32)
-        layer = copy.deepcopy(self._entry).cpu()
-        layer.foedus_scale.copy_(torch.from_numpy(scale_F2))
+        common = self._entry.foedus_scale
+        layer = copy.deepcopy(self._entry, {id(common): torch.tensor(scale_F2, dtype=common.dtype)}).cpu()
         return model.with_scale(scale_F2.ravel()), lambda inputs_NF: _to_array(layer(torch.from_numpy(inputs_NF)))
 
     def view_head(self, model: Model) -> tuple[Floats, Floats]:
