@@ -209,9 +209,9 @@ def train_with_frozen_layers(device, batched):
     expected = reference.train_privately(initial, job).model
     loss = reference.evaluate(expected).metrics["loss"]
     counts = []
-    for _ in range(2):
+    for number in (1, 2):
         rows.clear()
-        trained = task.train_privately(initial, job).model
+        trained = task.train_privately(initial, replace(job, round=number)).model
         torch.testing.assert_close(trained.trainable_D, expected.trainable_D, rtol=0, atol=1e-4)
         torch.testing.assert_close(task.evaluate(trained).metrics["loss"], loss, rtol=1e-3, atol=0)
         counts.append(sum(rows))
