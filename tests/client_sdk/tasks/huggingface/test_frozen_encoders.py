@@ -84,10 +84,10 @@ def test_frozen_blocks_run_once_per_record(tmp_path, monkeypatch, case):
             rows.append(len(x))
         return forward(layer, x)
 
-    def train(task, steps):
+    def train(task, steps, number=1):
         privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
         training = LocalTraining(steps=steps, batch_size=NUM, learning_rate=0.5)
-        job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
+        job = TrainingJob(run="r", round=number, site="s", seed=3, training=training, privacy=privacy)
         task.private_terms(job)  # checks the task once, on synthetic examples
         rows.clear()
         return task.train_privately(initial, job).model.trainable_D - initial.trainable_D, sum(rows)
@@ -96,7 +96,7 @@ def test_frozen_blocks_run_once_per_record(tmp_path, monkeypatch, case):
     monkeypatch.setattr(torch.nn.Linear, "forward", count_rows)
     update, first_round = train(task, STEPS)
     assert first_round > 0
-    assert train(task, STEPS)[1] == 0
+    assert train(task, STEPS, 2)[1] == 0
     expected, _ = train(replace(task, encoder_cache_bytes=0), STEPS)
     assert np.linalg.norm(update - expected) < (0.03 if "bf16" in case else 1e-4) * np.linalg.norm(expected)
 
