@@ -17,7 +17,7 @@ from ..home import SiteHome
 
 @dataclass(frozen=True, slots=True)
 class ColumnRecord:
-    """What a site knows about its columns in one run.
+    """The state of a site's column check for one run.
 
     Attributes:
         scale: The centre and scale of each column, once the site knows them.

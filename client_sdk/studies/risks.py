@@ -1,4 +1,4 @@
-"""What could go wrong in a study, in plain words and with the worst first."""
+"""List a study's privacy risks for the approval page, in order of severity."""
 
 from __future__ import annotations
 
