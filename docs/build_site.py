@@ -1,7 +1,7 @@
 """Build the manual's web site with Zensical.
 
 ``python docs/build_site.py`` writes ``build/manual/site``, and fails on a broken link or a page that the navigation in
-``zensical.toml`` omits.
+``zensical.toml`` omits. The pages of the extensions are listed in their own index instead.
 
 The pages are also read in the repository, so they link to files outside ``docs``. Zensical sees only one folder. It
 therefore builds from a copy, in which those files lie under ``repository/``.
@@ -23,6 +23,7 @@ import click
 
 ROOT = Path(__file__).resolve().parents[1]
 CONFIG = "zensical.toml"
+EXTENSIONS = "extensions/index.md"
 # Code comes first, so that something like `f[0](x)` is not taken for a link.
 CODE_OR_LINK = re.compile(
     r"^ *```.*?^ *```|`[^`]+`|\]\((?P<path>[^)\s#:]+)(?P<anchor>#[^)\s]*)?\)", re.DOTALL | re.MULTILINE
@@ -81,8 +82,12 @@ def list_navigation(entry: str | list[Any] | dict[str, Any]) -> Iterator[str]:
 
 def require_same_pages(navigation: set[str], root: Path, folder: Path) -> None:
     pages = {str(page.relative_to(root / "docs")) for page in (root / "docs").rglob("*.md")}
+    if EXTENSIONS in navigation:
+        index = root / "docs" / EXTENSIONS
+        _, linked = rewrite_links(index, root)
+        pages -= {str(page.relative_to(root / "docs")) for page in linked if page.parent == index.parent}
     if omitted := sorted(pages - navigation):
-        raise click.ClickException(f"add these pages to the navigation in docs/{CONFIG}: {', '.join(omitted)}")
+        raise click.ClickException(f"add these pages to docs/{CONFIG} or docs/{EXTENSIONS}: {', '.join(omitted)}")
     if missing := sorted(name for name in navigation if not (folder / name).exists()):
         raise click.ClickException(f"the navigation in docs/{CONFIG} names missing pages: {', '.join(missing)}")
 

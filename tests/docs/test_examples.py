@@ -19,9 +19,6 @@ TESTED_ELSEWHERE = {
     "dashboard.md": "docs/test_extras.py",
     "tracking.md": "docs/test_extras.py",
     "huggingface.md": "docs/test_huggingface_page.py",
-    "tables.md": "docs/test_extras.py",
-    "input-files.md": "docs/test_extras.py",
-    "statistics.md": "examples/templates/test_statistics.py",
     "flower.md": "simulations/flower/test_guide.py",
 }
 OPENING_LINES = 30

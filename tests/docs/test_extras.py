@@ -34,9 +34,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 # Flower needs older versions of other packages: `make flower` tests its guide.
-GUIDES = {path.stem: path.read_text(encoding="utf-8") for path in DOCS.glob("guides/*.md") if path.stem != "flower"}
+PAGES = {path.stem: f"guides/{path.name}" for path in DOCS.glob("guides/*.md") if path.stem != "flower"}
+for extension in ("analytics", "data-dictionary", "homomorphic-encryption", "split-learning", "tables", "tabular"):
+    PAGES[extension] = f"extensions/{extension}.md"
+GUIDES = {name: (DOCS / page).read_text(encoding="utf-8") for name, page in PAGES.items()}
+GUIDES["statistics"] = GUIDES["analytics"].split("## Statistical analyses")[1]
 # These open with an example that needs files or a server. For the others, the first titled example runs.
-UNTITLED = ("adapting", "dashboard", "huggingface", "input-files", "statistics", "tables", "tracking")
+UNTITLED = ("adapting", "dashboard", "huggingface", "statistics", "tables", "tracking")
 
 
 def list_named_extras(guide):
@@ -138,7 +142,7 @@ def test_environment_has_the_wheel_and_only_its_extras(installed):
 
 @pytest.mark.parametrize("guide", sorted(GUIDES.keys() - UNTITLED))
 def test_titled_example(guide, installed, tmp_path):
-    example = next(example for example in EXAMPLES if example.page == f"guides/{guide}.md")
+    example = next(example for example in EXAMPLES if example.page == PAGES[guide])
     write_page_files(example, tmp_path)
     extras = list_named_extras(guide)
     if example.title == "plan.toml":
@@ -168,8 +172,8 @@ def test_statistics_are_reported(installed):
     assert "Odds ratio" in Path("study/report/report.html").read_text()
 
 
-@pytest.mark.parametrize("guide", ["tables", "input-files"])
-def test_table_is_registered(guide, installed):
+@pytest.mark.parametrize("suffix", [".csv", ".sav"])
+def test_table_is_registered(suffix, installed):
     home = Path("foedus-site")
     home.mkdir()
     (home / "site.toml").write_text('name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n')
@@ -177,8 +181,8 @@ def test_table_is_registered(guide, installed):
     patients = pd.DataFrame({"patient_id": range(60), "age": range(30, 90), "sex": ["f", "m"] * 30, "outcome": 1})
     patients.to_csv("patients.csv", index=False)
     pyreadstat.write_sav(patients, "patients.sav")
-    for line in read_first_block(guide).splitlines():
-        assert re.search(r"age .*30.*89", installed.for_guide(guide).run("sh", "-c", line))
+    for line in read_first_block("tables").replace(".csv", suffix).splitlines():
+        assert re.search(r"age .*30.*89", installed.for_guide("tables").run("sh", "-c", line))
     (budget,) = tomllib.loads((home / "policy.toml").read_text())["datasets"].values()
     assert budget["max_epsilon"] == 8
 

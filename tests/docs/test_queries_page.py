@@ -10,8 +10,9 @@ from foedus.client_sdk.policy import Policy
 from foedus.core.configuration import validate
 from foedus.privacy.analytics.query import Query
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "analytics.md").read_text()
-FILES = dict(re.findall(r'^```toml title="(\S+)"\n(.*?)^```', PAGE, re.DOTALL | re.MULTILINE))
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "extensions" / "analytics.md").read_text()
+QUERIES = PAGE.split("## Statistical analyses")[0]
+FILES = dict(re.findall(r'^```toml title="(\S+)"\n(.*?)^```', QUERIES, re.DOTALL | re.MULTILINE))
 
 
 def test_the_policy_allows_the_query() -> None:

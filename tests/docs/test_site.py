@@ -44,3 +44,15 @@ def test_page_without_navigation_fails_the_build(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "new.md" in done.stderr
+
+
+@pytest.mark.parametrize(("index", "status"), [("[New](new.md)", 0), ("Text", 1)])
+def test_page_of_an_extension_needs_a_link_from_their_index(tmp_path, index, status):
+    assert build(tmp_path, "Text").returncode == 0
+    config, folder = tmp_path / "docs" / "zensical.toml", tmp_path / "docs" / "extensions"
+    config.write_text(config.read_text().replace('"index.md"', '"index.md", "extensions/index.md"'))
+    folder.mkdir()
+    (folder / "index.md").write_text(f"# Extensions\n\n{index}\n")
+    (folder / "new.md").write_text("# New\n")
+    command = [sys.executable, DOCS / "build_site.py", "--root", tmp_path]
+    assert subprocess.run(command, capture_output=True, check=False).returncode == status

@@ -27,7 +27,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:Starting with pandas version"),  # caused by lifelines
 ]
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "guides" / "statistics.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "extensions" / "analytics.md").read_text()
+GUIDE = PAGE.split("## Statistical analyses")[1]
 SITES = ("north", "east", "south", "west")
 ENVIRONMENT = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
