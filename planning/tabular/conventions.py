@@ -83,7 +83,7 @@ def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answe
         shift = _describe_shift(plan, name, sites)
         if not shift:
             continue
-        if _admits_all(plan, name, sites):
+        if _may_be_intended(plan, name, sites):
             warnings.append(f"{shift}; check that each number means the same at all sites")
         else:
             problems.append(shift)
@@ -136,12 +136,13 @@ def _describe_shift(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> s
     return ""
 
 
-def _admits_all(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> bool:
-    """Return whether a column's definition allows the lowest and the highest code of every site."""
+def _may_be_intended(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> bool:
+    """Return whether a column may be a count, whose range varies between sites, or its definition allows all codes."""
+    codes, tabular = _list_codes(sites), plan.tabular
     if name not in plan.dictionary:
-        return False
-    variable, ends = plan.dictionary[name], {code for pair in _list_codes(sites) for code in pair}
+        has_classes = name in tabular.categorical or (name == tabular.target and bool(tabular.labels))
+        return not has_classes and any(high - low > 1 for low, high in codes)
+    variable = plan.dictionary[name]
     if variable.categories:
-        spellings = list(variable.index_spellings())
-        return bool((find_categories(np.array(sorted(ends)), spellings) >= 0).all())
+        return bool((find_categories(np.unique(codes), list(variable.index_spellings())) >= 0).all())
     return variable.type == "number"

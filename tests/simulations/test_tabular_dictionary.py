@@ -199,3 +199,20 @@ def test_a_small_site_with_other_conventions_stops_the_plan(tmp_path, change, me
     files = save(tmp_path, *frames[:3], change(frames[3][:60]))
     with pytest.raises(ConfigError, match=message):
         foedus.simulate_tabular({"name": "t", "tabular": TABULAR}, files, person="id")
+
+
+@pytest.mark.parametrize("target", ["event", "illnesses"])
+def test_a_count_that_starts_higher_at_one_site_only_warns(tmp_path, target):
+    frames = [one.assign(illnesses=one.id % 5 + (number == 3)) for number, one in enumerate(SITES)]
+    tabular = {"target": "event", "features": ["weight", "illnesses"], "model": "logistic"}
+    if target == "illnesses":
+        tabular = {"target": target, "features": ["weight"], "model": "linear"}
+    history = foedus.simulate_tabular({"name": "t", "rounds": 1, "tabular": tabular}, save(tmp_path, *frames))
+    assert any("'illnesses' has the codes 0 to 4 at some sites, and 1 to 5" in one.text for one in history.notices)
+
+
+def test_shifted_codes_of_a_declared_category_stop_the_plan(tmp_path):
+    frames = [one.assign(ward=one.id % 5 + (number == 3)) for number, one in enumerate(SITES)]
+    tabular = TABULAR | {"features": ["weight", "ward"], "categorical": ["ward"]}
+    with pytest.raises(ConfigError, match="'ward' has the codes 0 to 4 at some sites, and 1 to 5"):
+        foedus.simulate_tabular({"name": "t", "tabular": tabular}, save(tmp_path, *frames))
