@@ -3,7 +3,7 @@
 Clipping shortens the gradients of the records whose outcome was a surprise. That makes a classifier overconfident, and
 lowers a rare risk or a skewed cost, however many records there are. With *proportional clipping*, a record's clip norm
 is proportional to its error, so its weight no longer depends on its outcome. That leaves less signal above the noise.
-Most runs therefore learn with ordinary clipping, and end with proportional clipping.
+A run therefore learns with ordinary clipping, and ends with proportional clipping.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ MANY_OUTPUTS_ERROR = 0.7  # the error of many outputs varies less between record
 MAX_SEPARATE_OUTPUTS = 4
 LEAST_SOFTMAX_ERROR = 0.6  # a new classifier's error is near 1, and that of a mean over many outputs is smaller
 NOISY_MEASUREMENT = 5e-3  # that of five sites with 900 records each, at ε = 8 under a robust rule
-WIDE_HEAD = 128  # from this many inputs on, the noise in the weights does more harm than the bias of clipping
 USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
 SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 # A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
@@ -32,8 +31,6 @@ def clips_proportionally(
     structure: Structure, scales: Scales, num_later_measurements: int, noise: float, recipe: int
 ) -> bool:
     """Return whether the rounds after a measurement with this much noise use proportional clipping."""
-    if recipe >= 5 and _is_small_logistic_model(structure, scales):
-        return True  # its errors are bounded, so the clip norm is tight, and little signal is lost
     if recipe >= 5 and structure.num_outputs > MAX_SEPARATE_OUTPUTS and noise > NOISY_MEASUREMENT:
         return False  # the run ends before it is overconfident, and an attacker would gain from the weaker signal
     if structure.is_small_network:  # its hidden layers carry the bias too, and take longer to lose it
@@ -41,12 +38,6 @@ def clips_proportionally(
     if structure.num_outputs > MAX_SEPARATE_OUTPUTS and scales.norms["error"] < LEAST_SOFTMAX_ERROR:
         return False  # one surprise among many separate outcomes hardly changes a record's norm
     return num_later_measurements == 0
-
-
-def _is_small_logistic_model(structure: Structure, scales: Scales) -> bool:
-    if structure.body or structure.head is None or scales.loss_scale is None:
-        return False
-    return scales.loss_scale.is_classifier and structure.num_outputs <= FEW_OUTPUTS and structure.head.width < WIDE_HEAD
 
 
 def debias(
