@@ -66,7 +66,6 @@ class Gain:
             f"Held-out {self.metric}, as the mean and range over the sites:\n{table(['model', *MIXES], rows.values())}"
             "\n\nAdapted minus alone on the site's own case mix, with 95% intervals:\n"
             + table(["site", *(f"ε = {epsilon:g}" for epsilon in self.scores)], gains.values())
-            + "\n\nThe held-out records also set two weights of an adapted regression, so they flatter it slightly."
             + "".join(map(self._describe_linear, self.linear))
         )
 

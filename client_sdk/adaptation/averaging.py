@@ -56,18 +56,12 @@ class Network(Protocol):
         ...
 
 
-def average(
-    network: Network, federated: Model, initial: Model, examples: Integers, held_out: Integers, weight: float
-) -> dict[str, Model]:
+def average(network: Network, federated: Model, initial: Model, examples: Integers, weight: float) -> dict[str, Model]:
     """Return the candidates that a regression gives, as far as the network can reproduce them."""
     raw = network.read(federated, examples)
-    unseen = network.read(federated, held_out, held_out=True) if len(held_out) else raw
     rescaled, encode = network.rescale(federated, raw.features_NF)
-    training, unseen = (
-        Records(encode(inputs_NF), outputs_NO - network.offset_O, targets_NO)
-        for inputs_NF, outputs_NO, targets_NO in (raw, unseen)
-    )
-    if not all(np.isfinite(part).all() for part in (*training[:2], *unseen[:2])):
+    training = Records(encode(raw.features_NF), raw.outputs_NO - network.offset_O, raw.targets_NO)
+    if not all(np.isfinite(part).all() for part in training[:2]):
         return {}
     guess_FO = np.zeros((training.features_NF.shape[1], len(network.offset_O)))
     if network.is_linear:
@@ -78,17 +72,17 @@ def average(
         return replace(fit, bias_O=fit.bias_O + (1 - fit.factor) * network.offset_O)
 
     models = {}
-    fits = {FINE_TUNED: (restore_offset(regression.average(unseen, is_linear=network.is_linear)), rescaled)}
+    fits = {FINE_TUNED: (restore_offset(regression.average(is_linear=network.is_linear)), rescaled)}
     if network.is_whole:
         fits[ALONE] = restore_offset(regression.alone), initial.with_scale(rescaled.scale)
-    checked = np.random.default_rng(0).permutation(held_out if len(held_out) else examples)[:NUM_CHECKED_RECORDS]
+    checked = np.random.default_rng(0).permutation(examples)[:NUM_CHECKED_RECORDS]
     for name, (fit, start) in fits.items():
         if network.is_linear:
             model = _change_head(network, start, 0, fit.weights_FO, fit.bias_O)
         else:
             inputs_NF = _mix_records(raw.features_NF)
             model = _distil(network, start, inputs_NF, fit(encode(inputs_NF), network.run(federated, inputs_NF)[0]))
-        before, after = (network.read(one, checked, held_out=bool(len(held_out))) for one in (federated, model))
+        before, after = (network.read(one, checked) for one in (federated, model))
         errors_NO = after.outputs_NO - fit(encode(after.features_NF), before.outputs_NO)
         spread = _measure_spread(fit(training.features_NF, raw.outputs_NO))
         if network.family != "normal":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -13,7 +14,7 @@ from .calibration import recalibrate
 from .choice import clearly_beats, count_wins
 from .recipe import MAX_SCORED_PEOPLE, MAX_TRIALS, NUM_GROUPS, Fit, Progress, Split, refit, search
 from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED
-from .scores import Learner, deal_groups
+from .scores import Learner, Scores, deal_groups
 
 MAX_FITTED_PEOPLE = 20_000  # their features are held in memory
 MIN_TRAININGS = 4
@@ -22,11 +23,12 @@ CLEAR_LEAD = 0.95  # the share of resamples that training alone must win, becaus
 
 @dataclass
 class Candidates:
-    """The models by name, the one to use, and how they were made."""
+    """The models by name, the one to use, and how they were made. ``validate`` scores it on records it did not fit."""
 
     models: dict[str, Model]
     chosen: str
     notes: list[str]
+    validate: Callable[[], Scores]
 
 
 def build_candidates(
@@ -43,21 +45,22 @@ def build_candidates(
     """Fit the candidates to ``examples``, which are either all training examples or the split's part to fit."""
     network = learner.open_network(federated)
     person_N = learner.list_people(held_out=False)
-    held_out = _limit(learner.list_people(held_out=True), None)
-    if network is not None and len(held_out):
-        try:
-            network.read(federated, held_out[:8], held_out=True)
-        except Exception:  # noqa: BLE001  (held-out records may suit only the task's evaluation loss)
-            held_out = held_out[:0]
 
     def regress(examples: Integers) -> dict[str, Model]:
         if network is None:
             return {}
-        examples = _limit(person_N, examples)
+        [examples] = deal_groups(person_N, examples, 1, MAX_FITTED_PEOPLE)
         weight = len(np.unique(person_N[examples])) / len(examples)
-        return average(network, federated, initial, examples, held_out, weight)
+        return average(network, federated, initial, examples, weight)
 
-    result = Candidates({FEDERATED: federated}, FEDERATED, [])
+    def fit_without_validation() -> Model:
+        if result.chosen == FINE_TUNED and len(examples) > len(split.fitting):
+            return regress(split.fitting).get(FINE_TUNED, federated)
+        return result.models[result.chosen]
+
+    result = Candidates(
+        {FEDERATED: federated}, FEDERATED, [], lambda: learner.score(fit_without_validation(), split.validation)
+    )
     groups = deal_groups(person_N, examples, NUM_GROUPS, 2 * MAX_SCORED_PEOPLE)
     if recalibrated := recalibrate(learner, federated, groups):
         result.models[RECALIBRATED] = recalibrated
@@ -67,8 +70,6 @@ def build_candidates(
         result.notes.append(
             "The fine-tuned model averages the federation's model with a regression on this site's records."
         )
-        if len(held_out):
-            result.notes.append("The held-out records set the federation's share, so they flatter it slightly.")
         if network.offset_O.any():
             offsets = ", ".join(f"{one:.3f}" for one in network.offset_O)
             result.notes.append(f"The loss's class weights shift the logits. To get risks, first subtract {offsets}.")
@@ -89,9 +90,7 @@ def build_candidates(
         return lambda share: progress((step + share) / 4)
 
     start = result.models[result.chosen]
-    unvalidated = start
-    if result.chosen == FINE_TUNED:  # the regression has seen the validation records
-        unvalidated = regress(split.fitting).get(FINE_TUNED, federated)
+    unvalidated = fit_without_validation()
     before = learner.score(unvalidated, split.validation)
     tuned = search(learner, unvalidated, split, seed, track(0), limit)
     alone = search(learner, initial, split, seed, track(1), limit)
@@ -105,14 +104,11 @@ def build_candidates(
     result.models[FINE_TUNED] = _interpolate(start, finish(replace(tuned, start=start), 2), share) if share else start
     result.models[ALONE] = finish(alone, 3)
     is_alone = min(count_wins(alone.scores, other) for other in (before, tuned.scores)) > CLEAR_LEAD
-    result.chosen = ALONE if is_alone else FINE_TUNED
+    if is_alone or share:
+        result.chosen = ALONE if is_alone else FINE_TUNED
+        result.validate = lambda: (alone if is_alone else tuned).scores
     result.notes.append(f"Further training of all trainable layers has a share of {share:.0%} in the fine-tuned model.")
     return result
-
-
-def _limit(person_N: Integers, examples: Integers | None) -> Integers:
-    examples = np.arange(len(person_N)) if examples is None else examples
-    return deal_groups(person_N, examples, 1, MAX_FITTED_PEOPLE)[0]
 
 
 def _interpolate(start: Model, end: Model, share: float) -> Model:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable
 
 import numpy as np
 
 from .metrics import resample
-from .report import FEDERATED
 from .scores import Classified, Scores
 
 CLEAR_SHARE = 0.975  # of the resamples
@@ -38,19 +37,20 @@ def clearly_beats(first: Scores, second: Scores) -> bool:
     return has_evidence and count_wins(first, second) > CLEAR_SHARE
 
 
-def find_objection(chosen: str, training: Mapping[str, Scores], held_out: Mapping[str, Scores]) -> str | None:
-    """Return the reason to keep the federated model instead of the chosen one, if there is any."""
+def find_objection(chosen: str, own: Scores, federated: Scores, is_validated: Callable[[], bool]) -> str | None:
+    """Return the reason to keep the federated model instead of the chosen one, if there is any.
+
+    The scores are those of the training records. ``is_validated`` tells if the chosen model is clearly the better one.
+    """
+    before, after = federated.classified, own.classified
     # Without cases, the resamples would agree that the lower risks are better.
-    can_judge = bool(held_out) and not _lacks_cases(held_out[FEDERATED].classified)
-    if can_judge and count_wins(held_out[FEDERATED], held_out[chosen]) > CLEAR_SHARE:
-        return f"the {chosen} one is clearly worse on the held-out records"
-    before, after = training[FEDERATED].classified, training[chosen].classified
+    if not _lacks_cases(before) and count_wins(federated, own) > CLEAR_SHARE:
+        return f"the {chosen} one is clearly worse on the training records"
     if before is None or after is None:
         return None
     if _lacks_cases(before) and before.sum_log_loss() - after.sum_log_loss() <= MIN_EVIDENCE:
         return f"this site has fewer than {MIN_CASES} cases to learn from"
-    loses_risks = _misses_rates(after) and not _misses_rates(before)
-    if loses_risks and not (can_judge and clearly_beats(held_out[chosen], held_out[FEDERATED])):
+    if _misses_rates(after) and not _misses_rates(before) and not is_validated():
         return f"its risks match this site's rates, and those of the {chosen} one do not"
     return None
 

@@ -21,8 +21,8 @@ from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
-from .candidates import MAX_FITTED_PEOPLE, build_candidates
-from .choice import find_objection
+from .candidates import MAX_FITTED_PEOPLE, Candidates, build_candidates
+from .choice import clearly_beats, find_objection
 from .metrics import measure_decisions, resample, to_interval
 from .recipe import NUM_GROUPS, Progress, Split, refit, search, split_people
 from .report import FEDERATED, SiteComparison, SiteEvaluation
@@ -118,6 +118,9 @@ def adapt(
         found = build_candidates(
             learner, federated, initial, split, examples, seed=seed, progress=progress, max_trainings=max_trainings
         )
+        if found.chosen != FEDERATED and (objection := _find_objection(learner, found, split)):
+            found.chosen = FEDERATED
+            found.notes.append(f"The federation's model is kept, because {objection}.")
         thresholds = {}
         if sensitivity is not None:
             for name, model in found.models.items():
@@ -128,6 +131,16 @@ def adapt(
         comparison.notes.append("The run trained only the head, and so do the models here, also the one trained alone.")
     progress(1)
     return Adaptation(found.models, comparison)
+
+
+def _find_objection(learner: Learner, found: Candidates, split: Split) -> str | None:
+    groups = deal_groups(learner.list_people(held_out=False), split.everything, NUM_GROUPS, MAX_FITTED_PEOPLE)
+    own, federated = (learner.score(found.models[name], groups) for name in (found.chosen, FEDERATED))
+
+    def is_validated() -> bool:
+        return clearly_beats(found.validate(), learner.score(found.models[FEDERATED], split.validation))
+
+    return find_objection(found.chosen, own, federated, is_validated)
 
 
 def _find_threshold(
@@ -186,13 +199,6 @@ def _compare(
 ) -> SiteComparison:
     scores = _score_held_out(learner, models)
     notes = []
-    if chosen != FEDERATED:
-        person_N = learner.list_people(held_out=False)
-        groups = deal_groups(person_N, np.arange(len(person_N)), NUM_GROUPS, MAX_FITTED_PEOPLE)
-        training = {name: learner.score(models[name], groups) for name in (FEDERATED, chosen)}
-        if objection := find_objection(chosen, training, scores):
-            chosen = FEDERATED
-            notes.append(f"The federation's model is kept, because {objection}.")
     threshold = None
     if thresholds:
         index, threshold = thresholds[chosen]
@@ -207,6 +213,8 @@ def _compare(
     gains = {}
     for name, other in others.items():
         gains[name] = {metric: to_interval(own[metric] - other[metric]) for metric in own if metric in other}
+        if "loss" in gains[name] and gains[name]["loss"].low > 0:
+            notes.append(f"The {name} model has a clearly lower loss on the held-out records.")
     if scores[chosen].classified is not None:
         notes += _list_lost_classes(results[FEDERATED], results[chosen])
     return SiteComparison(chosen, results, gains, notes, threshold)

@@ -33,8 +33,8 @@ MAX_COMPONENTS = 512  # in the others, the site keeps the federated coefficients
 NEGLIGIBLE_EVIDENCE = 8.0  # below the best log evidence
 # The federation has trained on these records, so their evidence favours it. The site's own fit keeps this share.
 OWN_SHARE = 0.4
-LINEAR_SHARE = (0.0, 0.15)  # the prior mean and deviation of a move back to the federated model's linear part
-NONLINEAR_SHARE = (0.3, 0.3)  # the same for the rest of the model, which has most of DP-SGD's noise
+# The prior mean and deviation of the share of the federated model's nonlinear part, which has most of DP-SGD's noise.
+NONLINEAR_SHARE = (0.3, 0.3)
 
 
 class Records(NamedTuple):
@@ -114,34 +114,29 @@ class Regression:
         self._own_fits = self._fit_all(Combination(0, 0 * guess_FO, mean_O), IGNORING)
         self.alone = _average_by_evidence(self._own_fits)
 
-    def average(self, held_out: Records, *, is_linear: bool) -> Combination:
-        """Average over all priors. Then ``held_out`` sets the shares of the federated model's two parts."""
+    def average(self, *, is_linear: bool) -> Combination:
+        """Average over all priors, and add a share of the federated model's nonlinear part."""
         fits = self._own_fits + self._fit_all(self._linear, TRUSTING) + self._fit_all(self._linear, DOUBTING)
         start = combine([1 - OWN_SHARE, OWN_SHARE], [_average_by_evidence(fits), self.alone])
+        if is_linear:
+            return start
+        features_NF, outputs_NO, targets_NO = self._records
+        nonlinear = combine([1, -1], [self._federated, self._linear])
+        start_NO, nonlinear_NO = (part(features_NF, outputs_NO) for part in (start, nonlinear))
         noise = 1.0
         if self._family == "normal":  # its deviation is at most that of the better model's errors
-            errors = (one(*self._records[:2]) - self._records.targets_NO for one in (start, self._federated))
-            noise = max(min(np.sqrt(np.nanmean(one**2)) for one in errors), 1e-6 * self._unit)
-        moves = [combine([1, -1], [self._linear, start]), combine([1, -1], [self._federated, self._linear])]
-        mean_D, deviation_D = np.array([LINEAR_SHARE, (0, 0) if is_linear else NONLINEAR_SHARE]).T
-        # A few held-out records should not move far towards a model that the training records have rejected.
-        deviation_D[0] /= max(1, np.sqrt(np.mean(moves[0](*self._records[:2]) ** 2)) / noise)
+            errors = (np.sqrt(np.nanmean((one - targets_NO) ** 2)) for one in (start_NO, outputs_NO))
+            noise = max(min(errors), 1e-6 * self._unit)
+        mean, deviation = NONLINEAR_SHARE
 
-        def fit_shares(records: Records) -> Floats:
-            start_NO = start(*records[:2])
-            moves_NOD = np.stack([move(*records[:2]) for move in moves], axis=2)
+        def objective(point_D: Floats) -> tuple[float, Floats]:
+            moved_NO = start_NO + (mean + deviation * point_D) * nonlinear_NO
+            loss, errors_NO, _ = compute_likelihood(self._family, moved_NO / noise, targets_NO / noise)
+            gradient = deviation * np.vdot(errors_NO, nonlinear_NO) / noise
+            return self._weight * loss + float(point_D @ point_D) / 2, self._weight * gradient + point_D
 
-            def objective(point_D: Floats) -> tuple[float, Floats]:
-                outputs_NO = start_NO + moves_NOD @ (mean_D + deviation_D * point_D)
-                loss, errors_NO, _ = compute_likelihood(self._family, outputs_NO / noise, records.targets_NO / noise)
-                gradient_D = deviation_D * np.tensordot(errors_NO, moves_NOD) / noise
-                return self._weight * loss + float(point_D @ point_D) / 2, self._weight * gradient_D + point_D
-
-            return np.asarray(mean_D + deviation_D * minimise(objective, 0 * mean_D, 50, 1e-6)[0])
-
-        linear, nonlinear = fit_shares(held_out)
-        most = fit_shares(self._records)[1]  # these records flatter the nonlinear part, so they give an upper bound
-        return combine([1, linear, max(0, min(nonlinear, most))], [start, *moves])
+        share = mean + deviation * minimise(objective, np.zeros(1), 50, 1e-6)[0][0]
+        return combine([1, np.clip(share, 0, 1)], [start, nonlinear])
 
     def _fit_all(self, centre: Combination, prior: Prior) -> list[tuple[float, Combination]]:
         fits = []

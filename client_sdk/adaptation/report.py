@@ -51,7 +51,7 @@ class SiteComparison:
     """The candidates "federated", "recalibrated", "fine-tuned" and "alone" on a site's held-out records.
 
     Attributes:
-        chosen: The candidate that was written. It is usually "fine-tuned", the average with the site's own fit.
+        chosen: The candidate that was chosen, on training records only.
         candidates: The results of each candidate. It is empty if the site has no held-out records.
         gains: The chosen candidate's metrics minus each other one's, with paired intervals.
         notes: What to know before using the model, such as a class that it recalls less often.
@@ -78,13 +78,13 @@ def describe_evaluation(result: SiteEvaluation) -> Sections:
 
 def describe_comparison(comparison: SiteComparison) -> Sections:
     """Return the text and the tables of a comparison, for the terminal, the dashboard and the model card."""
-    sections: Sections = {f"The adapted model: {comparison.chosen}": [*comparison.notes]}
+    sections: Sections = {f"Chosen on the training records: {comparison.chosen}": [*comparison.notes]}
     candidates = comparison.candidates
     if not candidates:
         return sections
     chosen = candidates[comparison.chosen]
     sections[_RESULTS.format(chosen.num_examples)] = [_tabulate_all(candidates)]
-    sections["The adapted model minus each other one"] = [_tabulate("model", comparison.gains, sign="+")]
+    sections["The chosen model minus each other one"] = [_tabulate("model", comparison.gains, sign="+")]
     metric, title = ("dice", "Dice") if "dice" in chosen.metrics else ("sensitivity", "Recall")
     rows = {}
     for name, count in sorted(chosen.counts.items(), key=lambda item: item[1]):

@@ -162,7 +162,7 @@ def test_the_page_works(reader, restarts):
     output = reader.finish("run submit") + reader.run("run fetch")
     adapted = reader.run("site adapt")
     printed = subprocess.check_output([sys.executable, "-c", *blocks("python")], cwd=reader.folder, text=True).strip()
-    chosen = re.search("The adapted model: (.*)", adapted)[1]
+    chosen = re.search("Chosen on the training records: (.*)", adapted)[1]
     assert re.search(f"^{chosen} +{printed} ", adapted, re.MULTILINE), adapted
     assert "from round" not in adapted
     assert not reader.remaining

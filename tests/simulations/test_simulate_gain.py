@@ -107,7 +107,6 @@ def test_baselines_match_scikit_learn_and_each_epsilon_is_simulated(tmp_path, ca
             assert gain.scores[8][kind][name] == pytest.approx(expected, abs=0.04)
     printed = capsys.readouterr().out
     assert "adapted, ε = 8" in printed
-    assert "held-out records also set two weights" in printed
     assert (tmp_path / "gain.html").read_text().count("<polyline") == 8
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.adaptation import recipe
+from foedus.client_sdk.adaptation import candidates, recipe
 from foedus.client_sdk.adaptation.calibration import PRIOR, fit_calibration, recalibrate
 from foedus.client_sdk.adaptation.choice import count_wins
 from foedus.client_sdk.adaptation.engine import adapt, evaluate, open_learner
@@ -80,10 +80,31 @@ def test_validation_shares_no_person_or_copy_with_training(names_people):
     assert not set(split.fitting % 50) & set(np.concatenate(split.validation) % 50)
 
 
-def test_the_report_says_whether_held_out_records_set_a_weight():
-    task = make_task()
-    notes = [adapt(one, make_federated(task)).comparison.notes for one in (task, replace(task, test_data=lambda: None))]
-    assert [any("held-out records set" in note for note in one) for one in notes] == [True, False]
+def build_network():
+    return nn.Sequential(nn.Linear(8, 4), nn.ReLU(), nn.Linear(4, 2))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"model": build_network}, {"model": lambda: nn.Linear(8, 2, bias=False)}],
+    ids=["linear", "network", "trained"],
+)
+def test_held_out_records_affect_neither_the_model_nor_the_threshold(changes):
+    task = make_task(**changes)
+    federated = task.initial(0) if changes else make_federated(task)
+    features, labels = draw(600, 1, 0.5).tensors
+    tasks = (replace(task, test_data=lambda data=data: data) for data in (None, TensorDataset(features, 1 - labels)))
+    first, second = (adapt(one, federated, sensitivity=0.8) for one in tasks)
+    assert first.comparison.chosen == second.comparison.chosen != "federated"
+    assert first.comparison.threshold == second.comparison.threshold
+    np.testing.assert_array_equal(first.model.trainable_D, second.model.trainable_D)
+
+
+def test_the_report_names_a_model_that_is_clearly_better_on_the_held_out_records():
+    task = make_task(train_data=lambda: draw(400, 0, 0.1), test_data=lambda: draw(400, 1, 0.5))
+    comparison = adapt(task, make_federated(task)).comparison
+    assert comparison.chosen == "fine-tuned"
+    assert "The federated model has a clearly lower loss on the held-out records." in comparison.notes
 
 
 def test_a_rare_outcome_keeps_its_auc_and_gets_a_threshold():
@@ -124,6 +145,19 @@ def test_trainings_are_limited(monkeypatch, limit, most):
     task = make_task(**predict_one(l1_loss))
     adapt(task, task.initial(0), max_trainings=limit)
     assert most - 1 <= len(fitted) <= most
+    if fitted:  # the search leaves a quarter out, and the last training has everyone
+        assert (len(fitted[0]), len(fitted[-1])) == (150, 200)
+
+
+@pytest.mark.parametrize(("lead", "expected"), [(0.7, "fine-tuned"), (2.5, "alone")])
+def test_training_alone_must_lead_by_more_than_a_standard_error(monkeypatch, lead, expected):
+    noise = np.tile([1.0, -1.0], 10)
+    losses = iter([np.full(20, -9.0), noise - 9 - lead / np.sqrt(20)])  # of fine-tuning, and of training alone
+    monkeypatch.setattr(
+        candidates, "search", lambda _, start, *rest: recipe.Fit(start, Scores(next(losses), 1 + 0 * noise))
+    )
+    task = make_task(**predict_one(l1_loss))
+    assert adapt(task, task.initial(0)).comparison.chosen == expected
 
 
 @pytest.mark.parametrize(("free", "options", "most"), [(0, {}, 2), (1e12, {"examples_at_once": 8}, 8), (1e12, {}, 32)])
@@ -225,6 +259,21 @@ def test_class_weights_replace_true_risks_only_on_clear_evidence(loss, size, kee
 def test_without_training_a_written_out_loss_is_recalibrated():
     task = make_rare_task(write_loss(1.0), 900)
     assert adapt(task, make_federated(task), max_trainings=0).comparison.chosen == "recalibrated"
+
+
+def test_recalibration_is_chosen_for_three_classes_of_another_prevalence():
+    generator = np.random.default_rng(0)
+    labels = torch.tensor(generator.choice(3, 2000, p=[0.9, 0.05, 0.05]))
+    data = TensorDataset(torch.eye(3)[labels] + torch.tensor(generator.normal(size=(2000, 3))).float(), labels)
+    task = make_task(
+        model=lambda: nn.Linear(3, 3),
+        loss=write_loss(1.0),
+        metrics=PooledMetrics("multiclass", 3),
+        train_data=lambda: data,
+        test_data=lambda: None,
+    )
+    federated = Model.of(task.layout(), {"weight": np.eye(3), "bias": np.zeros(3)})  # for equally frequent classes
+    assert adapt(task, federated, max_trainings=0).comparison.chosen == "recalibrated"
 
 
 @pytest.mark.parametrize("changes", [{}, {"loss": write_loss(1.0)}], ids=["regression", "training"])

@@ -73,15 +73,15 @@ def test_the_own_regression_is_as_good_as_scikit_learn(family):
 def test_a_small_site_gains_from_a_good_prior_and_ignores_a_bad_one(family, is_useful, limit):
     errors = []
     for seed in range(5):
-        parts = [draw(family, size, [seed, size]) for size in (80, 20, 1000)]
+        parts = [draw(family, size, [seed, size]) for size in (80, 1000)]
         outputs = [
             one.outputs_NO if is_useful else one.features_NF[:, -one.outputs_NO.shape[1] :] * one.outputs_NO.std()
             for one in parts
         ]
-        training, held_out, _ = (one._replace(outputs_NO=own) for one, own in zip(parts, outputs, strict=True))
+        training = parts[0]._replace(outputs_NO=outputs[0])
         regression = Regression(family, training, 1, np.zeros((10, outputs[0].shape[1])))
-        fits = regression.average(held_out, is_linear=True), regression.alone
-        errors.append([measure_error(fit, parts[2], outputs[2]) for fit in fits])
+        fits = regression.average(is_linear=True), regression.alone
+        errors.append([measure_error(fit, parts[1], outputs[1]) for fit in fits])
     averaged, alone = np.mean(errors, axis=0)
     assert averaged < limit * alone
 
@@ -219,7 +219,7 @@ def test_one_stray_value_does_not_erase_a_column():
     )
     inputs, targets = draw_data(2000, 2).tensors
     network = task.load_module(adapt(task, task.initial(0)).model)
-    assert r2_score(targets, network(inputs).detach()) > 0.75
+    assert r2_score(targets, network(inputs).detach()) > 0.7  # 0.8 without that value
 
 
 def test_a_network_that_does_not_match_the_regression_is_not_used(costs, monkeypatch):
@@ -274,7 +274,6 @@ def test_held_out_records_may_suit_only_the_evaluation_loss():
     )
     comparison = adapt(task, task.initial(0), max_trainings=0).comparison
     assert comparison.gains["federated"]["loss"].high < 0
-    assert not any("held-out records set" in note for note in comparison.notes)
     deep = replace(task, model=lambda: nn.Sequential(nn.Linear(10, 4), nn.ReLU(), nn.Linear(4, 1)))
     assert make_linear(deep, deep.initial(0)) is None
 
