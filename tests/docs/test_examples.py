@@ -16,9 +16,6 @@ FEDERATION_SIZES = (5, 10, 20, 100)
 # Guides whose first example needs a server, a model or files, with the test module that runs it.
 TESTED_ELSEWHERE = {
     "adapting.md": "client_sdk/adaptation/test_site_adaptation.py",
-    "dashboard.md": "docs/test_extras.py",
-    "tracking.md": "docs/test_extras.py",
-    "huggingface.md": "docs/test_huggingface_page.py",
     "flower.md": "simulations/flower/test_guide.py",
 }
 OPENING_LINES = 30

@@ -38,7 +38,12 @@ PAGES = {path.stem: f"guides/{path.name}" for path in DOCS.glob("guides/*.md") i
 for extension in ("analytics", "data-dictionary", "homomorphic-encryption", "split-learning", "tables", "tabular"):
     PAGES[extension] = f"extensions/{extension}.md"
 GUIDES = {name: (DOCS / page).read_text(encoding="utf-8") for name, page in PAGES.items()}
-GUIDES["statistics"] = GUIDES["analytics"].split("## Statistical analyses")[1]
+GUIDES |= {
+    "dashboard": GUIDES["following-runs"].split("## Dashboard")[1],
+    "huggingface": GUIDES["fine-tuning"].split("## Hugging Face models")[1],
+    "statistics": GUIDES["analytics"].split("## Statistical analyses")[1],
+    "tracking": GUIDES["following-runs"].split("## Exporting metrics")[1],
+}
 # These open with an example that needs files or a server. For the others, the first titled example runs.
 UNTITLED = ("adapting", "dashboard", "huggingface", "statistics", "tables", "tracking")
 

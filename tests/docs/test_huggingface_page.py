@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 def test_task_of_the_guide_trains_privately(tmp_path, monkeypatch):
     import datasets
 
-    code = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/guides/huggingface.md").read_text(), re.S | re.M)[0]
+    code = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/guides/fine-tuning.md").read_text(), re.S | re.M)[0]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
     exec(code, namespace := {})  # noqa: S102

@@ -28,4 +28,4 @@ def test_the_scenario_can_be_simulated(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text(found)
     scenario = read_scenario(str(path))
-    assert [len(build_sites(case).tasks) for case in scenario.cases.values()] == [20, 20]
+    assert [len(build_sites(case).tasks) for case in scenario.cases.values()] == [5, 5]

@@ -93,7 +93,8 @@ def is_accepted(cell, num_sites):
 
 
 def test_the_manual_gives_the_lines_and_the_fewest_sites():
-    rows = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| ")][1:]
+    table = PAGE.read_text().split("\n## ")[0]
+    rows = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")][1:]
     for cell, (_, lines, fewest, sites, *_) in zip(CELLS.values(), rows, strict=True):
         assert re.findall("`(.*?)`", lines) == list(filter(None, (*cell.lines, cell.site_line)))
         assert int(sites) == cell.sites
