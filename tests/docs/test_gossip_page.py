@@ -16,7 +16,7 @@ from foedus.plan import Gossip
 from gossip_rounds import names
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "gossip.md").read_text()
-RESULTS = (Path(__file__).resolve().parents[2] / "docs" / "results" / "simulation.md").read_text()
+RESULTS = (Path(__file__).resolve().parents[2] / "docs" / "results" / "algorithms.md").read_text()
 TOPOLOGIES = re.findall(r"^\| `([a-z-]+)` \| (\d+) \| (\d+) \| (\d+) \|$", RESULTS, re.M)
 METHODS = re.findall(r"^\| `([a-z-]+)` \| .+ \| (\d+%? .+) \|$", PAGE, re.M)
 
