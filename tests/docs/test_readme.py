@@ -12,7 +12,7 @@ README = (Path(__file__).resolve().parents[2] / "README.md").read_text()
 
 
 def test_readme_is_short():
-    assert len(README.split()) <= 900
+    assert len(README.replace("|", " ").split()) <= 900  # the borders of a table are not words
 
 
 @pytest.mark.slow
