@@ -15,7 +15,7 @@ from foedus.aggregators.gossip.weights import spectral_gap
 from foedus.plan import Gossip
 from gossip_rounds import names
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "gossip.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "modes.md").read_text().split("\n## Gossip")[1]
 RESULTS = (Path(__file__).resolve().parents[2] / "docs" / "results" / "algorithms.md").read_text()
 TOPOLOGIES = re.findall(r"^\| `([a-z-]+)` \| (\d+) \| (\d+) \| (\d+) \|$", RESULTS, re.M)
 METHODS = re.findall(r"^\| `([a-z-]+)` \| .+ \| (\d+%? .+) \|$", PAGE, re.M)
