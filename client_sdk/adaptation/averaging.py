@@ -5,6 +5,7 @@ Shape suffixes: N records, F features, O outputs, D trainable values.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
@@ -14,13 +15,14 @@ import numpy as np
 from ...core.counts.ranks import Floats, Integers
 from ...models.modelfile import Model
 from .lbfgs import minimise
-from .regression import Combination, Family, Records, Regression
+from .regression import Combination, Family, Records, Regression, measure_spread
 from .report import ALONE, FINE_TUNED
 
 NUM_DISTILLED_POINTS = 4000
 MAX_DISTILLATION_STEPS = 250
 NUM_CHECKED_RECORDS = 256
 MAX_MISMATCH = 0.3  # the RMS error of the written model, over the deviation of the outputs that it should have
+STRAY_DISTANCE = 30.0  # in median distances from the centre; one code such as 999 must not set a column's scale
 LEAST_LOGIT_SPREAD = 0.3  # nearly constant risks need no closer match
 
 
@@ -64,8 +66,7 @@ def average(network: Network, federated: Model, initial: Model, examples: Intege
     if not all(np.isfinite(part).all() for part in training[:2]):
         return {}
     guess_FO = np.zeros((training.features_NF.shape[1], len(network.offset_O)))
-    if network.is_linear:
-        guess_FO += network.view_head(federated)[0]
+    guess_FO += network.view_head(federated)[0] if network.is_linear else 0
     regression = Regression(network.family, training, weight, guess_FO)
 
     def restore_offset(fit: Combination) -> Combination:
@@ -74,7 +75,7 @@ def average(network: Network, federated: Model, initial: Model, examples: Intege
     models = {}
     fits = {FINE_TUNED: (restore_offset(regression.average(is_linear=network.is_linear)), rescaled)}
     if network.is_whole:
-        fits[ALONE] = restore_offset(regression.alone), initial.with_scale(rescaled.scale)
+        fits[ALONE] = restore_offset(regression.alone), replace(rescaled, trainable_D=initial.trainable_D)
     checked = np.random.default_rng(0).permutation(examples)[:NUM_CHECKED_RECORDS]
     for name, (fit, start) in fits.items():
         if network.is_linear:
@@ -84,13 +85,22 @@ def average(network: Network, federated: Model, initial: Model, examples: Intege
             model = _distil(network, start, inputs_NF, fit(encode(inputs_NF), network.run(federated, inputs_NF)[0]))
         before, after = (network.read(one, checked) for one in (federated, model))
         errors_NO = after.outputs_NO - fit(encode(after.features_NF), before.outputs_NO)
-        spread = _measure_spread(fit(training.features_NF, raw.outputs_NO))
+        spread = measure_spread(fit(training.features_NF, raw.outputs_NO))
         if network.family != "normal":
             spread = max(spread, LEAST_LOGIT_SPREAD)
         if not np.sqrt(np.mean(errors_NO**2)) <= MAX_MISMATCH * spread:
             break
         models[name] = model
     return models
+
+
+def measure_columns(inputs_NF: Floats) -> tuple[Floats, Floats]:
+    """Return each column's median, and its standard deviation without stray values. Both are NaN if it is empty."""
+    with warnings.catch_warnings(action="ignore"):
+        centre_F = np.nanmedian(inputs_NF, axis=0)
+        distances_NF = np.abs(inputs_NF - centre_F)
+        typical_F = np.nanmedian(np.where(distances_NF > 0, distances_NF, np.nan), axis=0)
+        return centre_F, np.nanstd(np.where(distances_NF > STRAY_DISTANCE * typical_F, np.nan, inputs_NF), axis=0)
 
 
 def _change_head(network: Network, model: Model, factor: float, weights_FO: Floats | float, bias_O: Floats) -> Model:
@@ -111,9 +121,9 @@ def _mix_records(inputs_NF: Floats) -> Floats:
 def _distil(network: Network, start: Model, inputs_NF: Floats, targets_NO: Floats) -> Model:
     """Train all weights by least squares. The outputs are standardised meanwhile, because they may be in dollars."""
     mean_O = targets_NO.mean(axis=0)
-    unit = _measure_spread(targets_NO) or 1.0
+    unit = measure_spread(targets_NO) or 1.0
     outputs_NO = network.run(start, inputs_NF)[0]
-    factor = 0.5 / (_measure_spread(outputs_NO) or 1.0)
+    factor = 0.5 / (measure_spread(outputs_NO) or 1.0)
     start = _change_head(network, start, factor, 0, -factor * outputs_NO.mean(axis=0))
 
     def objective(point_D: Floats) -> tuple[float, Floats]:
@@ -123,7 +133,3 @@ def _distil(network: Network, start: Model, inputs_NF: Floats, targets_NO: Float
 
     point_D, _ = minimise(objective, start.trainable_D.astype(np.float64), MAX_DISTILLATION_STEPS, 1e-5)
     return _change_head(network, replace(start, trainable_D=point_D.astype(np.float32)), unit, 0, mean_O)
-
-
-def _measure_spread(outputs_NO: Floats) -> float:
-    return float(np.sqrt(outputs_NO.var(axis=0).mean()))

@@ -14,10 +14,12 @@ import numpy as np
 from ...core.counts.ranks import Floats, Integers
 from ...models.layout import Role
 from ...models.modelfile import Model
+from .lbfgs import minimise
+from .regression import Family, compute_likelihood
 from .scores import Classified, Learner
 
 PRIOR = 0.3  # the L2 penalty, which keeps the bias of an absent class finite
-NUM_ITERATIONS = 30
+MAX_STEPS = 500
 TOLERANCE = 0.02  # in probability; it allows for half precision
 NUM_CHECKED_GROUPS = 4
 
@@ -28,7 +30,8 @@ def recalibrate(learner: Learner, model: Model, groups: Sequence[Integers]) -> M
     if before is None or not np.isfinite(before.logits_PO).all():
         return None
     scale, bias_O = fit_calibration(before)
-    expected_PC = _apply(before, scale, bias_O).probabilities_PC[before.group_P < NUM_CHECKED_GROUPS]
+    expected = replace(before, logits_PO=scale * before.logits_PO + bias_O)
+    expected_PC = expected.probabilities_PC[before.group_P < NUM_CHECKED_GROUPS]
     for folded in _fold(model, scale, bias_O):
         after = learner.score(folded, groups[:NUM_CHECKED_GROUPS]).classified
         if after is not None and np.allclose(after.probabilities_PC, expected_PC, rtol=0, atol=TOLERANCE):
@@ -37,31 +40,21 @@ def recalibrate(learner: Learner, model: Model, groups: Sequence[Integers]) -> M
 
 
 def fit_calibration(found: Classified) -> tuple[float, Floats]:
-    """Return the factor and the biases of the logits that maximise the likelihood, by damped Newton steps."""
-    num_outputs = found.logits_PO.shape[1]
-    targets_PO = found.targets_PC[:, -num_outputs:]
+    """Return the factor and the biases of the logits that maximise the likelihood."""
     logits_PO = found.logits_PO
-    identity = np.append(1.0, np.zeros(num_outputs))
-    values = np.zeros_like(identity)  # saturated probabilities would have no curvature
-    for _ in range(NUM_ITERATIONS):
-        p_PO = _apply(found, values[0], values[1:]).probabilities_PC[:, -num_outputs:] * ~np.isnan(targets_PO)
-        errors_PO = p_PO - np.nan_to_num(targets_PO)
-        if found.is_multilabel:
-            slopes_PO = p_PO * (1 - p_PO) * logits_PO
-            curvature_OO = np.diag((p_PO * (1 - p_PO)).sum(axis=0))
-        else:
-            slopes_PO = p_PO * (logits_PO - (p_PO * logits_PO).sum(axis=1, keepdims=True))
-            curvature_OO = np.diag(p_PO.sum(axis=0)) - p_PO.T @ p_PO
-        mixed_1O = slopes_PO.sum(axis=0, keepdims=True)
-        hessian = np.block([[(slopes_PO * logits_PO).sum(), mixed_1O], [mixed_1O.T, curvature_OO]])
-        gradient = np.append((errors_PO * logits_PO).sum(), errors_PO.sum(axis=0)) + PRIOR * (values - identity)
-        step = np.linalg.solve(hessian + PRIOR * np.eye(len(values)), gradient)
-        values -= step / max(1.0, np.abs(step[0] * logits_PO + step[1:]).mean(axis=0).max())
-    return float(values[0]), values[1:]
+    targets_PO = found.targets_PC[:, -logits_PO.shape[1] :]
+    family: Family = "sigmoid" if found.is_multilabel or logits_PO.shape[1] == 1 else "softmax"
+    identity_D = np.append(1.0, np.zeros(logits_PO.shape[1]))
 
+    def objective(point_D: Floats) -> tuple[float, Floats]:
+        loss, errors_PO, _ = compute_likelihood(family, point_D[0] * logits_PO + point_D[1:], targets_PO)
+        gradient_D = np.append(np.vdot(errors_PO, logits_PO), errors_PO.sum(axis=0))
+        return loss + PRIOR * float(((point_D - identity_D) ** 2).sum()) / 2, gradient_D + PRIOR * (
+            point_D - identity_D
+        )
 
-def _apply(found: Classified, scale: float, bias_O: Floats) -> Classified:
-    return replace(found, logits_PO=scale * found.logits_PO + bias_O)
+    point_D, _ = minimise(objective, 0 * identity_D, MAX_STEPS, 1e-11)  # saturated probabilities would be a poor start
+    return float(point_D[0]), point_D[1:]
 
 
 def _fold(model: Model, scale: float, bias_O: Floats) -> Iterator[Model]:

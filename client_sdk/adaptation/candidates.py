@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -11,10 +10,10 @@ from ...core.counts.ranks import Integers
 from ...models.modelfile import Model
 from .averaging import average
 from .calibration import recalibrate
-from .choice import clearly_beats, count_wins
+from .choice import clearly_beats, count_wins, find_objection
 from .recipe import MAX_SCORED_PEOPLE, MAX_TRIALS, NUM_GROUPS, Fit, Progress, Split, refit, search
 from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED
-from .scores import Learner, Scores, deal_groups
+from .scores import Learner, deal_groups
 
 MAX_FITTED_PEOPLE = 20_000  # their features are held in memory
 MIN_TRAININGS = 4
@@ -23,12 +22,11 @@ CLEAR_LEAD = 0.95  # the share of resamples that training alone must win, becaus
 
 @dataclass
 class Candidates:
-    """The models by name, the one to use, and how they were made. ``validate`` scores it on records it did not fit."""
+    """The models by name, the one to use, and how they were made."""
 
     models: dict[str, Model]
     chosen: str
     notes: list[str]
-    validate: Callable[[], Scores]
 
 
 def build_candidates(
@@ -58,9 +56,19 @@ def build_candidates(
             return regress(split.fitting).get(FINE_TUNED, federated)
         return result.models[result.chosen]
 
-    result = Candidates(
-        {FEDERATED: federated}, FEDERATED, [], lambda: learner.score(fit_without_validation(), split.validation)
-    )
+    def check_choice(trained: Fit | None = None) -> Candidates:
+        def is_validated() -> bool:
+            models = trained.model if trained else fit_without_validation(), federated
+            return clearly_beats(*(learner.score(one, split.validation) for one in models))
+
+        groups = deal_groups(person_N, split.everything, NUM_GROUPS, MAX_FITTED_PEOPLE)
+        own, other = (learner.score(one, groups) for one in (result.models[result.chosen], federated))
+        if result.chosen != FEDERATED and (objection := find_objection(result.chosen, own, other, is_validated)):
+            result.chosen = FEDERATED
+            result.notes.append(f"The federation's model is kept, because {objection}.")
+        return result
+
+    result = Candidates({FEDERATED: federated}, FEDERATED, [])
     groups = deal_groups(person_N, examples, NUM_GROUPS, 2 * MAX_SCORED_PEOPLE)
     if recalibrated := recalibrate(learner, federated, groups):
         result.models[RECALIBRATED] = recalibrated
@@ -80,11 +88,11 @@ def build_candidates(
         result.chosen = RECALIBRATED if is_better else FEDERATED
     if ALONE in result.models:
         result.notes.append("The model trained alone is this site's own regression, with a tuned penalty.")
-        return result
+        return check_choice()
     limit = MAX_TRIALS if max_trainings is None else max_trainings // 2 - 1
     if limit < 1:
         result.notes.append(f"No model was trained, because that takes at least {MIN_TRAININGS} trainings.")
-        return result
+        return check_choice()
 
     def track(step: int) -> Progress:
         return lambda share: progress((step + share) / 4)
@@ -104,11 +112,9 @@ def build_candidates(
     result.models[FINE_TUNED] = _interpolate(start, finish(replace(tuned, start=start), 2), share) if share else start
     result.models[ALONE] = finish(alone, 3)
     is_alone = min(count_wins(alone.scores, other) for other in (before, tuned.scores)) > CLEAR_LEAD
-    if is_alone or share:
-        result.chosen = ALONE if is_alone else FINE_TUNED
-        result.validate = lambda: (alone if is_alone else tuned).scores
+    result.chosen = ALONE if is_alone else FINE_TUNED if share else result.chosen
     result.notes.append(f"Further training of all trainable layers has a share of {share:.0%} in the fine-tuned model.")
-    return result
+    return check_choice(alone if is_alone else tuned if share else None)
 
 
 def _interpolate(start: Model, end: Model, share: float) -> Model:

@@ -21,10 +21,9 @@ from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
-from .candidates import MAX_FITTED_PEOPLE, Candidates, build_candidates
-from .choice import clearly_beats, find_objection
+from .candidates import build_candidates
 from .metrics import measure_decisions, resample, to_interval
-from .recipe import NUM_GROUPS, Progress, Split, refit, search, split_people
+from .recipe import Progress, Split, refit, search, split_people
 from .report import FEDERATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
 from .tabular_learner import TabularLearner
@@ -118,9 +117,6 @@ def adapt(
         found = build_candidates(
             learner, federated, initial, split, examples, seed=seed, progress=progress, max_trainings=max_trainings
         )
-        if found.chosen != FEDERATED and (objection := _find_objection(learner, found, split)):
-            found.chosen = FEDERATED
-            found.notes.append(f"The federation's model is kept, because {objection}.")
         thresholds = {}
         if sensitivity is not None:
             for name, model in found.models.items():
@@ -131,16 +127,6 @@ def adapt(
         comparison.notes.append("The run trained only the head, and so do the models here, also the one trained alone.")
     progress(1)
     return Adaptation(found.models, comparison)
-
-
-def _find_objection(learner: Learner, found: Candidates, split: Split) -> str | None:
-    groups = deal_groups(learner.list_people(held_out=False), split.everything, NUM_GROUPS, MAX_FITTED_PEOPLE)
-    own, federated = (learner.score(found.models[name], groups) for name in (found.chosen, FEDERATED))
-
-    def is_validated() -> bool:
-        return clearly_beats(found.validate(), learner.score(found.models[FEDERATED], split.validation))
-
-    return find_objection(found.chosen, own, federated, is_validated)
 
 
 def _find_threshold(

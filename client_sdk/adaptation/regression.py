@@ -31,7 +31,7 @@ DOUBTING = Prior(1, 0.6, 2)
 DEVIATIONS = 0.05 * 2.0 ** np.arange(12)  # of the change in an output that the site's own coefficients make
 MAX_COMPONENTS = 512  # in the others, the site keeps the federated coefficients
 NEGLIGIBLE_EVIDENCE = 8.0  # below the best log evidence
-# The federation has trained on these records, so their evidence favours it. The site's own fit keeps this share.
+# The federation has trained on these records, so their evidence favours it. The site's own fit has up to this share.
 OWN_SHARE = 0.4
 # The prior mean and deviation of the share of the federated model's nonlinear part, which has most of DP-SGD's noise.
 NONLINEAR_SHARE = (0.3, 0.3)
@@ -62,6 +62,11 @@ def combine(shares: Floats | list[float], parts: list[Combination]) -> Combinati
     fields = zip(*((part.factor, part.weights_FO, part.bias_O) for part in parts), strict=True)
     factor, weights_FO, bias_O = (np.tensordot(shares, np.array(field), 1) for field in fields)
     return Combination(float(factor), weights_FO, bias_O)
+
+
+def measure_spread(outputs_NO: Floats) -> float:
+    """Return the RMS distance of the outputs from their means."""
+    return float(np.sqrt(outputs_NO.var(axis=0).mean()))
 
 
 def compute_likelihood(family: Family, outputs_NO: Floats, targets_NO: Floats) -> tuple[float, Floats, Floats]:
@@ -109,19 +114,22 @@ class Regression:
             self._components_NP.T @ (outputs_NO - features_NF @ guess_FO) / ridge_P1
         )
         self._linear = Combination(0, weights_FO, outputs_NO.mean(axis=0) - self._centre_F @ weights_FO)
-        self._federated = Combination(1, 0 * guess_FO, 0 * self._linear.bias_O)
-        mean_O = np.nanmean(targets_NO, axis=0) if family == "normal" else self._federated.bias_O
+        mean_O = np.nanmean(targets_NO, axis=0) if family == "normal" else 0 * self._linear.bias_O
         self._own_fits = self._fit_all(Combination(0, 0 * guess_FO, mean_O), IGNORING)
         self.alone = _average_by_evidence(self._own_fits)
 
     def average(self, *, is_linear: bool) -> Combination:
         """Average over all priors, and add a share of the federated model's nonlinear part."""
+        features_NF, outputs_NO, targets_NO = self._records
         fits = self._own_fits + self._fit_all(self._linear, TRUSTING) + self._fit_all(self._linear, DOUBTING)
-        start = combine([1 - OWN_SHARE, OWN_SHARE], [_average_by_evidence(fits), self.alone])
+        parts = [_average_by_evidence(fits), self.alone]
+        # With few cases, the site's own fit is nearly constant, and its full share would only flatten the risks.
+        spread, own_spread = (measure_spread(part(features_NF, outputs_NO)) for part in parts)
+        own_share = OWN_SHARE * (own_spread / spread if own_spread < spread else 1)
+        start = combine([1 - own_share, own_share], parts)
         if is_linear:
             return start
-        features_NF, outputs_NO, targets_NO = self._records
-        nonlinear = combine([1, -1], [self._federated, self._linear])
+        nonlinear = Combination(1, -self._linear.weights_FO, -self._linear.bias_O)
         start_NO, nonlinear_NO = (part(features_NF, outputs_NO) for part in (start, nonlinear))
         noise = 1.0
         if self._family == "normal":  # its deviation is at most that of the better model's errors

@@ -83,7 +83,8 @@ def describe_comparison(comparison: SiteComparison) -> Sections:
     if not candidates:
         return sections
     chosen = candidates[comparison.chosen]
-    sections[_RESULTS.format(chosen.num_examples)] = [_tabulate_all(candidates)]
+    results = {name: one.metrics | one.task_metrics for name, one in candidates.items()}
+    sections[_RESULTS.format(chosen.num_examples)] = [_tabulate("model", results)]
     sections["The chosen model minus each other one"] = [_tabulate("model", comparison.gains, sign="+")]
     metric, title = ("dice", "Dice") if "dice" in chosen.metrics else ("sensitivity", "Recall")
     rows = {}
@@ -107,10 +108,6 @@ def read_comparison(home: SiteHome, runs: Iterable[str]) -> Sections:
             content = (home.received / run / _FILE).read_bytes()
             return describe_comparison(TypeAdapter(SiteComparison).validate_json(content))
     return {}
-
-
-def _tabulate_all(results: Mapping[str, SiteEvaluation]) -> Table:
-    return _tabulate("model", {name: {**one.metrics, **one.task_metrics} for name, one in results.items()})
 
 
 def _tabulate(heading: str, rows: Mapping[str, Mapping[str, Interval | float]], sign: str = "") -> Table:

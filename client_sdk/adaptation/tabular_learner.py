@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -11,16 +12,19 @@ from ...core.counts.ranks import Floats, Integers
 from ...models.modelfile import Model
 from ...planning.tabular.model import TabularModel
 from ...planning.tabular.network import forward, initialise
-from ...planning.tabular.preprocessing import Classes
+from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Classes, Numeric
 from ..tabular.task import TabularTask
 from ..task import TrainingJob
 from ..tasks.pooled_metrics import PooledMetrics
+from .averaging import measure_columns
 from .regression import Family, Records
 from .scores import Optimizer, ScoreCollector, Scores
 
+UNCLIPPED = 2.0**60  # no value is clipped at this multiple of its scale
+
 
 class TabularLearner:
-    """The rows that have a target, encoded for ``model``. The task has already made one row of each person's."""
+    """The rows that have a target, centred as ``model`` does. The task has already made one row of each person's."""
 
     optimizer: Optimizer = "sgd"
     is_whole = True
@@ -28,10 +32,12 @@ class TabularLearner:
     def __init__(self, task: TabularTask, model: Model) -> None:
         self._task = task
         self._rows = {}
+        self._model = TabularModel.from_model(model)
+        wide = _set_scales(model, UNCLIPPED * _list_scales(model))
         for held_out in (False, True):
-            self._model, inputs_RI, targets_R = task._prepare(model, held_out=held_out)
+            _, inputs_RI, targets_R = task._prepare(wide, held_out=held_out)
             known_R = ~np.isnan(targets_R)
-            self._rows[held_out] = inputs_RI[known_R], targets_R[known_R]
+            self._rows[held_out] = inputs_RI[known_R] * _list_scales(wide).astype(np.float32), targets_R[known_R]
         self.is_linear = len(self._model.layers) == 1
         self.offset_O = np.zeros(self._model.preprocessing.num_outputs)
         self.family: Family = "normal"
@@ -55,8 +61,11 @@ class TabularLearner:
             targets_RO = np.eye(len(self.offset_O))[targets_R.astype(int)]
         return Records(inputs_RI, self.run(model, inputs_RI)[0], targets_RO)
 
-    def rescale(self, model: Model, inputs_NF: Floats) -> tuple[Model, Callable[[Floats], Floats]]:  # noqa: ARG002
-        return model, lambda inputs_RI: inputs_RI
+    def rescale(self, model: Model, inputs_NF: Floats) -> tuple[Model, Callable[[Floats], Floats]]:
+        # A noisy scale can be so small that most of a column is clipped.
+        centre_I, deviation_I = measure_columns(inputs_NF)
+        model = _set_scales(model, np.maximum(_list_scales(model), np.hypot(centre_I, deviation_I)))
+        return model, partial(_encode, model)
 
     def view_head(self, model: Model) -> tuple[Floats, Floats]:
         *_, head = model.arrays().values()
@@ -64,7 +73,7 @@ class TabularLearner:
 
     def run(self, model: Model, inputs_NF: Floats) -> tuple[Floats, Callable[[Floats], Floats]]:
         layers = [layer.astype(np.float64) for layer in model.arrays().values()]
-        *values, outputs_RO = forward(layers, inputs_NF)
+        *values, outputs_RO = forward(layers, _encode(model, inputs_NF))
 
         def backward(errors_RO: Floats) -> Floats:
             gradients: list[Floats] = []
@@ -76,7 +85,8 @@ class TabularLearner:
         return outputs_RO, backward
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
-        return self._task._train_on(start, job, [part[examples] for part in self._rows[False]]).model
+        inputs_RI, targets_R = (part[examples] for part in self._rows[False])
+        return self._task._train_on(start, job, [_encode(start, inputs_RI).astype(np.float32), targets_R]).model
 
     def score(self, model: Model, groups: Sequence[Integers], *, held_out: bool = False) -> Scores:
         inputs_RI, targets_R = self._rows[held_out]
@@ -84,8 +94,29 @@ class TabularLearner:
         target = unpacked.preprocessing.target
         collector = ScoreCollector(groups)
         for group, rows in enumerate(groups):
-            outputs_RO = unpacked.compute_outputs(inputs_RI[rows])
+            outputs_RO = unpacked.compute_outputs(_encode(model, inputs_RI[rows]))
             collector.loss_G[group] = unpacked.score_rows(outputs_RO, targets_R[rows])["loss"].sum()
             if isinstance(target, Classes):
                 collector.add(group, PooledMetrics("multiclass", len(target.labels)), outputs_RO, targets_R[rows])
         return collector.finish()
+
+
+def _encode(model: Model, inputs_RI: Floats) -> Floats:
+    return np.clip(inputs_RI / _list_scales(model), -MAX_DEVIATIONS, MAX_DEVIATIONS)
+
+
+def _list_scales(model: Model) -> Floats:
+    """Return the scale of each input. That of a flag is 1."""
+    features = TabularModel.from_model(model).preprocessing.features
+    return np.array([1 if place else getattr(one, "scale", 1) for one in features for place in range(one.width)], float)
+
+
+def _set_scales(model: Model, scales_I: Floats) -> Model:
+    unpacked = TabularModel.from_model(model)
+    features = unpacked.preprocessing.features
+    scales = scales_I[np.cumsum([0, *(one.width for one in features[:-1])])].tolist()
+    features = tuple(
+        one.model_copy(update={"scale": scale}) if isinstance(one, Numeric) else one
+        for one, scale in zip(features, scales, strict=True)
+    )
+    return replace(unpacked, preprocessing=unpacked.preprocessing.model_copy(update={"features": features})).to_model()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import math
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -26,6 +25,7 @@ from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.standardize import Standardize, list_layers
 from ..training.trainer import Batches
+from .averaging import measure_columns
 from .regression import Family, Records, compute_likelihood
 
 Call = Callable[[Callable[[Any, Any], Any], nn.Module, Any], Any]  # calls a function of a module and a batch
@@ -33,7 +33,6 @@ Call = Callable[[Callable[[Any, Any], Any], nn.Module, Any], Any]  # calls a fun
 MAX_DISTILLED_VALUES = 100_000  # a larger network takes minutes
 MAX_HEAD_VALUES = 100_000
 MAX_FEATURES = 4096  # their covariance is decomposed
-STRAY_DISTANCE = 30.0  # in median distances from the centre; one code such as 999 must not set a column's scale
 TOLERANCE = 0.02  # it allows for half precision
 _FAMILIES: dict[str, Family] = {
     "regression": "normal",
@@ -127,13 +126,8 @@ class TorchNetwork:
             return model, lambda inputs_NF: inputs_NF
         # The noise of a small study's common scale can cost more than the federation gains.
         inputs_NF = np.where(np.isfinite(inputs_NF), inputs_NF, np.nan)
-        with warnings.catch_warnings(action="ignore"):  # a column may be empty
-            centre_F = np.nanmedian(inputs_NF, axis=0)
-            distances_NF = np.abs(inputs_NF - centre_F)
-            typical_F = np.nanmedian(np.where(distances_NF > 0, distances_NF, np.nan), axis=0)
-            usual_NF = np.where(distances_NF > STRAY_DISTANCE * typical_F, np.nan, inputs_NF)
-            own_F2 = np.column_stack([centre_F, np.nanstd(usual_NF, axis=0)])
-            is_between_NF = (np.nanmin(inputs_NF, axis=0) < inputs_NF) & (inputs_NF < np.nanmax(inputs_NF, axis=0))
+        own_F2 = np.column_stack(measure_columns(inputs_NF))
+        is_between_NF = (np.fmin.reduce(inputs_NF) < inputs_NF) & (inputs_NF < np.fmax.reduce(inputs_NF))
         # A flag or a constant keeps the common scale.
         scale_F2 = np.where(is_between_NF.any(axis=0)[:, None], own_F2, model.scale.reshape(-1, 2)).astype(np.float32)
         common = self._entry.foedus_scale

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from foedus import Standardize, TorchTask, predict, simulate_tabular
@@ -16,6 +17,8 @@ from foedus.client_sdk.tabular.task import TabularTask
 from foedus.client_sdk.training.conversion import view_module
 from foedus.core.parameters import use_parameters
 from foedus.models.modelfile import Model
+from foedus.planning.tabular.model import TabularModel
+from foedus.planning.tabular.preprocessing import Numeric, Preprocessing
 from foedus.simulations.gain_sites import make_linear
 from scipy.optimize import rosen, rosen_der
 from scipy.special import expit, softmax
@@ -276,6 +279,35 @@ def test_held_out_records_may_suit_only_the_evaluation_loss():
     assert comparison.gains["federated"]["loss"].high < 0
     deep = replace(task, model=lambda: nn.Sequential(nn.Linear(10, 4), nn.ReLU(), nn.Linear(4, 1)))
     assert make_linear(deep, deep.initial(0)) is None
+
+
+def test_a_site_with_few_cases_does_not_flatten_true_risks():
+    slopes = []
+    for seed in range(10):
+        records = draw("sigmoid", 300, seed)
+        outputs = 0.6 * records.outputs_NO - 4
+        records = Records(records.features_NF, outputs, 1.0 * np.random.default_rng(seed).binomial(1, expit(outputs)))
+        fit = Regression("sigmoid", records, 1, np.zeros((10, 1))).average(is_linear=True)
+        slopes.append(np.polyfit(outputs[:, 0], fit(*records[:2])[:, 0], 1)[0])
+    assert np.mean(slopes) > 0.75
+
+
+def test_a_no_code_model_recovers_a_column_that_the_common_scale_clips(tmp_path):
+    days = np.random.default_rng(0).exponential(10, 300)
+    pd.DataFrame({"days": days, "cost": 100 * days}).to_csv(tmp_path / "own.csv", index=False)
+    encoding = Preprocessing(
+        features=[Numeric(column="days", centre=1, scale=1e-3, missing=0.1)],
+        target=Numeric(column="cost", centre=500, scale=900),
+    )
+    federated = TabularModel(encoding, [np.array([[0.02], [0], [0]])]).to_model()
+    rows = read_file(tmp_path / "own.csv", ["cost", "days"], None, ReadOptions())
+    with use_parameters({"target": "cost", "features": ["days"]}):
+        task = TabularTask(lambda _: rows)
+        result = adapt(task, federated)
+        for name, model in result.models.items():
+            reported = result.comparison.candidates[name].metrics["loss"].value
+            assert reported == pytest.approx(task.evaluate(model).metrics["loss"], rel=1e-3, abs=1e-3)
+    assert r2_score(100 * days, predict(result.model, tmp_path / "own.csv").columns["predicted_cost"]) > 0.99
 
 
 @pytest.mark.middle
