@@ -20,6 +20,7 @@ MANY_OUTPUTS_ERROR = 0.7  # the error of many outputs varies less between record
 MAX_SEPARATE_OUTPUTS = 4
 LEAST_SOFTMAX_ERROR = 0.6  # a new classifier's error is near 1, and that of a mean over many outputs is smaller
 NOISY_MEASUREMENT = 5e-3  # that of five sites with 900 records each, at ε = 8 under a robust rule
+WIDE_HEAD = 128  # from this many inputs on, the noise in the weights does more harm than the bias of clipping
 USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
 SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 # A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
@@ -33,11 +34,17 @@ def clips_proportionally(
     """Return whether the rounds after a measurement with this much noise use proportional clipping."""
     if recipe >= 5 and structure.num_outputs > MAX_SEPARATE_OUTPUTS and noise > NOISY_MEASUREMENT:
         return False  # the run ends before it is overconfident, and an attacker would gain from the weaker signal
-    if structure.is_small_network:  # its hidden layers carry the bias too, and take longer to lose it
-        return num_later_measurements <= 1
+    if structure.is_small_network or (recipe >= 5 and _is_small_logistic_model(structure, scales)):
+        return num_later_measurements <= 1  # these take longer to lose the bias
     if structure.num_outputs > MAX_SEPARATE_OUTPUTS and scales.norms["error"] < LEAST_SOFTMAX_ERROR:
         return False  # one surprise among many separate outcomes hardly changes a record's norm
     return num_later_measurements == 0
+
+
+def _is_small_logistic_model(structure: Structure, scales: Scales) -> bool:
+    if structure.body or structure.head is None or scales.loss_scale is None:
+        return False
+    return scales.loss_scale.is_classifier and structure.num_outputs <= FEW_OUTPUTS and structure.head.width < WIDE_HEAD
 
 
 def debias(

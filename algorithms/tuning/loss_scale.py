@@ -40,6 +40,11 @@ class LossScale:
         """Whether an exponential term dominated the first errors."""
         return self.first_reach < STEEP_REACH and self.first_error > STEEP_ERROR
 
+    @property
+    def is_classifier(self) -> bool:
+        """Whether the records behave as under a log loss, which may be scaled or have scaled logits."""
+        return self.was_uniform and 1 / SAME_REACH < self.reach / self.first_reach < SAME_REACH
+
 
 def choose_loss_units(scale: LossScale) -> tuple[float, float]:
     """Return the error and the loss for the recipe. Neither exceeds its first value, so noise cannot feed on itself."""
@@ -64,7 +69,7 @@ def _choose_error(scale: LossScale, reach: float) -> float:
     error = max(HEADROOM * scale.error, UNIT)
     if change < 1 / HEADROOM:  # as for a squared error, whose stable learning rate stays the same
         error = max(error, scale.first_error * reach / scale.first_reach)
-    if scale.was_uniform and 1 / SAME_REACH < change < SAME_REACH:  # as for a scaled log loss, or scaled logits
+    if scale.is_classifier:
         error = scale.first_error
     elif scale.was_steep:
         error = UNIT

@@ -122,10 +122,14 @@ def test_many_classes_get_proportional_clipping():
     assert tuning.groups["bias"].clip_norm > 2**0.5  # the largest error of a cross-entropy
 
 
-@pytest.mark.parametrize("records", [NEW_CLASSIFIER, square(10 * NORMAL)], ids=["logistic", "regression"])
-def test_a_linear_model_learns_with_ordinary_clipping_until_the_last_measurement(records):
-    results = serve(*records, build=build_linear, last=30)
-    assert [tuning.is_proportional for _, tuning in results] == [False] * 16 + [True] * 14
+@pytest.mark.parametrize(
+    ("records", "inputs", "expected"),
+    [(NEW_CLASSIFIER, 5, 22), (NEW_CLASSIFIER, 384, 14), (square(10 * NORMAL), 5, 14)],
+    ids=["logistic", "wide", "regression"],
+)
+def test_only_a_small_logistic_model_clips_proportionally_from_round_ten(records, inputs, expected):
+    results = serve(*records, build=lambda: build_linear(inputs), last=30)
+    assert sum(tuning.is_proportional for _, tuning in results) == expected
 
 
 @pytest.mark.parametrize("began_on_0_6", [False, True])
