@@ -125,7 +125,7 @@ class Regression:
         parts = [_average_by_evidence(fits), self.alone]
         # With few cases, the site's own fit is nearly constant, and its full share would only flatten the risks.
         spread, own_spread = (measure_spread(part(features_NF, outputs_NO)) for part in parts)
-        own_share = OWN_SHARE * (own_spread / spread if own_spread < spread else 1)
+        own_share = OWN_SHARE * min(1, own_spread / (min(spread, self._unit) or 1))
         start = combine([1 - own_share, own_share], parts)
         if is_linear:
             return start

@@ -286,10 +286,12 @@ def test_a_site_with_few_cases_does_not_flatten_true_risks():
     for seed in range(10):
         records = draw("sigmoid", 300, seed)
         outputs = 0.6 * records.outputs_NO - 4
-        records = Records(records.features_NF, outputs, 1.0 * np.random.default_rng(seed).binomial(1, expit(outputs)))
+        records = Records(
+            records.features_NF, outputs, 1.0 * np.random.default_rng([seed, 1]).binomial(1, expit(outputs))
+        )
         fit = Regression("sigmoid", records, 1, np.zeros((10, 1))).average(is_linear=True)
         slopes.append(np.polyfit(outputs[:, 0], fit(*records[:2])[:, 0], 1)[0])
-    assert np.mean(slopes) > 0.75
+    assert np.median(slopes) > 0.85
 
 
 def test_a_no_code_model_recovers_a_column_that_the_common_scale_clips(tmp_path):
