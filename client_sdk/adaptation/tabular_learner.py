@@ -20,7 +20,7 @@ from .averaging import measure_columns
 from .regression import Family, Records
 from .scores import Optimizer, ScoreCollector, Scores
 
-UNCLIPPED = 2.0**60  # no value is clipped at this multiple of its scale
+UNCLIPPED = 2.0**60  # a scale that neither clips nor rounds a value
 
 
 class TabularLearner:
@@ -33,7 +33,7 @@ class TabularLearner:
         self._task = task
         self._rows = {}
         self._model = TabularModel.from_model(model)
-        wide = _set_scales(model, UNCLIPPED * _list_scales(model))
+        wide = _set_scales(model, np.full(self._model.preprocessing.num_inputs, UNCLIPPED))
         for held_out in (False, True):
             _, inputs_RI, targets_R = task._prepare(wide, held_out=held_out)
             known_R = ~np.isnan(targets_R)
