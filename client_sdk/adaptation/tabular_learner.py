@@ -11,7 +11,7 @@ import numpy as np
 from ...core.counts.ranks import Floats, Integers
 from ...models.modelfile import Model
 from ...planning.tabular.model import TabularModel
-from ...planning.tabular.network import forward, initialise
+from ...planning.tabular.network import Inputs, forward, initialise
 from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Classes, Numeric
 from ..tabular.task import TabularTask
 from ..task import TrainingJob
@@ -101,7 +101,7 @@ class TabularLearner:
         return collector.finish()
 
 
-def _encode(model: Model, inputs_RI: Floats) -> Floats:
+def _encode(model: Model, inputs_RI: Floats | Inputs) -> Floats:
     return np.clip(inputs_RI / _list_scales(model), -MAX_DEVIATIONS, MAX_DEVIATIONS)
 
 
