@@ -57,11 +57,10 @@ __all__ = [
 
 if TYPE_CHECKING:
     from .client_sdk.adaptation.local import adapt_site_model, evaluate_site_model
-    from .client_sdk.held_out.seed import split_seed
-    from .client_sdk.people.split import split_records
-    from .client_sdk.results import fetch_site_model
+    from .client_sdk.connection.results import fetch_site_model
+    from .client_sdk.data.held_out.seed import split_seed
+    from .client_sdk.data.people.split import split_records
     from .client_sdk.site import Site
-    from .client_sdk.tabular.scoring import predict
     from .client_sdk.task import LocalResult, TrainingJob
     from .client_sdk.tasks.adapters.flower.task import from_flower
     from .client_sdk.tasks.adapters.lightning import from_lightning
@@ -77,15 +76,16 @@ if TYPE_CHECKING:
     from .client_sdk.training.standardize import Standardize
     from .core.parameters import current_parameters
     from .errors import FoedusError
+    from .extensions.analytics.reports import format_results, write_report
+    from .extensions.analytics.simulation import simulate_analysis
+    from .extensions.tabular.simulation import simulate_tabular
+    from .extensions.tabular.site.scoring import predict
     from .server.api.client import connect
-    from .server.api.reports import format_results, write_report
     from .server.api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker
-    from .simulations.analytics import simulate_analysis
     from .simulations.dashboard import show_dashboard
     from .simulations.gain import simulate_gain
     from .simulations.launch import local_federation
     from .simulations.simulation import simulate
-    from .simulations.tabular import simulate_tabular
 
 _HOMES = {
     "ArrayTask": ".client_sdk.tasks.array_task",

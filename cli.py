@@ -13,10 +13,12 @@ import sys
 import tempfile
 import traceback
 from pathlib import Path
+from types import ModuleType
 
 import click
 
 from . import __version__
+from .core import extensions
 from .core.extras import diagnose_import
 from .core.output import JSON_SCHEMA, echo, escape
 from .errors import EXIT_BUG, FoedusError
@@ -44,7 +46,7 @@ COMMANDS = {  # name -> (import path, help summary)
     "plan": ("foedus.server.commands.plan:plan", "Check a plan before submitting it."),
     "run": ("foedus.server.commands.run:run", "Submit and follow training runs (operators)."),
     "dashboard": ("foedus.server.commands.dashboard:dashboard", "Watch the federation in a browser (operators)."),
-    "analytics": ("foedus.server.commands.analytics:analytics", "Run federated analytics queries (operators)."),
+    "analytics": ("foedus.extensions.analytics.commands:analytics", "Run federated analytics queries (operators)."),
     "simulate": ("foedus.simulations.scenarios.cli:simulate", "Run simulations and reproduce published results."),
     "audit": ("foedus.simulations.audits.cli:audit", "Run privacy attacks and verify merge ledgers."),
     "demo": ("foedus.examples.cli:demo", "Run an example federation on this machine."),
@@ -76,6 +78,11 @@ def _list_common(group: str | None) -> list[str]:
     return [path.split()[1] for path in COMMON_COMMANDS if path.startswith(f"{group} ")]
 
 
+def _import_commands(module: str) -> ModuleType:
+    within = module.removeprefix("foedus.extensions.")
+    return importlib.import_module(module) if within == module else extensions.load_module(within)
+
+
 class LazyGroup(click.Group):
     """A command group that lists its subcommands without importing them."""
 
@@ -86,7 +93,7 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, _, name = COMMANDS[cmd_name][0].partition(":")
-        command: click.Command = getattr(importlib.import_module(module), name)
+        command: click.Command = getattr(_import_commands(module), name)
         if type(command) is click.Group:
             command.__class__ = CommonFirstGroup  # the groups are defined in layers that cannot import this module
         return command

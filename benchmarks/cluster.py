@@ -39,10 +39,10 @@ from foedus.client_sdk.cluster.state.shard_map import build_shard_map
 from foedus.client_sdk.cluster.state.storage import open_storage
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.tasks.entry import code_sha256
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.client_sdk.training.schedule import batches

@@ -28,10 +28,10 @@ from typing import Any
 
 import foedus
 import psutil
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.record import StudyRecord
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
 from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine

@@ -30,9 +30,9 @@ from typing import Any
 import numpy as np
 import torch
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
-from foedus.client_sdk.dpsgd.clipper import trainable_parameters
-from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.paths.clipper import trainable_parameters
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.trainer import Batches

@@ -21,9 +21,9 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.models.layout import Layout
 from foedus.models.structure import find_structure

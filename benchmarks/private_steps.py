@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 import torch
 from foedus.client_sdk.dpsgd.checks.validation import LOOP, choose_path
-from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.batch_types import to_device

@@ -18,8 +18,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from foedus.core.extras import can_encrypt
 from foedus.plan import Protection
-from foedus.privacy.homomorphic import cipher
 from support.flower import time_flower_rounds
 from support.report import make_parser, make_row, print_json, publish, table
 from support.rounds import time_foedus_rounds
@@ -69,7 +69,7 @@ def measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Yield a row for each rule, and then Flower's."""
     for rule in options.rules:
         yield measure_rule(rule, options.sites, options.mb, options.rounds)
-        if rule == "mean" and cipher.is_installed():
+        if rule == "mean" and can_encrypt():
             yield measure_rule(rule, options.sites, options.mb, options.rounds, "homomorphic")
     if options.without_peers:
         return

@@ -21,10 +21,10 @@ from pathlib import Path
 import foedus
 import numpy as np
 import torch
-from foedus.client_sdk.algorithm.shared_noise import compute_clipped_sum
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import Task, TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.models.modelfile import Model
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining, Plan
 from foedus.planning.resolver import resolve

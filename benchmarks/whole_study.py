@@ -22,11 +22,11 @@ from typing import Any
 import numpy as np
 import psutil
 import torch
-from foedus.client_sdk.analytics.consent import require_approval, select_profile, set_budget
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.policy.consent import require_approval, select_profile, set_budget
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.record import StudyRecord
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.examples.templates.torch import task as quickstart
 from foedus.simulations.local import LocalFederation
 from opacus.accountants.utils import get_noise_multiplier

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.models.modelfile import Model
 from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation

@@ -15,31 +15,31 @@ from pathlib import Path
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
+from ..core import extensions
 from ..core.clock import SystemClock
 from ..core.inputs import read_text
 from ..core.logs import log_event
 from ..core.memory import share_one_heap
 from ..errors import StoreError
 from ..protos.messages import ActivityKind
-from .approval import load_policy
-from .cluster.elastic.slurm_records import scan_records, watch_records
 from .config import SiteConfig
+from .connection.session import ServerConnection
+from .data.splits import use_split_secret
 from .diagnostics.doctor_service import answer_doctor
-from .home import SiteHome
-from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, load_site_task, view_tasks
-from .isolation.task_spec import SiteFile
-from .ledger.record_key import open_record_key
-from .ledger.split_mode import read_split_secret
-from .loading import InstalledTask
-from .monitoring.endpoint import serve_metrics
-from .readiness import record_setup, require_gpu, require_storage, require_writable
+from .diagnostics.monitoring.endpoint import serve_metrics
+from .policy.code_approval import load_policy
+from .policy.ledger.record_key import open_record_key
+from .policy.ledger.split_mode import read_split_secret
 from .rounds.budget import PrivacyBudgets, open_ledger
-from .session import ServerConnection
-from .splits import use_split_secret
+from .rounds.isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, load_site_task, view_tasks
+from .rounds.isolation.task_spec import SiteFile
+from .rounds.loading import InstalledTask
+from .rounds.readiness import record_setup, require_gpu, require_storage, require_writable
+from .storage.home import SiteHome
 from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
 from .storage.status_file import write_status
-from .surveys import SurveyStore
+from .studies.surveys import SurveyStore
 from .tasks.placement import log_report
 
 log = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ class Site:
             if self._workers is not None:
                 await asyncio.to_thread(self._workers.stop)
             if self.config.cluster.sbatch is not None:  # a worker that had to be killed has left its Slurm job
-                await asyncio.to_thread(scan_records, self.home.cluster)
+                await asyncio.to_thread(extensions.slurm.scan_records, self.home.cluster)
 
     async def _serve(self) -> None:
         home = SiteHome(self.home.path.absolute())  # task code may change the working directory
@@ -172,7 +172,9 @@ class Site:
         reporters.append(asyncio.create_task(answer_doctor(home, is_busy, devices)))
         home.failure.unlink(missing_ok=True)
         if self.config.cluster.sbatch is not None:
-            reporters.append(asyncio.create_task(watch_records(home.cluster, connection.worker.set_queued)))
+            reporters.append(
+                asyncio.create_task(extensions.slurm.watch_records(home.cluster, connection.worker.set_queued))
+            )
         try:
             async with serve_metrics(
                 self.config,

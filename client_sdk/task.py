@@ -25,7 +25,7 @@ from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from ..privacy.events import PoissonSampledGaussian
 from ..privacy.guarantee import Coverage
-from .mean_metrics import MetricFindings
+from .config.mean_metrics import MetricFindings
 
 _unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
 _evaluation: ContextVar[tuple[JobOrigin, SiteState]] = ContextVar("foedus_evaluation")

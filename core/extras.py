@@ -6,6 +6,7 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from pathlib import PureWindowsPath
 from typing import Final
 
@@ -54,6 +55,11 @@ def require_supported_platform() -> None:
             print(f"foedus: {message}", file=sys.stderr)
             sys.exit(ConfigError.exit_status)
         raise ImportError(message)
+
+
+def can_encrypt() -> bool:
+    """Return whether the libraries for homomorphic encryption are installed."""
+    return all(map(find_spec, ("tenseal", "zstandard")))
 
 
 def diagnose_import(error: BaseException) -> ConfigError | None:

@@ -34,6 +34,8 @@ from foedus.client_sdk.studies.outgoing import FIELDS, Item, Status, list_items,
 from foedus.client_sdk.studies.terms import Terms
 from foedus.core.protections import MODES, Access
 from foedus.errors import ConfigError
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.tabular.plan import TabularPlan
 from foedus.plan import Plan
 from foedus.planning.capabilities import COORDINATORS, SETTINGS, Coordination, find_missing
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
@@ -41,8 +43,6 @@ from foedus.planning.consents import CONSENTS
 from foedus.planning.effects import CONDITIONS
 from foedus.planning.requirements import DEFAULT_REQUIREMENTS, DP_SGD_EPSILON, STRICT_REQUIREMENTS
 from foedus.planning.resolver import fit_plan
-from foedus.planning.tabular.plan import TabularPlan
-from foedus.privacy.analytics.query import Query
 from foedus.server.config import ServerConfig
 from foedus.simulations.scenarios.settings import Scenario
 from pydantic import BaseModel
@@ -78,12 +78,12 @@ API = {
         "RunVerdict Member RunReview SiteReview AuditEntry QuerySummary QueryResult QuerySite"
     ),
     "foedus.server.api.trackers.points": "Tracker",
-    "foedus.privacy.analytics.answer": "Answers Answer Estimate",
-    "foedus.privacy.analytics.analyses.results": "Results Result Table Heading Figure",
+    "foedus.extensions.analytics.answer": "Answers Answer Estimate",
+    "foedus.extensions.analytics.analyses.results": "Results Result Table Heading Figure",
     "foedus.client_sdk.task": "Task PrivateTask DpSgdParameters Measurement",
     "foedus.client_sdk.adaptation.report": "SiteEvaluation SiteComparison",
-    "foedus.client_sdk.results": "SiteModel",
-    "foedus.client_sdk.tabular.scoring": "Predictions",
+    "foedus.client_sdk.connection.results": "SiteModel",
+    "foedus.extensions.tabular.site.scoring": "Predictions",
     "foedus.client_sdk.losses": "",
     "foedus.client_sdk.tasks.huggingface.lora": "",
     "foedus.client_sdk.training.conversion": "load_model",
@@ -316,7 +316,8 @@ def render_definition(node: Definition | Assignment, name: str) -> Iterator[str]
     if isinstance(node, Assignment):
         yield f"```python\n{ast.unparse(node)}\n```"
         return
-    yield f"```python\n{render_signature(node)}\n```"
+    signature = re.sub(r"\bextensions\.\w+\.", "", render_signature(node))
+    yield f"```python\n{signature}\n```"
     yield render_docstring(require_description(ast.get_docstring(node), name))
     for member in node.body if isinstance(node, ast.ClassDef) else ():
         if isinstance(member, Definition) and (docstring := ast.get_docstring(member)):

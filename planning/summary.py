@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from ..core.extensions import TABULAR_TASK
 from ..core.parameters import TOTAL_EPSILON
 from ..privacy.committee.limits import DISTANCE_RULES
 from .notices.secagg import VISIBLE_TO_SERVER
-from .tabular import TASK_NAME
 
 _MODELS = "Sites see each round's model."
 _UNIT = "per person if the site's data names one, otherwise per example"
@@ -149,7 +149,7 @@ def _describe_metrics(plan: Mapping[str, Any], private_metrics: bool) -> str:
 def _describe_costs(plan: Mapping[str, Any], calibrated_rounds: int) -> Iterator[str]:
     privacy, evaluation = plan["privacy"], plan["evaluation"]
     total = (plan["training"].get("parameters") or {}).get(TOTAL_EPSILON)
-    if privacy and plan["task"] == TASK_NAME and isinstance(total, int | float):
+    if privacy and plan["task"] == TABULAR_TASK and isinstance(total, int | float):
         level = _describe_level(privacy | {"target_epsilon": total})
         yield f"The statistics, DP-SGD and evaluation together spend {level}, {_UNIT}."
     else:

@@ -12,13 +12,13 @@ from ..algorithms.compression.validation import list_compression_conflicts
 from ..algorithms.extras import list_uploads
 from ..algorithms.registry import algorithm_for
 from ..algorithms.validation import list_algorithm_conflicts, validate_algorithm_model
+from ..core import extensions
 from ..core.conflict import Conflict, raise_conflicts
 from ..errors import ConfigError, FoedusError, TooFewUpdates
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
 from ..plan import AGREEMENT, MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import list_committee_conflicts
-from ..privacy.homomorphic.encoding import MAX_SITES as MAX_ENCRYPTED_SITES
 from ..privacy.mechanisms.adaptive_clipping import sum_multiplier
 from ..privacy.mechanisms.central_dp import list_central_dp_conflicts, validate_central_dp_model
 from ..privacy.secagg.parameters.descriptor import MAX_SITES
@@ -193,8 +193,8 @@ def _check_encrypted_sum(plan: Plan) -> Iterator[Conflict]:
     if (fewest := plan.fewest_updates) < (needed := max(plan.secure.min_sites, MIN_MASKED_SITES)):
         text = f"protection 'homomorphic': a round may close with {fewest} updates, but a sum needs {needed}"
         yield Conflict("homomorphic/min-sites", text, "raise cohort.quorum or cohort.minimum")
-    if (needed := plan.cohort.sites_needed) > MAX_ENCRYPTED_SITES:
-        text = f"the cohort needs {needed} sites, but protection 'homomorphic' sums at most {MAX_ENCRYPTED_SITES}"
+    if (needed := plan.cohort.sites_needed) > (limit := extensions.homomorphic.MAX_SITES):
+        text = f"the cohort needs {needed} sites, but protection 'homomorphic' sums at most {limit}"
         yield Conflict("homomorphic/sites", text)
 
 

@@ -7,6 +7,8 @@ from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
+DELTA = 1e-6  # δ at which a result's ε is stated
+
 Unit: TypeAlias = Literal["example", "person"]  # what a neighbouring dataset has blanked
 Coverage: TypeAlias = Literal[Unit, "both"]  # "both" describes a release that uses a fixed number of records per person
 

@@ -6,9 +6,10 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -16,6 +17,7 @@ from grpc_health.v1.health import aio as health  # type: ignore[attr-defined]
 
 from .. import __version__
 from ..aggregators.compute.kernel_compiled import best_kernel
+from ..core import extensions
 from ..core.clock import Clock
 from ..core.inputs import read_pem
 from ..core.logs import log_event
@@ -23,6 +25,7 @@ from ..core.memory import share_one_heap, tune_collector
 from ..privacy.committee.mpc.compiled import describe_missing_kernels
 from ..protos.address import split_address
 from ..protos.channel import SERVER_OPTIONS
+from ..protos.chunks import decode_split_message
 from ..protos.v1 import (
     committee_pb2,
     enrolment_pb2,
@@ -37,7 +40,6 @@ from ..protos.v1 import (
 )
 from .assembly import build_federation
 from .config import ServerConfig, ServerHome
-from .coordinators.analytics.runner import QueryRunner
 from .coordinators.gossip.relay import Relay
 from .federation import Federation
 from .hosting.backup.rollback import RollbackGuard
@@ -63,7 +65,6 @@ from .services.operations import OperationsService
 from .services.relay import RelayService
 from .services.session import SessionService
 from .services.site_messages import SessionHandler
-from .services.split_learning import SplitService
 from .services.transfer import TransferService
 from .storage.database import Store
 from .storage.filesystem import warn_if_networked
@@ -186,17 +187,17 @@ async def _serving(
     access = AccessControl(
         fed.registry, fed.runs, config.federation, authority.certificate_pem, config.limits, attestation=fed.attestation
     )
-    runs, queries, intake, relay = RunManager(fed), QueryRunner(fed), UploadReceiver(fed), Relay(fed)
-    operations = OperationsService(fed, runs, queries, authority, draining.set)
+    runs, intake, relay = RunManager(fed), UploadReceiver(fed), Relay(fed)
+    operations = OperationsService(fed, runs, authority, draining.set)
     interceptor = AccessInterceptor(access, fed.metrics, flush)
     grpc_server = grpc.aio.server(interceptors=[interceptor], options=[*SERVER_OPTIONS, *access.list_grpc_options()])
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
-    handler = SessionHandler(fed, queries, relay, RollbackGuard(fed, runs, read_pem(home.authority_key, "PRIVATE KEY")))
+    handler = SessionHandler(fed, relay, RollbackGuard(fed, runs, read_pem(home.authority_key, "PRIVATE KEY")))
     session_pb2_grpc.add_SessionServicer_to_server(SessionService(handler, access, intake), grpc_server)
     TransferService(fed, intake, relay, access).add_to(grpc_server)
     RelayService(fed, relay).add_to(grpc_server)
     CommitteeService(fed, access).add_to(grpc_server)
-    SplitService(fed, access).add_to(grpc_server)
+    _add_split_service(grpc_server, fed, access)
     operations_pb2_grpc.add_OperationsServicer_to_server(operations, grpc_server)
     # A new HealthServicer reports SERVING, but the server is not ready until recovery has succeeded.
     healthy = health.HealthServicer()
@@ -212,7 +213,8 @@ async def _serving(
     warn_if_too_few_files(len(fed.registry.active_sites()))
     suspend_distrusted(fed)
     runs.recover()
-    queries.recover()
+    if fed.queries.recent(1):
+        fed.open_query_runner().recover()
     await healthy.set("", health_pb2.HealthCheckResponse.SERVING)
     status.ready = True
     if missing := describe_missing_kernels():
@@ -225,13 +227,25 @@ async def _serving(
         operations.draining = True
         await healthy.enter_graceful_shutdown()
         await runs.drain()
-        await queries.drain()
+        if fed.query_runner is not None:
+            await fed.query_runner.drain()
         fed.sessions.end_all("the server is draining")
         fed.feed.close()
         await grpc_server.stop(config.drain_seconds)
         fed.activity.close()
         status.metrics = standby_page
         log_event(log, "server_stopped")
+
+
+def _add_split_service(server: grpc.aio.Server, fed: Federation, access: AccessControl) -> None:
+    async def link(requests: AsyncIterator[Any], _context: object) -> AsyncIterator[bytes]:
+        async with aclosing(extensions.split_learning.SplitService(fed, access).link(requests)) as frames:
+            async for frame in frames:
+                yield frame
+
+    service = split_pb2.DESCRIPTOR.services_by_name["SplitLearning"].full_name
+    handlers = {"Link": grpc.stream_stream_rpc_method_handler(link, decode_split_message, bytes)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
 
 
 def _bind(server: grpc.aio.Server, listen: str, authority: Authority) -> int:

@@ -6,13 +6,13 @@ from collections.abc import Collection
 from functools import partial
 
 from .. import __version__
+from ..core import extensions
 from ..core.clock import Clock
 from ..core.files import private_folder
 from ..core.inputs import read_pem
 from ..privacy.pki.certificates import fingerprint
 from ..privacy.secagg.frozen.server.share_verification import Candidates
 from ..privacy.secagg.parameters.descriptor import SessionDescriptor
-from .attestation import AttestationGate
 from .collection import Collector
 from .config import ServerConfig, ServerHome
 from .federation import Federation
@@ -99,7 +99,7 @@ def build_federation(
     record_attestation_settings(store, config.attestation, clock.now())
     if config.attestation is not None and config.attestation.required:
         authority_sha256 = fingerprint(read_pem(home.authority, "CERTIFICATE"))
-        fed.attestation = AttestationGate(config.attestation, authority_sha256, clock, fed.feed)
+        fed.attestation = extensions.attestation.AttestationGate(config.attestation, authority_sha256, clock, fed.feed)
     fed.protections = build_protections(fed)
     files.list_needed = partial(list_live_blobs, fed)
     fed.metrics.storage_unavailable.set_function(lambda: bool(files.describe_outage()))

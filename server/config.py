@@ -11,13 +11,12 @@ from typing import Annotated, Literal
 from cryptography import x509
 from pydantic import Field, PositiveInt, SecretStr, field_validator, model_validator
 
+from ..core import extensions
 from ..core.configuration import Settings, load
 from ..core.files import lock_folder
 from ..errors import AttestationFailed, ConfigError
 from ..plan import Decay, Name
-from ..privacy.attestation.chain import parse_certificate
-from ..privacy.attestation.encoding import split_certificates
-from ..privacy.attestation.evidence import Reference
+from ..privacy.attested_code import Reference
 from ..protos.address import MAX_ADDRESSES, split_address
 
 DAY_SECONDS = 86_400.0
@@ -101,7 +100,10 @@ class AttestationSettings(Settings):
     def parse_roots(self) -> list[x509.Certificate]:
         """Return the trusted certificates, or raise ValueError."""
         try:
-            return [parse_certificate(root) for root in split_certificates(self.roots.encode())]
+            return [
+                extensions.attestation.parse_certificate(root)
+                for root in extensions.attestation.split_certificates(self.roots.encode())
+            ]
         except (ValueError, AttestationFailed):
             raise ValueError('roots must hold valid PEM certificates; paste their text between """ and """') from None
 

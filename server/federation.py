@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..aggregators.compute.workers import Threads, Workers
+from ..core import extensions
 from ..core.clock import Clock
 from ..errors import NotFound
 from ..models.layout import Layout
@@ -20,7 +21,6 @@ from ..plan import Compression
 from ..planning.sampling import count_sites_to_answer
 from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
 from ..protos.objections import list_refusing
-from .attestation import AttestationGate
 from .collection import Collector
 from .config import ServerConfig
 from .flow_control.links import LinkMonitor
@@ -30,7 +30,6 @@ from .monitoring.codec_changes import UPLOADS, find_codec
 from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
 from .sessions import LiveSession, Sessions
-from .split_relay import SplitRelay
 from .storage.blobs import Blobs, Inbox
 from .storage.committee import CommitteeRecords
 from .storage.gossip import GossipRecords
@@ -61,7 +60,9 @@ class Federation:
 
     Attributes:
         identity: The server's keys as a committee member.
-        protections: The object of each secure aggregation mode.
+        protections: Returns the object of each secure aggregation mode.
+        split_relay: The open links of split learning, once there has been one.
+        query_runner: Runs the analytics queries, once there has been one.
         attestation: The admission of attested sites, if the federation requires it.
         workers: Executor for the blocks of an aggregation.
         hold: Callback that pauses a run after a server-side failure, such as a full disk.
@@ -99,9 +100,10 @@ class Federation:
     metrics: Metrics
     activity: ActivityRecorder
     secagg: SecAggSessions
-    protections: dict[str, ServerProtection] = field(default_factory=dict)
-    split_relay: SplitRelay = field(default_factory=SplitRelay)
-    attestation: AttestationGate | None = None
+    protections: dict[str, Callable[[], ServerProtection]] = field(default_factory=dict)
+    split_relay: extensions.split_learning.SplitRelay | None = None
+    query_runner: extensions.analytics.QueryRunner | None = None
+    attestation: extensions.attestation.AttestationGate | None = None
     workers: Workers = field(default_factory=Threads)
     hold: Callable[[str, str], None] = field(default=_ignore_hold)
     held: dict[str, str] = field(default_factory=dict)
@@ -145,7 +147,17 @@ class Federation:
 
     def protection(self, name: str) -> ServerProtection:
         """Return a secure aggregation mode. Name that of the round where there is one, since it can be a fallback."""
-        return self.protections[name]
+        return self.protections[name]()
+
+    def open_split_relay(self) -> extensions.split_learning.SplitRelay:
+        """Return ``split_relay``, which the first call creates."""
+        self.split_relay = self.split_relay or extensions.split_learning.SplitRelay()
+        return self.split_relay
+
+    def open_query_runner(self) -> extensions.analytics.QueryRunner:
+        """Return ``query_runner``, which the first call creates."""
+        self.query_runner = self.query_runner or extensions.analytics.QueryRunner(self)
+        return self.query_runner
 
     def layout(self, model_sha256: str) -> Layout:
         """Return the tensor layout of a stored model."""

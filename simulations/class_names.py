@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from ..client_sdk.class_numbering import CONFLICT, TaskClasses, choose_labels, compare_classes, read_classes
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.class_notes import explain_objection
+from ..client_sdk.training.class_numbering import CONFLICT, TaskClasses, choose_labels, compare_classes, read_classes
 from ..core.class_names import Names, use_labels
 from ..core.counts.labels import name_classes
 from ..core.notice import Notice

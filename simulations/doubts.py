@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from ..client_sdk.isolation.call import NO_CONTROL
+from ..client_sdk.rounds.isolation.call import NO_CONTROL
 from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.placement import find_torch_task

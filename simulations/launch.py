@@ -15,11 +15,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from ..client_sdk.enrolment import mark_split_worker
-from ..client_sdk.home import SiteHome
-from ..client_sdk.loading import InstalledTask
+from ..client_sdk.connection.enrolment import mark_split_worker
+from ..client_sdk.rounds.loading import InstalledTask
 from ..client_sdk.site import Site
+from ..client_sdk.storage.home import SiteHome
 from ..client_sdk.task import Task
+from ..core import extensions
 from ..core.blocking import BackgroundCall
 from ..core.files import private_folder
 from ..errors import ConfigError, ConnectionFailed
@@ -102,13 +103,12 @@ class RunningFederation(LocalFederation):
     def _start_with_tables(
         self, files: Mapping[str, SiteFile], columns: Sequence[str], policy: Mapping[str, Any] | None, allow_exact: bool
     ) -> None:
-        from ..client_sdk.analytics.consent import Consent, register_table
-        from ..client_sdk.analytics.consent import allow_exact as allow_methods
-        from ..client_sdk.tables.registered import describe_file
+        from ..client_sdk.policy.consent import Consent, register_table
+        from ..client_sdk.policy.consent import allow_exact as allow_methods
 
         consent = Consent(allow_exact=allow_exact or None)
         for name, file in files.items():
-            entry, _ = describe_file(file.path, list(columns), file.person, file.options)
+            entry, _ = extensions.tables.describe_file(file.path, list(columns), file.person, file.options)
             home = self.add_host(name, policy=policy)
             register_table(home, "table", entry, consent, ())
             if allow_exact:

@@ -20,11 +20,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from ..client_sdk.cluster_settings import ParallelLayout
 from ..client_sdk.config import RecordsEntry, SiteConfig, TaskEntry, format_records_toml, format_toml_value
-from ..client_sdk.enrolment import join, mark_split_worker
-from ..client_sdk.gossip.model_store import GossipStore
-from ..client_sdk.home import SiteHome
+from ..client_sdk.config.cluster import ParallelLayout
+from ..client_sdk.connection.enrolment import join, mark_split_worker
+from ..client_sdk.rounds.gossip.model_store import GossipStore
+from ..client_sdk.storage.home import SiteHome
+from ..core import extensions
 from ..core.blocking import run_blocking
 from ..core.clock import SystemClock
 from ..core.configuration import load, read_toml
@@ -32,8 +33,6 @@ from ..core.files import private_folder, write, write_private
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
 from ..models.modelfile import Model, write_model
 from ..plan import Plan
-from ..privacy.analytics.answer import Answers
-from ..privacy.analytics.query import Query
 from ..privacy.committee.proposal import Request
 from ..privacy.submitters.members import Role
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
@@ -339,7 +338,7 @@ class LocalFederation:
         with home.policy.open("a") as file:
             file.write(f"\n[analytics]\n{_format_toml(policy)}")
 
-    def ask(self, query: Query) -> Answers:
+    def ask(self, query: extensions.analytics.Query) -> extensions.analytics.Answers:
         """Run an analytics query on the sites in the roster. Raises ``RoundFailed`` or ``PolicyRefused`` on failure."""
         return ask(self.operator, lambda stub: ask_query(stub, query))
 
@@ -386,7 +385,7 @@ class LocalFederation:
         return False
 
     def _load_task_name(self, task: TaskEntry, home: SiteHome) -> str:
-        from ..client_sdk.task_source import load_task
+        from ..client_sdk.tasks.entry import load_task
 
         return load_task(task.entry, task.parameters, home.path).name
 

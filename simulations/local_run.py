@@ -12,8 +12,8 @@ from typing import Any
 
 from ..algorithms.personalised import find_personal, personalise_all
 from ..algorithms.private_training.selection import select_private_training
-from ..client_sdk.home import SiteHome
 from ..client_sdk.policy.algorithms import ORDINARY
+from ..client_sdk.storage.home import SiteHome
 from ..client_sdk.storage.state_store import StateStore
 from ..client_sdk.task import Task
 from ..core.notice import Notice

@@ -12,12 +12,12 @@ from typing import Any, Literal, ParamSpec
 
 from ..algorithms.personalised import personalise_all
 from ..algorithms.tuning.run_structure import with_structure
-from ..client_sdk.algorithm.structure import poll_structure
-from ..client_sdk.frozen import with_own_base
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.interchange.importing import import_model
 from ..client_sdk.tasks.interchange.modules import find_torch_task
-from ..core import configuration
+from ..client_sdk.training.algorithm.structure import poll_structure
+from ..client_sdk.training.frozen_source import with_own_base
+from ..core import configuration, extensions
 from ..core.class_names import use_labels
 from ..core.notice import Notice
 from ..core.parameters import use_parameters
@@ -254,12 +254,12 @@ def _run_split(
     plan: Plan, settings: SplitLearning, tasks: Mapping[str, Task], initial: Model, runtime: Runtime
 ) -> History:
     """Give each task its own split worker. The rest of the run is then an ordinary one, except for its traffic."""
-    from ..client_sdk.split_learning.in_process import InProcessSplitTask, Traffic
-    from ..client_sdk.split_learning.parts import require_splittable
-
-    traffic, plan = Traffic(), plan.model_copy(update={"split": None})
+    traffic, plan = extensions.split_learning.Traffic(), plan.model_copy(update={"split": None})
     split = {
-        site: InProcessSplitTask(require_splittable(one), settings, traffic=traffic) for site, one in tasks.items()
+        site: extensions.split_learning.InProcessSplitTask(
+            extensions.split_learning.require_splittable(one), settings, traffic=traffic
+        )
+        for site, one in tasks.items()
     }
     if runtime is Runtime.VIRTUAL_TIME:
         history = _run_in_virtual_time(plan, split, initial)

@@ -6,15 +6,13 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ..client_sdk.tables.options import ReadOptions, check_option_columns
-from ..client_sdk.tables.registered import TableEntry, read_simulated
+from ..client_sdk.policy.tables.options import ReadOptions, check_option_columns
+from ..client_sdk.policy.tables.registered import TableEntry
+from ..core import extensions
 from ..core.configuration import read_toml, validate
 from ..errors import ConfigError
-
-if TYPE_CHECKING:
-    from ..client_sdk.tables.table import Table
 
 FilePath = str | os.PathLike[str]
 SiteFiles = Sequence[FilePath] | Mapping[str, FilePath | Mapping[str, Any]] | FilePath
@@ -38,15 +36,17 @@ class SiteFile:
         values = {"path": str(self.path), "columns": columns, "person": self.person, "options": self.options}
         return validate(TableEntry, values, "the table")
 
-    def read(self, columns: Sequence[str]) -> Table:
+    def read(self, columns: Sequence[str]) -> extensions.tables.Table:
         """Return these columns, as a site that has registered the file reads them."""
-        table = read_simulated(self.make_entry(columns))
+        table = extensions.tables.read_simulated(self.make_entry(columns))
         try:
             check_option_columns(self.options, columns)
         except ConfigError:  # an option may concern a column that is not needed now, but not a misspelt one
-            from ..client_sdk.tables.reader import list_columns
-
-            names = [*list_columns(self.path, self.options), *self.options.rename, *self.options.derive]
+            names = [
+                *extensions.tables.list_columns(self.path, self.options),
+                *self.options.rename,
+                *self.options.derive,
+            ]
             check_option_columns(self.options, names)
         return table
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ..algorithms.interface.training_set import TrainingSet
-from ..client_sdk.algorithm.examples import open_training_set
 from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private
+from ..client_sdk.training.algorithm.examples import open_training_set
 from ..errors import ConfigError
 from ..models.layout import Layout
 from ..models.modelfile import Model

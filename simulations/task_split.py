@@ -24,7 +24,7 @@ with explain_imports():
         WeightedRandomSampler,
     )
 
-from ..client_sdk.people.columns import remove_person
+from ..client_sdk.data.people.columns import remove_person
 from ..client_sdk.task import EvaluationOutline, Measurement, evaluates_unpadded
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..client_sdk.training.datasets import Data, distinct_examples, visits_all

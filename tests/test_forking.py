@@ -83,7 +83,7 @@ def test_programs_share_no_random_draws():
 
 def test_a_worker_is_forked_too_and_dies_with_its_supervisor():
     worker = [sys.executable, "-P", "-c", f"{IS_FORKED}; sys.stdout.flush(); import signal; signal.pause()"]
-    code = f"from foedus.client_sdk.supervision.process_tree import *; tree = ProcessTree({worker}); signal.pause()"
+    code = f"from foedus.core.supervision.process_tree import *; tree = ProcessTree({worker}); signal.pause()"
     with no_process_left(), subprocess.Popen([*FORKED, code], stdout=subprocess.PIPE) as site:
         line, descendants = site.stdout.readline(), psutil.Process(site.pid).children(recursive=True)
         site.kill()

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from foedus.client_sdk.supervision import keeper
-from foedus.client_sdk.supervision.process_tree import ProcessTree
 from foedus.core import files
+from foedus.core.supervision import keeper
+from foedus.core.supervision.process_tree import ProcessTree
 from foedus.errors import StoreError
 from foedus.server.monitoring.open_files import raise_open_file_limit
 

@@ -15,10 +15,10 @@ PASSES = "import pytest\npytestmark = pytest.mark.slow\ndef test_it(): pass\n"
 FILES = {
     "plan.py": "",
     "server/hosting/standby/lease.py": "",
-    "client_sdk/ledger/book.py": "",
+    "client_sdk/policy/ledger/book.py": "",
     "docs/guides/backup.md": "",
     "tests/support/pair.py": "def start():\n    from foedus.server.hosting.standby import (\n        lease,\n    )\n",
-    "tests/client_sdk/ledger/test_book.py": PASSES,
+    "tests/client_sdk/policy/ledger/test_book.py": PASSES,
     "tests/docs/test_guide.py": f"PAGE = 'guides/backup.md'\n{PASSES}",
     "tests/end_to_end/test_ledgers.py": f"{PASSES}def test_more(): pass\n",  # xdist would start with the largest
     "tests/faults/test_takeover.py": f"def start():\n    import pair\n{PASSES}",
@@ -51,7 +51,7 @@ def root(pytester, monkeypatch):
 @pytest.mark.parametrize(
     ("file", "related"),
     [
-        ("client_sdk/ledger/book.py", [BOOK, LEDGERS, TAKEOVER]),
+        ("client_sdk/policy/ledger/book.py", [BOOK, LEDGERS, TAKEOVER]),
         ("server/hosting/standby/lease.py", [TAKEOVER, LEDGERS]),
         ("aggregators/pair.py", [TAKEOVER]),
         ("tests/support/pair.py", [TAKEOVER]),

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 import psutil
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.plan import AggregatorPlan, Cohort, Evaluation, LocalTraining, Plan, Protection
 from foedus.simulations.local import LocalFederation
 

@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 import psutil
-from foedus.client_sdk.task_source import load_task
-from foedus.planning.tabular.plan import TabularPlan
+from foedus.client_sdk.tasks.entry import load_task
+from foedus.extensions.tabular.plan import TabularPlan
 from foedus.simulations.local import LocalFederation
 
 NUM_SITES = 5

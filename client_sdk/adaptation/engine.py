@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from ...core import extensions
 from ...core.class_names import use_labels
 from ...errors import ConfigError
 from ...models.base_state import BaseState
 from ...models.head_only import match_form, use_form
+from ...models.kinds import read_class_names
 from ...models.modelfile import Model
-from ...planning.tabular.model import read_class_names
-from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
@@ -26,7 +26,6 @@ from .metrics import measure_decisions, resample, to_interval
 from .recipe import Progress, Split, refit, search, split_people
 from .report import FEDERATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
-from .tabular_learner import TabularLearner
 
 NUM_HELD_OUT_GROUPS = 100
 
@@ -50,10 +49,10 @@ def no_progress(_share: float) -> None:
 
 def open_learner(task: Task, model: Model) -> Learner:
     """Return the learner of a task; raise ConfigError if it has none."""
-    if isinstance(task, TabularTask):
-        return TabularLearner(task, model)
     found = find_torch_task(task)
     if found is None:
+        if isinstance(task, extensions.tabular.TabularTask):
+            return extensions.tabular.TabularLearner(task, model)
         raise ConfigError(f"task {task.name!r} is a {type(task).__name__}, expected a TorchTask or the tabular task")
     from .torch_learner import TorchLearner
 

@@ -9,33 +9,33 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from ...core import extensions
+from ...core.columns.dictionary import hash_dictionary
 from ...core.configuration import load
+from ...core.extensions import TABULAR_TASK
 from ...core.lookup import resolve_name
 from ...core.parameters import DICTIONARY, use_parameters
 from ...errors import BaseUnavailable, ConfigError, NotFound
 from ...models.card import ModelCard, tabulate_classes, write_card
 from ...models.head_only import use_form
 from ...models.interchange.checkpoint import is_foedus_model
+from ...models.kinds import PREPROCESSING, describe_tabular_model, read_class_names
 from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
-from ...planning.tabular import TASK_NAME
-from ...planning.tabular.card import describe_tabular_model
-from ...planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
-from ...privacy.analytics.dictionary import hash_dictionary
 from ..config import SiteConfig
-from ..data_rules import use_data_rules
-from ..frozen import with_own_base
-from ..gossip.model_store import GossipStore
-from ..home import SiteHome
-from ..loading import load_tasks, make_tabular_entry, use_site_splits
+from ..config.data_rules import use_data_rules
+from ..connection.results import _add_labels
 from ..policy.schema import Policy
-from ..results import _add_labels
+from ..rounds.gossip.model_store import GossipStore
+from ..rounds.loading import load_tasks, make_tabular_entry, use_site_splits
+from ..storage.home import SiteHome
 from ..studies.record import StudyRecord
-from ..surveys import SurveyStore
+from ..studies.surveys import SurveyStore
 from ..task import Task
 from ..tasks.column_check import list_column_names
 from ..tasks.interchange.importing import import_model
 from ..tasks.personal.received import ReceivedRun, ReceivedStore
 from ..tasks.personal.store import PersonalStore
+from ..training.frozen_source import with_own_base
 from . import engine
 from .recipe import Progress
 from .report import Sections, SiteComparison, SiteEvaluation, describe_comparison, save_comparison
@@ -171,8 +171,8 @@ def _open_subject(
     notes = [f"The model is from {file or f'run {run}'}."]
     parameters: dict[str, Any] = {}
     if model is not None and is_tabular:
-        name = TASK_NAME
-        preprocessing = TabularModel.from_model(model).preprocessing
+        name = TABULAR_TASK
+        preprocessing = extensions.tabular.TabularModel.from_model(model).preprocessing
         parameters = {"target": preprocessing.target.column, "features": list(preprocessing.feature_names)}
         parameters[DICTIONARY] = hash_dictionary(preprocessing.dictionary)
     elif record is not None:
@@ -183,7 +183,7 @@ def _open_subject(
         raise NotFound(f"this site keeps no model of {which}", hint=f"for an older run, {FETCH} without the run's name")
     elif not name and len(config.tasks) == 1:
         [name] = config.tasks
-    entries = {TASK_NAME: make_tabular_entry(home.path), **config.tasks}
+    entries = {TABULAR_TASK: make_tabular_entry(home.path), **config.tasks}
     if name not in entries:
         raise ConfigError("the model's task is unknown here", hint=f"pass --task, one of {', '.join(entries)}")
     with ExitStack() as stack:

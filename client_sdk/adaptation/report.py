@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from ...core.counts.intervals import Interval
 from ...core.files import write
 from ...models.card import Table
-from ..home import SiteHome
+from ..storage.home import SiteHome
 
 Sections = dict[str, list[str | Table]]
 

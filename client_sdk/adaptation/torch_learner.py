@@ -19,17 +19,17 @@ from ...core.counts.ranks import Integers
 from ...core.memory import is_out_of_memory
 from ...models.modelfile import Model
 from ..cluster.task import ClusterTask
-from ..devices.memory import free_bytes
-from ..dpsgd.empty_means import skip_empty_means
+from ..config.devices.memory import free_bytes
+from ..data.people.copies import CopyFinder, choose_row_rule
+from ..data.people.split import _select
+from ..dpsgd.batching.physical_batch import MemoryMeter
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.encoders import hash_base
 from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
 from ..dpsgd.encoder_cache.store import OutputStore
-from ..dpsgd.model_state import frozen_statistics
-from ..dpsgd.physical_batch import MemoryMeter
+from ..dpsgd.gradients.model_state import frozen_statistics
+from ..dpsgd.loss.empty_means import skip_empty_means
 from ..losses import RegressionLoss, predict
-from ..people.copies import CopyFinder, choose_row_rule
-from ..people.split import _select
 from ..task import TrainingJob, no_check
 from ..tasks.observed_predictions import find_pooled_metrics
 from ..tasks.pooled_metrics import PooledMetrics

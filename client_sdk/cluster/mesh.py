@@ -17,7 +17,7 @@ from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from ...errors import ConfigError
-from ..cluster_settings import ParallelLayout
+from ..config.cluster import ParallelLayout
 from .torch_versions import require_supported_layout
 
 AXES = ("rep", "shard", "pp", "tp")

@@ -27,17 +27,13 @@ from ...plan import LocalTraining
 from ...privacy.guarantee import Unit
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ...protos.messages import LayerReport
-from ..algorithm.examples import open_wrapped_set
-from ..algorithm.runner import with_proximal_term
-from ..algorithm.shared_noise import build_clipped_sum
-from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
+from ..config.cluster import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
+from ..dpsgd.batching.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.calibration import repeat_measurement, require_charged, resolve_privacy
 from ..dpsgd.checks.doubts import note_doubts
-from ..dpsgd.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
-from ..frozen import build_frozen, with_own_base
-from ..home import SiteHome
+from ..storage.home import SiteHome
 from ..task import (
     DpSgdParameters,
     EvaluationOutline,
@@ -54,7 +50,11 @@ from ..tasks.means.torch_means import find_means, find_predictions
 from ..tasks.recipe import apply_settings, require_separate_records
 from ..tasks.torch_columns import train_or_measure
 from ..tasks.torch_task import TorchTask
+from ..training.algorithm.examples import open_wrapped_set
+from ..training.algorithm.runner import with_proximal_term
+from ..training.algorithm.shared_noise import build_clipped_sum
 from ..training.datasets import Data
+from ..training.frozen_source import build_frozen, with_own_base
 from ..training.loading import CPU
 from ..training.optimizer import OptimizerFactory
 from ..training.schedule import list_rates

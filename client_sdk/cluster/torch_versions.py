@@ -9,7 +9,7 @@ import torch
 
 from ...core.logs import log_event
 from ...errors import ConfigError
-from ..cluster_settings import ParallelLayout
+from ..config.cluster import ParallelLayout
 from ..dpsgd.checks.doubts import note_doubts
 
 log = logging.getLogger(__name__)

@@ -17,9 +17,9 @@ from ...errors import ConfigError
 from .options import home_option
 
 if TYPE_CHECKING:
-    from ..approval import Review
-    from ..data_rules import DataNotes
-    from ..home import SiteHome
+    from ..config.data_rules import DataNotes
+    from ..policy.code_approval import Review
+    from ..storage.home import SiteHome
 
 
 @click.command()
@@ -54,12 +54,12 @@ def approve(
     examples, and prints any question.
     """
     from ...core.configuration import load
-    from ..analytics.consent import declare_equal_rows
-    from ..approval import approve_review, list_changed_tasks, review_tasks
     from ..config import SiteConfig
-    from ..home import SiteHome
     from ..policy import Policy
-    from ..surveys import SurveyStore
+    from ..policy.code_approval import approve_review, list_changed_tasks, review_tasks
+    from ..policy.consent import declare_equal_rows
+    from ..storage.home import SiteHome
+    from ..studies.surveys import SurveyStore
 
     if equal_rows and (task is None or dry_run):
         raise click.UsageError("--equal-rows needs a TASK, and cannot be combined with --dry-run")
@@ -108,9 +108,9 @@ def approve(
 def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool) -> None:
     """Allow a new task under a privacy budget, if the site has one, and say which."""
     from ...core.configuration import load
-    from ..analytics.consent import allow_task, find_shared_dataset, list_limited
+    from ...core.extensions import TABULAR_TASK
     from ..policy import Policy
-    from ..tables.registered import TABULAR_TASK
+    from ..policy.consent import allow_task, find_shared_dataset, list_limited
 
     policy = load(Policy, home.policy)
     if dataset is None and list_limited(policy):
@@ -138,8 +138,8 @@ def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool
 
 def read_data_notes(home: SiteHome, task: str) -> DataNotes:
     """Survey a task's data in a worker."""
+    from ..connection.reviewer.data_survey import survey_again
     from ..diagnostics.example_trial import TryExamples
-    from ..review.data_survey import survey_again
 
     with divert_output():
         return survey_again(home, task, TryExamples())

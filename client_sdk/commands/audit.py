@@ -38,7 +38,7 @@ def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as
     offline. Exits with 1 if a ledger was modified, truncated, swapped or not countersigned.
     """
     from ...privacy.merges.audit import audit
-    from ..gossip.merge_ledger import read_ledger
+    from ..rounds.gossip.merge_ledger import read_ledger
 
     key_ids, heads = _read_key_ids(roster) if roster else None, _read_heads(server) if server else []
     ledgers = {path: read_ledger(path) for path in files}

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from ...core import extensions
 from ...core.output import emit, json_option
 from .options import home_option
 
@@ -44,7 +45,6 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
     task with layout = "auto" selects its layout in the same way.
     """
     from ...plan import LocalTraining
-    from ..cluster.elastic.slurm_checks import validate_slurm_layout
     from ..cluster.jobs.auto_layout import choose_layout
     from ..cluster.planner.explain import (
         accumulation_steps,
@@ -57,7 +57,7 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
 
     site_task = _load_site_task(home, task, processes)
     if site_task.settings.sbatch is not None:
-        validate_slurm_layout(task, "auto", site_task.settings)
+        extensions.slurm.validate_slurm_layout(task, "auto", site_task.settings)
     training = LocalTraining.model_validate({"steps": 1, "batch_size": batch_size, "optimizer": optimizer})
     chosen = choose_layout(site_task, training, fresh=True)
     best = chosen.plan.chosen.candidate
@@ -106,9 +106,9 @@ def _load_site_task(home: Path, name: str, processes: int | None) -> SiteTask:
     from ...errors import ConfigError
     from ..cluster.jobs.site_task import SiteTask, apply_task_precision, read_device_type
     from ..config import SiteConfig
-    from ..devices.visibility import avoid_missing_compiler, restrict_gpus
-    from ..home import SiteHome
-    from ..task_source import code_sha256, load_task
+    from ..config.devices.visibility import avoid_missing_compiler, restrict_gpus
+    from ..storage.home import SiteHome
+    from ..tasks.entry import code_sha256, load_task
     from ..tasks.placement import place_task
     from ..tasks.torch_task import TorchTask
 
@@ -164,8 +164,8 @@ def cluster_agent(address: str | None, processes: int | None, home: Path, log_fo
     from ..cluster.elastic.machine import SiteMachine, default_processes
     from ..cluster.elastic.scheduler import detect_allocation
     from ..config import SiteConfig
-    from ..devices.visibility import avoid_missing_compiler, restrict_gpus
-    from ..home import SiteHome
+    from ..config.devices.visibility import avoid_missing_compiler, restrict_gpus
+    from ..storage.home import SiteHome
 
     site_home = SiteHome(home)
     config = load(SiteConfig, site_home.config)

@@ -48,7 +48,7 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(command)
     def run(**arguments: Any) -> Any:
         from ...core.configuration import validate
-        from ..tables.options import ReadOptions
+        from ..policy.tables.options import ReadOptions
 
         options = validate(ReadOptions, _pop_options(arguments), "the options")
         return command(options=options, **arguments)

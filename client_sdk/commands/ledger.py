@@ -14,7 +14,7 @@ from .approve import divert_output
 from .options import home_option
 
 if TYPE_CHECKING:
-    from ..ledger.ledger import Ledger
+    from ..policy.ledger.ledger import Ledger
 
 
 @click.group()
@@ -34,10 +34,10 @@ def ledger() -> None:
 def show(home: Path, as_json: bool) -> None:
     """Show each dataset's privacy loss and remaining budget."""
     from ...core.configuration import load
-    from ..home import SiteHome
-    from ..ledger.balance import compute_spent, summarise_dataset
-    from ..ledger.entries import Charge
     from ..policy import Policy
+    from ..policy.ledger.balance import compute_spent, summarise_dataset
+    from ..policy.ledger.entries import Charge
+    from ..storage.home import SiteHome
 
     opened, policy = _open_ledger(home), load(Policy, SiteHome(home).policy)
     entries = opened.chain.entries()
@@ -67,9 +67,9 @@ def show(home: Path, as_json: bool) -> None:
 @json_option
 def verify(home: Path, as_json: bool) -> None:
     """Check the ledger for tampering and rollback."""
-    from ..home import SiteHome
-    from ..ledger.split_mode import read_current_key, require_mode
-    from ..ledger_keeper import require_no_gap
+    from ..connection.ledger_keeper import require_no_gap
+    from ..policy.ledger.split_mode import read_current_key, require_mode
+    from ..storage.home import SiteHome
 
     chain = _open_ledger(home).chain
     entries = chain.entries()
@@ -89,7 +89,7 @@ def export(home: Path, as_json: bool) -> None:
 
     The lines are printed as they were hashed. A charge without a "unit" is per example.
     """
-    from ..ledger.entries import entry_fields, format_entry
+    from ..policy.ledger.entries import entry_fields, format_entry
 
     chain = _open_ledger(home).chain
     entries = chain.entries()
@@ -128,10 +128,10 @@ def recover(
     from ...core.files import storage_errors
     from ...errors import ConfigError
     from ..config import SiteConfig
-    from ..home import SiteHome
-    from ..ledger.split_mode import declare_mode, read_current_key
-    from ..ledger_keeper import open_recovery
+    from ..connection.ledger_keeper import open_recovery
     from ..policy import Policy
+    from ..policy.ledger.split_mode import declare_mode, read_current_key
+    from ..storage.home import SiteHome
 
     if assume is None and splits is None:
         raise click.UsageError("pass --assume or --splits")
@@ -174,8 +174,8 @@ def new_dataset(task: str, name: str, yes: bool, home: Path, as_json: bool) -> N
     of the task's current one. The other tasks of that dataset move too, unless they still read earlier patients.
     If this command has already created NAME, the tasks join it.
     """
-    from ..home import SiteHome
-    from ..review.new_dataset import check_new_dataset, start_dataset
+    from ..connection.reviewer.new_dataset import check_new_dataset, start_dataset
+    from ..storage.home import SiteHome
 
     site_home, opened = SiteHome(home), _open_ledger(home)
     with divert_output():
@@ -192,8 +192,8 @@ def new_dataset(task: str, name: str, yes: bool, home: Path, as_json: bool) -> N
 def _open_ledger(home: Path) -> Ledger:
     from ...core.configuration import load
     from ..config import SiteConfig
-    from ..home import SiteHome
     from ..rounds.budget import open_ledger
+    from ..storage.home import SiteHome
 
     site_home = SiteHome(home)
     return open_ledger(site_home, load(SiteConfig, site_home.config).ledger)

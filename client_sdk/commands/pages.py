@@ -24,9 +24,9 @@ def dashboard(port: int, no_browser: bool, home: Path, as_json: bool) -> None:
     at each launch. Anyone on this machine who has the link can decide for the site.
     """
     from ...web.serving import present_link
-    from ..home import SiteHome
-    from ..pages.app import serve_site_dashboard
-    from ..pages.snapshot import read_revision
+    from ..diagnostics.pages.app import serve_site_dashboard
+    from ..diagnostics.pages.snapshot import read_revision
+    from ..storage.home import SiteHome
 
     read_revision(SiteHome(home))  # explains a wrong --home
     asyncio.run(present_link(serve_site_dashboard(SiteHome(home), port), no_browser=no_browser, as_json=as_json))
@@ -43,9 +43,9 @@ def report(path: Path, home: Path, as_json: bool) -> None:
     everything that has left the site. Studies without differential privacy are included.
     """
     from ...core.files import write_private
-    from ..home import SiteHome
-    from ..pages.rendering import render_report
-    from ..pages.snapshot import read_snapshot
+    from ..diagnostics.pages.rendering import render_report
+    from ..diagnostics.pages.snapshot import read_snapshot
+    from ..storage.home import SiteHome
 
     snapshot = read_snapshot(SiteHome(home))
     write_private(path, render_report(snapshot, time.time()))

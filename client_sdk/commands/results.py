@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from ...core import extensions
 from ...core.output import echo, emit, escape, json_option, print_warning
 from ...errors import ConfigError
 from .data_options import read_options
@@ -16,7 +17,7 @@ from .export_options import describe_graph, export_options
 from .options import home_option
 
 if TYPE_CHECKING:
-    from ..tables.options import ReadOptions
+    from ..policy.tables.options import ReadOptions
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _MODEL = Path("model.safetensors")
@@ -45,7 +46,7 @@ def model(
     run, only the sites hold the trained models, and this exports the site's own. With --personal, the default is the
     site's latest personalised run, and no personal weight leaves this machine.
     """
-    from ..results import export_site_model, fetch_site_model
+    from ..connection.results import export_site_model, fetch_site_model
 
     if folder is None and any(options.values()):
         raise click.UsageError(f"{'--merge' if options['merge'] else 'ONNX export'} needs --export")
@@ -95,8 +96,7 @@ def predict(
     with these features, its renames, units and spellings of missing values also apply to FILE. A model with a data
     dictionary refuses a file that does not fit it.
     """
-    from ..results import fetch_site_model
-    from ..tabular.scoring import predict as score
+    from ..connection.results import fetch_site_model
 
     if out.exists() and any(source.exists() and out.samefile(source) for source in (file, model)):
         raise ConfigError(f"{out} is an input and would be overwritten", hint="choose another file with --out")
@@ -114,7 +114,7 @@ def predict(
                 print_warning(warning)
             echo(f"using the personal model of run {fetched.run}, round {fetched.personal_round}", err=True)
         site = home if "home" in given or home.exists() else None
-        predictions = score(model, file, options, home=site, warn=print_warning, person=person)
+        predictions = extensions.tabular.predict(model, file, options, home=site, warn=print_warning, person=person)
     predictions.to_csv(out)
     data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings, "filled": predictions.filled}
     if predictions.filled:

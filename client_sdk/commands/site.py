@@ -6,33 +6,42 @@ import asyncio
 import json
 import math
 import sys
+from collections import UserDict
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.output import echo, emit, escape, format_time, json_option, print_warning
 from ...errors import EXIT_FAILED, ConfigError
 from .adaptation import adapt, evaluate
 from .approve import approve, format_data_notes, read_data_notes
-from .attestation import attestation
 from .cluster import cluster_agent, plan, profile
-from .data import data as data_group
-from .data import summarise_tables
 from .options import home_option, port_option, profile_option
 from .pages import dashboard, report
 from .results import model, predict
 from .studies import studies
 
 if TYPE_CHECKING:
-    from ..home import SiteHome
+    from ..storage.home import SiteHome
 
 CHECK_LABELS = {"secure sums": "signing keys"}  # the names in ``doctor --json`` are a stable interface
 
 
-@click.group()
+class _Commands(UserDict[str, Any]):
+    """Subcommands by name. One that an extension supplies is stored as a function that loads it."""
+
+    def __getitem__(self, name: str) -> click.Command:
+        found = self.data[name]
+        return found if isinstance(found, click.Command) else found()
+
+
+@click.group(
+    commands=_Commands(attestation=lambda: extensions.attestation.attestation, data=lambda: extensions.tables.data)
+)
 def site() -> None:
     """Join a federation and take part in its runs.
 
@@ -46,10 +55,8 @@ def site() -> None:
 site.add_command(adapt)
 site.add_command(evaluate)
 site.add_command(approve)
-site.add_command(attestation)
 site.add_command(cluster_agent)
 site.add_command(dashboard)
-site.add_command(data_group)
 site.add_command(model)
 site.add_command(plan)
 site.add_command(predict)
@@ -85,17 +92,17 @@ def join(
     """
     from ...core.configuration import load, validate
     from ...protos.invitation import read_invitation
-    from ..analytics.consent import require_approval, select_profile, set_budget
-    from ..approval import keep_joined_code
     from ..config import SiteConfig, TaskEntry
-    from ..enrolment import join as enrol
-    from ..enrolment import mark_split_worker
-    from ..home import SiteHome
+    from ..connection.enrolment import join as enrol
+    from ..connection.enrolment import mark_split_worker
     from ..policy import Policy
+    from ..policy.code_approval import keep_joined_code
+    from ..policy.consent import require_approval, select_profile, set_budget
     from ..policy.profiles import describe_profile
-    from ..readiness import record_setup, require_gpu
-    from ..source.snapshot import read_code
-    from ..task_source import load_task
+    from ..rounds.readiness import record_setup, require_gpu
+    from ..storage.home import SiteHome
+    from ..storage.source.snapshot import read_code
+    from ..tasks.entry import load_task
     from ..tasks.placement import place_task
 
     if split_worker and not entries:
@@ -190,9 +197,9 @@ def up(home: Path, log_format: Any, with_dashboard: bool = False, port: int = 0)
     Stop it with Ctrl-C or SIGTERM. Unfinished work resumes at the next start.
     """
     from ...core import logs
-    from ..home import SiteHome
+    from ...core.supervision.service import allow_restart, record_failure
     from ..site import Site
-    from ..supervision.service import allow_restart, record_failure
+    from ..storage.home import SiteHome
 
     if port and not with_dashboard:
         raise click.UsageError("--port needs --dashboard")
@@ -204,7 +211,7 @@ def up(home: Path, log_format: Any, with_dashboard: bool = False, port: int = 0)
             found.run()
             return
         from ...web.serving import share_link
-        from ..pages.app import serve_site_dashboard
+        from ..diagnostics.pages.app import serve_site_dashboard
 
         found.run(within=share_link(serve_site_dashboard(site_home, port), site_home.path))
 
@@ -220,7 +227,7 @@ def doctor(home: Path, as_json: bool) -> None:
     A running site makes the checks itself, so they show what its service can see.
     """
     from ..diagnostics.doctor_service import examine_service
-    from ..home import SiteHome
+    from ..storage.home import SiteHome
 
     findings = examine_service(SiteHome(home))
     lines = []
@@ -268,13 +275,14 @@ def preview(
     To preview an analytics query instead: foedus site preview --query ages.toml [FOLDER].
     """
     if query is not None:
-        from ..diagnostics.preview_analyses import format_analyses
-        from ..diagnostics.preview_query import preview_query
-
-        data = preview_query(
+        data = extensions.analytics.preview_query(
             home, query, Path(task) if task else folder, warn=lambda line: echo(f"warning: {line}", err=True)
         )
-        emit(data, format_analyses(data) if "analyses" in data else json.dumps(data, indent=2), as_json=as_json)
+        emit(
+            data,
+            extensions.analytics.format_analyses(data) if "analyses" in data else json.dumps(data, indent=2),
+            as_json=as_json,
+        )
         if any(one["refusal"] for one in data.get("analyses", ())):
             raise SystemExit(EXIT_FAILED)
         return
@@ -301,8 +309,8 @@ def status(home: Path, as_json: bool) -> None:
     import time
 
     from ...privacy.pki.certificates import expires
-    from ..approval import list_changed_tasks
-    from ..home import SiteHome
+    from ..policy.code_approval import list_changed_tasks
+    from ..storage.home import SiteHome
     from ..storage.status_file import is_running, read_status
 
     site_home = SiteHome(home)
@@ -314,7 +322,7 @@ def status(home: Path, as_json: bool) -> None:
     data["fingerprint"] = _read_fingerprint(site_home)
     data["answers"], data["epsilon"] = _summarise_queries(site_home)
     data["changed_tasks"] = list_changed_tasks(site_home)
-    data["tables"], table_lines = summarise_tables(site_home)
+    data["tables"], table_lines = extensions.tables.summarise_tables(site_home)
     data["role"] = _find_role(site_home, has_tables=bool(table_lines))
     lines = [
         f"running: {'yes' if data['running'] else 'no'}, last updated {format_time(data['unix_seconds'])}",
@@ -357,7 +365,7 @@ def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
     The site then accepts only rosters signed by KEY, the output of 'foedus roster key'. Get KEY from the operator
     through a channel that the server does not control.
     """
-    from ..home import SiteHome
+    from ..storage.home import SiteHome
 
     site_home = SiteHome(home)
     site_home.pin_roster_key(key)
@@ -373,8 +381,8 @@ def leave(home: Path, yes: bool) -> None:
 
     Also deletes the certificate, models and updates. The settings, policy, ledgers and record of studies are kept.
     """
-    from ..enrolment import leave as remove
-    from ..enrolment import list_removable
+    from ..connection.enrolment import leave as remove
+    from ..connection.enrolment import list_removable
 
     found = list_removable(home)
     if not found:
@@ -416,7 +424,7 @@ def _read_keys(home: SiteHome) -> tuple[str, str]:
 def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     """Return the number of answered queries and their composed ε, which is None if unbounded."""
     from ...privacy.accounting.renyi import epsilon
-    from ...privacy.analytics.query import DELTA
+    from ...privacy.guarantee import DELTA
     from ..storage.secagg_store import SecAggStore
 
     if not home.sums.exists():  # the folder of the secure aggregation state

@@ -13,11 +13,12 @@ import click
 from click.core import ParameterSource
 
 from ...core.output import echo, emit, escape, format_time, json_option, table
+from ..studies.overview import review_studies
 from .approve import divert_output
 from .options import home_option
 
 if TYPE_CHECKING:
-    from ..home import SiteHome
+    from ..storage.home import SiteHome
     from ..studies.overview import State, Study
 
 MAX_STEPS_SHOWN = 10
@@ -37,8 +38,7 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
         if as_json or context.get_parameter_source("home") is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"give the options after '{context.invoked_subcommand}'")
         return
-    from ..analytics.findings import review_studies
-    from ..home import SiteHome
+    from ..storage.home import SiteHome
     from ..studies.display import format_state
 
     found = review_studies(SiteHome(home))
@@ -110,7 +110,7 @@ def approve(
             echo(step, err=True)
 
     announce("reading the study and computing its privacy cost")
-    from ..review.data_survey import compare_again
+    from ..connection.reviewer.data_survey import compare_again
     from ..studies.decisions import approve_study, choose_epsilon
     from ..studies.display import format_decision, format_epsilon
 
@@ -173,16 +173,15 @@ def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
 
 
 def _try_examples(home: SiteHome, task: str) -> None:
+    from ..connection.reviewer.data_survey import try_again
     from ..diagnostics.example_trial import TryExamples
-    from ..review.data_survey import try_again
 
     with divert_output():
         try_again(home, task, TryExamples())
 
 
 def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:
-    from ..analytics.findings import review_studies
-    from ..home import SiteHome
+    from ..storage.home import SiteHome
     from ..studies.overview import find_study
 
     return SiteHome(home), find_study(review_studies(SiteHome(home)), key, prefer)
@@ -190,7 +189,7 @@ def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, St
 
 def _format_study(home: SiteHome, study: Study) -> list[str]:
     """Return the summary with the decision, followed by the sections of details."""
-    from ..approval import load_policy
+    from ..policy.code_approval import load_policy
     from ..studies.display import format_state, group_facts
     from ..studies.summary import summarise_study
 

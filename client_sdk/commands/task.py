@@ -74,8 +74,8 @@ def check(
     from ...plan import Plan
     from ...planning.epsilon_meaning import FITS_NOTHING
     from ..diagnostics.task_check import check_task
-    from ..frozen import with_own_base
     from ..tasks.interchange.importing import import_model
+    from ..training.frozen_source import with_own_base
 
     stated = load(Plan, plan)
     found = _load_checked_task(entry, parameters, home)
@@ -125,8 +125,8 @@ def init(
     save_pretrained folder or a peft adapter folder.
     """
     from ...models.modelfile import write_model
-    from ..frozen import list_seed_independent
     from ..tasks.interchange.importing import import_model
+    from ..training.frozen_source import list_seed_independent
 
     if skip and source is None:
         raise click.UsageError("--skip needs --model")
@@ -189,7 +189,7 @@ def digest(entry: str, as_json: bool) -> None:
 
     ENTRY is FILE.py:NAME or MODULE:NAME. The digest also covers the local modules that it imports; --json lists them.
     """
-    from ..source.snapshot import read_code
+    from ..storage.source.snapshot import read_code
 
     code = read_code(entry, Path.cwd())
     files = sorted(file.name for file in code.files.values())
@@ -198,7 +198,7 @@ def digest(entry: str, as_json: bool) -> None:
 
 def load_entry(entry: str, parameters: tuple[str, ...]) -> Task:
     """Load the task that a command line names, with the values of its ``--with`` options."""
-    from ..task_source import load_task
+    from ..tasks.entry import load_task
     from .site import parse_parameter
 
     return load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
@@ -207,9 +207,9 @@ def load_entry(entry: str, parameters: tuple[str, ...]) -> Task:
 def _quote_source(entry: str, home: Path | None) -> list[str]:
     from ...core.configuration import load
     from ..config import SiteConfig
-    from ..home import SiteHome
-    from ..source.fitting import quote_fitting
-    from ..source.snapshot import read_code
+    from ..storage.home import SiteHome
+    from ..storage.source.fitting import quote_fitting
+    from ..storage.source.snapshot import read_code
 
     if home is not None:
         entry = load(SiteConfig, SiteHome(home).config).tasks[entry].entry
@@ -219,12 +219,12 @@ def _quote_source(entry: str, home: Path | None) -> list[str]:
 def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | None) -> Task:
     from ...core.configuration import load
     from ..config import SiteConfig
-    from ..data_rules import use_data_rules
-    from ..devices.visibility import avoid_missing_compiler
-    from ..home import SiteHome
-    from ..loading import load_tasks, use_site_splits
-    from ..surveys import read_site_rules
-    from ..task_source import load_task
+    from ..config.data_rules import use_data_rules
+    from ..config.devices.visibility import avoid_missing_compiler
+    from ..rounds.loading import load_tasks, use_site_splits
+    from ..storage.home import SiteHome
+    from ..studies.surveys import read_site_rules
+    from ..tasks.entry import load_task
     from .site import parse_parameter
 
     given = dict(map(parse_parameter, parameters))

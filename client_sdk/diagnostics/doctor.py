@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from ...aggregators.compute.kernel_compiled import best_kernel
+from ...core import extensions
 from ...core.clock import Clock
 from ...core.configuration import load
 from ...errors import ConnectionFailed, FoedusError, PeerUntrusted
@@ -28,30 +29,27 @@ from ...privacy.secagg.crypto.signing import site_id
 from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set, split_address
 from ...protos.server_name import select_server_name
 from ...protos.status import TIME_KEY, TLS_PROXY_HINT
-from ..analytics.records import read_records
-from ..approval import load_policy
-from ..cluster_settings import ClusterSettings
 from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
-from ..data_rules import use_data_rules
-from ..devices.choice import Devices
-from ..enrolment import recover
-from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
-from ..ledger.split_mode import read_current_key, read_split_secret, require_mode
-from ..ledger_keeper import require_no_gap
-from ..loading import NO_CLUSTER, load_tasks
+from ..config.cluster import ClusterSettings
+from ..config.data_rules import use_data_rules
+from ..config.devices.choice import Devices
+from ..connection.enrolment import recover
+from ..connection.ledger_keeper import require_no_gap
+from ..connection.renewal import describe_expiry
+from ..data.splits import use_split_secret
 from ..policy import Policy, check_membership
-from ..readiness import require_gpu, require_storage, require_writable
-from ..renewal import describe_expiry
+from ..policy.code_approval import load_policy
+from ..policy.ledger.split_mode import read_current_key, read_split_secret, require_mode
 from ..rounds.budget import open_ledger
-from ..splits import use_split_secret
-from ..surveys import read_site_rules
-from ..tables.registered import read_entry
+from ..rounds.loading import NO_CLUSTER, load_tasks
+from ..rounds.readiness import require_gpu, require_storage, require_writable
+from ..rounds.transport.endpoint import SET_CLOCK, find_cause
+from ..rounds.transport.rpc import translate_rpc_errors
+from ..storage.home import PIN_ROSTER_KEY, Credentials, SiteHome
+from ..studies.surveys import read_site_rules
 from ..task import Task
 from ..tasks.placement import find_torch_task
-from ..transport.endpoint import SET_CLOCK, find_cause
-from ..transport.rpc import translate_rpc_errors
 from .doctor_algorithms import check_algorithms
-from .doctor_attestation import examine_attestation
 from .doctor_committee import examine_committee
 from .doctor_devices import check_device, check_listed_gpus, check_rehearsal
 from .doctor_peers import examine_peers
@@ -119,7 +117,7 @@ async def examine(home: SiteHome, clock: Clock, *, reads_data: bool = True) -> l
     if all(finding.ok for finding in connection):
         if isinstance(policy, Policy):
             findings += await examine_committee(home, policy, address, credentials)
-        findings += await examine_attestation(home, config, address)
+        findings += await extensions.attestation.examine_attestation(home, config, address)
     return [*findings, *connection]
 
 
@@ -280,11 +278,11 @@ def _check_examples(name: str, task: Task, *, run_model: bool) -> list[Finding]:
 
 
 def _read_split_layout(task: Task) -> Layout:
-    from ..split_learning.parts import require_splittable
-    from ..split_learning.site_model import build_skeleton
     from ..training.conversion import module_to_layout
 
-    return module_to_layout(build_skeleton(require_splittable(task), None))
+    return module_to_layout(
+        extensions.split_learning.build_skeleton(extensions.split_learning.require_splittable(task), None)
+    )
 
 
 def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
@@ -302,7 +300,7 @@ def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
 def check_records(entry: RecordsEntry, base_folder: Path) -> Finding:
     """Check that the records for federated analytics can be read."""
     try:
-        columns = read_records(entry, base_folder).columns
+        columns = extensions.analytics.read_records(entry, base_folder).columns
     except FoedusError as error:
         return fail_check("records", error, "run the function on its own and check its data paths")
     return Finding("records", True, f"{len(columns)} columns: {', '.join(columns)}")
@@ -313,7 +311,9 @@ def check_tables(home: SiteHome, policy: Policy) -> list[Finding]:
     findings = []
     for name, entry in policy.data.tables.items():
         try:
-            detail = f"{len(read_entry(entry, home.path)):,} records; columns {', '.join(entry.columns)}"
+            detail = (
+                f"{len(extensions.tables.read_entry(entry, home.path)):,} records; columns {', '.join(entry.columns)}"
+            )
             findings.append(Finding(f"table {name}", True, detail))
         except FoedusError as error:
             findings.append(fail_check(f"table {name}", error))

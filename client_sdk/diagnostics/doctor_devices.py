@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from ...errors import CannotLearn, ConfigError
 from ...plan import ExamplePrivacy, LocalTraining
-from ..algorithm.runner import dp_sgd_parameters
 from ..config import TaskEntry
-from ..devices.choice import Devices
-from ..devices.mismatch import MISMATCH
-from ..devices.survey import find_obstacle, survey_gpus
+from ..config.devices.choice import Devices
+from ..config.devices.mismatch import MISMATCH
+from ..config.devices.survey import find_obstacle, survey_gpus
 from ..task import Task, TrainingJob
 from ..tasks.placement import find_torch_task, report_device
+from ..training.algorithm.runner import dp_sgd_parameters
 from .findings import Finding
 
 if TYPE_CHECKING:

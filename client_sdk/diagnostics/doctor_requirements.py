@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ...core.extensions import TABULAR_TASK
 from ...planning.consents import CONSENTS
 from ...planning.requirements import Limit
-from ...planning.tabular import TASK_NAME
 from ..policy import Policy
 from .findings import Finding
 
@@ -12,8 +12,8 @@ from .findings import Finding
 def describe_requirements(policy: Policy) -> list[Finding]:
     """Return one finding for each task that the policy allows, including training on registered tables."""
     tasks = list(policy.tasks)
-    if policy.trains_on_tables(TASK_NAME) and TASK_NAME not in tasks:
-        tasks.append(TASK_NAME)
+    if policy.trains_on_tables(TABULAR_TASK) and TABULAR_TASK not in tasks:
+        tasks.append(TABULAR_TASK)
     return [_describe_task(policy, task) for task in tasks]
 
 

@@ -17,12 +17,12 @@ from pydantic import TypeAdapter
 
 from ...core.clock import SystemClock
 from ...core.files import write_private
+from ...core.supervision.service import read_failure
 from ...errors import FoedusError, StoreError
-from ..home import SiteHome
-from ..isolation.call import Call, Control, Interrupted
-from ..isolation.pool import WorkerPool
+from ..rounds.isolation.call import Call, Control, Interrupted
+from ..rounds.isolation.pool import WorkerPool
+from ..storage.home import SiteHome
 from ..storage.status_file import is_running, read_status
-from ..supervision.service import read_failure
 from ..task import Task
 from ..tasks.placement import DeviceReport
 from .findings import Finding, fail_check

@@ -17,10 +17,10 @@ from torch import nn
 
 from ..dpsgd.checks.learnability import GUARD_MEANS
 from ..dpsgd.checks.probe import spread_indices
-from ..dpsgd.clipper import SingleExampleClipper
-from ..dpsgd.clipping import ClipBound
-from ..dpsgd.losses import Losses
-from ..dpsgd.model_state import ModelState, frozen_statistics
+from ..dpsgd.gradients.model_state import ModelState, frozen_statistics
+from ..dpsgd.loss.losses import Losses
+from ..dpsgd.paths.clipper import SingleExampleClipper
+from ..dpsgd.paths.clipping import ClipBound
 from ..dpsgd.precision import AutocastRunner
 from ..tasks.torch_task import TorchTask
 from ..training.batch_types import to_device

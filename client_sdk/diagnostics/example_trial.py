@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..isolation.call import Call, Control
+from ..rounds.isolation.call import Call, Control
 from ..task import Task
 from ..tasks.placement import find_torch_task
 

@@ -17,6 +17,7 @@ from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.registry import algorithm_for
 from ...algorithms.scaling.measuring_round import declare_histograms
 from ...algorithms.tuning.run_structure import with_structure
+from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.configuration import load
 from ...core.counts.layout import CountLayout
@@ -50,20 +51,12 @@ from ...protos.messages import (
     TaskSchema,
     Work,
 )
-from ..algorithm.features import list_features
-from ..algorithm.runner import train_model
-from ..algorithm.shared_noise import compute_clipped_sum
-from ..algorithm.structure import read_structure
 from ..config import SiteConfig
-from ..data_rules import use_data_rules
-from ..frozen import with_own_base
-from ..home import SiteHome
-from ..isolation.site_tasks import load_site_task
-from ..ledger.balance import group_private_runs
-from ..ledger.entries import Use
-from ..ledger.units import find_unit
-from ..loading import InstalledTask, use_site_splits
+from ..config.data_rules import use_data_rules
 from ..policy import Policy, review_plan
+from ..policy.ledger.balance import group_private_runs
+from ..policy.ledger.entries import Use
+from ..policy.ledger.units import find_unit
 from ..protection.committee.preview import sign_member_record
 from ..protection.interface import PreviewRound, PreviewUpdate, UploadPreview
 from ..protection.plain.preview import PlainPreview
@@ -72,15 +65,22 @@ from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..rounds.code_report import describe_code
 from ..rounds.encoding import encode_upload
 from ..rounds.evaluation import evaluate_task
+from ..rounds.isolation.site_tasks import load_site_task
+from ..rounds.loading import InstalledTask, use_site_splits
 from ..rounds.validation import validate_result
+from ..storage.home import SiteHome
 from ..studies.size import read_public_terms, state_run
-from ..surveys import read_site_rules
+from ..studies.surveys import read_site_rules
 from ..task import LocalResult, TrainingJob, job_seed
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
 from ..tasks.placement import join_labels, report_device
+from ..training.algorithm.features import list_features
+from ..training.algorithm.runner import train_model
+from ..training.algorithm.shared_noise import compute_clipped_sum
+from ..training.algorithm.structure import read_structure
+from ..training.frozen_source import with_own_base
 from .preview_gossip import describe_peer_message, preview_exchange, preview_peer_record
-from .preview_split import preview_split
 
 RUN = "preview"  # placeholder for the run ID, which the server assigns
 REASON = (
@@ -269,7 +269,7 @@ def _preview_split(
     use = budgets.plan_use(tasks[task], job, Phase.TRAIN, "none")
     sent = {
         "protection": "none",
-        **preview_split(tasks[task].task, settings, job, model, folder),
+        **extensions.split_learning.preview_split(tasks[task].task, settings, job, model, folder),
         "charge": _compute_charge(budgets, use),
         "refusal": asdict(Refusal(Work(RUN, 1, Phase.TRAIN), TaskFailed.__name__, REASON)),
         **_describe_spec(spec),

@@ -20,11 +20,11 @@ from ...privacy.peers.records import PeerRecord, sign_peer_record
 from ...privacy.secagg.crypto.keys import generate_secret, public_key
 from ...protos.messages import Delivery, Evaluation, ParcelTaken, Phase, Work
 from ..config import SiteConfig
-from ..gossip.arrays import write_arrays
-from ..gossip.merge_rules import FullModel
-from ..gossip.model_store import flatten_model
-from ..home import SiteHome
-from ..peers.identity import PeerIdentity
+from ..rounds.gossip.arrays import write_arrays
+from ..rounds.gossip.merge_rules import FullModel
+from ..rounds.gossip.model_store import flatten_model
+from ..rounds.peers.identity import PeerIdentity
+from ..storage.home import SiteHome
 from ..task import LocalResult
 
 NEIGHBOURS: Final = "neighbour-1", "neighbour-2"  # placeholders for the sites that the server assigns

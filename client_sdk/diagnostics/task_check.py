@@ -28,8 +28,6 @@ from ...planning.check.duration import describe_run_cost
 from ...planning.layers import choose_layers, describe_head_only
 from ...planning.outline import count_sites_needed, outline_round
 from ...protos.messages import LayerReport
-from ..algorithm.runner import dp_sgd_parameters, train_model
-from ..algorithm.shared_noise import compute_clipped_sum
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
@@ -37,6 +35,8 @@ from ..tasks.duration import estimate_seconds
 from ..tasks.layer_report import report_layers
 from ..tasks.placement import find_torch_task
 from ..tasks.survey import survey_task
+from ..training.algorithm.runner import dp_sgd_parameters, train_model
+from ..training.algorithm.shared_noise import compute_clipped_sum
 from .findings import Finding, fail_check
 from .preview import resolve_plan
 

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
-from .clipping import ClipBound, ClippedSums, disable_tf32
-from .failures import release_frames
-from .losses import Losses
-from .model_state import ModelState, frozen_statistics
-from .sampling import MicroBatch
+from .examples.failures import release_frames
+from .examples.sampling import MicroBatch
+from .gradients.model_state import ModelState, frozen_statistics
+from .loss.losses import Losses
+from .paths.clipping import ClipBound, ClippedSums, disable_tf32
 
 Retry = Callable[[MicroBatch, Exception], Iterable[MicroBatch]]
 

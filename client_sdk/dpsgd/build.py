@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ...errors import ConfigError
-from ..data_rules import get_data_rules
-from ..people.identifiers import People
+from ..config.data_rules import get_data_rules
+from ..data.people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.loading import Batches
 from ..training.spectral_norm import advance_spectral_norms, trains_spectral_norm
@@ -17,7 +17,7 @@ from .encoder_cache.augmentation import is_augmented
 from .encoder_cache.encoders import disable_frozen_dropout
 from .encoder_cache.runner import open_cache
 from .encoder_cache.store import OutputStore
-from .losses import Losses
+from .loss.losses import Losses
 from .ranks import Ranks
 from .step import DpSgd
 from .tuning.step import RoundTuning

@@ -17,9 +17,9 @@ from torch import Tensor
 from ...privacy.mechanisms.adaptive_clipping import adapt_clip_norm, count_deviation, sum_multiplier
 from ...privacy.mechanisms.gaussian import CHUNK, GRID_STEPS, deviation, fresh_secret
 from ..task import DpSgdParameters
-from .clipping import ClipBound
 from .noise.buckets import Bucket, Partition, plan_buckets
 from .noise.keystream import MAX_WORDS, KeystreamPrefetcher, read_words
+from .paths.clipping import ClipBound
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,13 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..cluster_settings import Precision
+from ..config.cluster import Precision
 from ..training.precision import autocast
 from .checks.probe import Runner
-from .clipper import Clipper
-from .clipping import ClipBound, ClippedSums
-from .losses import Losses
-from .per_sample_gradients import PerSampleGradient
+from .gradients.per_sample_gradients import PerSampleGradient
+from .loss.losses import Losses
+from .paths.clipper import Clipper
+from .paths.clipping import ClipBound, ClippedSums
 
 LOSS_SCALE = 64.0  # a power of two, so that scaling is exact; float16 then holds gradient values from 1e-9 to 1e3
 

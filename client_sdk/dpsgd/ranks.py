@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from ...privacy.mechanisms.gaussian import fresh_secret
-from .clipper import Clipper
 from .noise.buckets import Partition
+from .paths.clipper import Clipper
 from .tuning.centring import CentredLayer
 
 

@@ -21,11 +21,12 @@ from ...errors import CannotLearn, ConfigError, TaskFailed
 from ...models.base_state import get_run_head
 from ...privacy.events import PoissonSampledGaussian
 from ...privacy.guarantee import Unit
-from ..people.identifiers import People, group_by_person
+from ..data.people.identifiers import People, group_by_person
 from ..task import DpSgdParameters, TrainingJob, no_check
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.trainer import module_mode
+from .batching.physical_batch import BatchSearch, stack_copies
 from .checks.doubts import collect_doubts, note_doubts
 from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
@@ -33,11 +34,10 @@ from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
 from .checks.stale_state import require_current_state
 from .checks.weighting import require_usable_weights
-from .clipper import Clipper, trainable_parameters
-from .failures import collect_failures
-from .losses import Losses
-from .physical_batch import BatchSearch, stack_copies
-from .weight_rules import WeightRules
+from .examples.failures import collect_failures
+from .loss.losses import Losses
+from .loss.weight_rules import WeightRules
+from .paths.clipper import Clipper, trainable_parameters
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from .failures import log_locally
-from .fallback import watch_loops
+from .examples.failures import log_locally
+from .gradients.fallback import watch_loops
 
 log = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..data_rules import get_data_rules
-from ..people.identifiers import People
+from ..config.data_rules import get_data_rules
+from ..data.people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.batch_types import to_device
 from ..training.checkpoint import Progress
@@ -21,29 +21,29 @@ from ..training.schedule import Indices, step_seed
 from ..training.spectral_norm import current_spectral_norms, trains_spectral_norm
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate
+from .batching.feed import Feed, Share
+from .batching.padding import Padding
+from .batching.physical_batch import choose_limit
 from .checks.index_bounds import check_indices
 from .checks.probe import Runner
-from .clipper import Clipper, SingleExampleClipper, trainable_parameters
-from .clipping import ClipBound, ClippedSums
 from .encoder_cache.encoders import can_cache
 from .encoder_cache.runner import CachedRunner, EncoderCache
-from .feed import Feed, Share
-from .losses import Losses
+from .examples.sampling import MicroBatch
+from .examples.stacking import is_stacking
+from .loss.losses import Losses
+from .loss.weight_rules import WeightRules
 from .mechanism import DpSgdMechanism, GaussianNoise
-from .padding import Padding
-from .physical_batch import choose_limit
+from .paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
+from .paths.clipping import ClipBound, ClippedSums
+from .paths.vmap_clipper import VmapClipper
+from .paths.vmap_forward import forward_apart
 from .precision import ScaledClipper
 from .ranks import Ranks
 from .rehearsal import try_example
-from .sampling import MicroBatch
 from .slow_passes import SMALL_PASS, report_slow_passes
-from .stacking import is_stacking
 from .tuning.step import RoundTuning
 from .units import UnitClipper
 from .vmap.group import open_group
-from .vmap_clipper import VmapClipper
-from .vmap_forward import forward_apart
-from .weight_rules import WeightRules
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
 _FEWEST_PADDED = 64  # examples per round; for fewer, the trials of padding cost more than they save

@@ -20,14 +20,14 @@ import torch
 from torch import Tensor
 
 from ...plan import LocalTraining
-from ..people.identifiers import People
+from ..data.people.identifiers import People
 from ..training.loading import Load
 from ..training.order import StepPlan
 from ..training.schedule import Indices, planned_steps
-from .clipper import Clipper
-from .clipping import ClipBound, ClippedSums, full_precision
-from .per_sample_gradients import DenseGradient, PerSampleGradient
-from .sampling import MicroBatch, split_batch
+from .examples.sampling import MicroBatch, split_batch
+from .gradients.per_sample_gradients import DenseGradient, PerSampleGradient
+from .paths.clipper import Clipper
+from .paths.clipping import ClipBound, ClippedSums, full_precision
 
 GROUP_VALUES = 1 << 24  # most gradient values that a group stores, unless it is a single person
 GROUP_EXAMPLES = 1024  # likewise, its most examples

@@ -16,7 +16,7 @@ from ...plan import (
     SplitLearning,
 )
 from ..config import quote_toml
-from ..home import PIN_ROSTER_KEY
+from ..storage.home import PIN_ROSTER_KEY
 from .algorithms import find_objection
 from .schema import ANY_KEY, ANY_SITE, Policy
 

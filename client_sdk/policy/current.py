@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 from ...core.configuration import Settings, validate
 from ...core.inputs import read_text
 from ...core.toml_parser import parse_toml
-from ..home import SiteHome
+from ..storage.home import SiteHome
 from .schema import Policy
 
 

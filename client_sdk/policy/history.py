@@ -10,10 +10,10 @@ from ...privacy.events import NoiselessRelease
 from ...privacy.secagg.client.model_reuse import ModelUse
 from ...protos.messages import Phase, Work
 from ..config import LedgerSettings, SiteConfig
-from ..home import SiteHome
-from ..ledger.entries import Charge
-from ..ledger.ledger import open_ledger
+from ..storage.home import SiteHome
 from ..storage.secagg_store import SecAggStore
+from .ledger.entries import Charge
+from .ledger.ledger import open_ledger
 
 
 def read_model_uses(home: SiteHome, model_sha256: str, run: str) -> tuple[ModelUse, ...]:

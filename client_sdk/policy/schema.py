@@ -11,7 +11,10 @@ from typing import Annotated, Literal
 
 from pydantic import Field, NonNegativeInt, PositiveInt, PrivateAttr, field_validator, model_validator
 
+from ...core import extensions
+from ...core.columns.dictionary import Column
 from ...core.configuration import Settings
+from ...core.extensions import TABULAR_TASK
 from ...core.parameters import Scalar, to_json
 from ...core.rounding import round_up
 from ...errors import BudgetExhausted, SiteVeto
@@ -27,21 +30,21 @@ from ...planning.exposures import list_exposures
 from ...planning.requirements import DP_SGD_EPSILON, Requirements, require_sites
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.accounting.renyi import epsilon
-from ...privacy.analytics.policy import NOISY_METHODS, ExposureLimits, MethodName, NoisyMethod, QueryPolicy
-from ...privacy.analytics.query import DELTA, KINDS, Column, Kind, Query
 from ...privacy.committee.roster import NUM_MEMBERS, Candidate
 from ...privacy.evaluation import calibrate, count_releases
 from ...privacy.events import Event, self_compose
+from ...privacy.guarantee import DELTA
 from ...privacy.peers.records import SERVER_NAME
+from ...privacy.queries.policy import KINDS, NOISY_METHODS, ExposureLimits, Kind, MethodName, NoisyMethod, QueryPolicy
 from ...privacy.secagg.client.policy import SumPolicy
 from ...privacy.secagg.parameters.descriptor import Mode
-from ..bundled_digests import SUCCESSORS
 from ..config import quote_toml
-from ..data_rules import EqualRows
-from ..ledger.settings import DatasetSettings
-from ..tables.options import fold_name
-from ..tables.registered import TABULAR_TASK, DataSettings
+from ..config.data_rules import EqualRows
 from .algorithms import ORDINARY
+from .bundled_digests import SUCCESSORS
+from .ledger.settings import DatasetSettings
+from .tables.options import fold_name
+from .tables.registered import DataSettings
 
 
 class QuerySettings(Settings):
@@ -81,7 +84,7 @@ class QuerySettings(Settings):
     max_counters: PositiveInt = 64
     max_records_per_person: PositiveInt = 1
 
-    def require(self, query: Query) -> None:
+    def require(self, query: extensions.analytics.Query) -> None:
         """Check a query before any record is read.
 
         Raises:
@@ -104,7 +107,7 @@ class QuerySettings(Settings):
             min_records=self.min_records, min_cell_size=self.min_cell_size, max_parameter_ratio=self.max_parameter_ratio
         )
 
-    def require_budget(self, query: Query, spent: Iterable[Event]) -> None:
+    def require_budget(self, query: extensions.analytics.Query, spent: Iterable[Event]) -> None:
         """Check the composed privacy loss of ``spent``, which includes this query.
 
         Raises:
@@ -116,7 +119,7 @@ class QuerySettings(Settings):
                 f"site allows {self.max_epsilon:g}"
             )
 
-    def require_records(self, query: Query, num_records: tuple[float, ...]) -> None:
+    def require_records(self, query: extensions.analytics.Query, num_records: tuple[float, ...]) -> None:
         """Check that each exact statistic has enough records. The error does not reveal the count.
 
         Raises:

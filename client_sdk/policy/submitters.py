@@ -5,21 +5,25 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from ...core import extensions
 from ...core.files import storage_errors, write
 from ...errors import ProtocolError, SiteVeto
 from ...plan import Plan
-from ...privacy.analytics.query import Query
 from ...privacy.pki.certificates import read_identity
 from ...privacy.submitters.attribution import Attribution, Study, attribute
 from ...privacy.submitters.roster import SubmitterRoster
 from ...privacy.submitters.statements import decode_bundle, hash_tabular
-from ..home import SiteHome
+from ..storage.home import SiteHome
 from .checks import PolicyRefusal
 from .schema import Policy
 
 
 def identify_submitter(
-    home: SiteHome, study_id: str, signatures: bytes, settings: Plan | Query, tabular_json: str = ""
+    home: SiteHome,
+    study_id: str,
+    signatures: bytes,
+    settings: Plan | extensions.analytics.Query,
+    tabular_json: str = "",
 ) -> Attribution:
     """Verify a study against the pinned roster key. Invalid ``signatures`` give an unverified result.
 

@@ -14,12 +14,12 @@ from ...models.layout import Layout
 from ...plan import Plan
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ...protos.messages import Assignment, UploadHeader, Work
-from ..isolation.site_tasks import read_layout
-from ..ledger.entries import Use
 from ..policy import Policy
+from ..policy.ledger.entries import Use
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.download import fetch_model
 from ..rounds.executor import JobExecutor
+from ..rounds.isolation.site_tasks import read_layout
 from ..rounds.job import Job
 from ..rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ..rounds.task_thread import run_task_code

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from ...core import extensions
 from ...errors import ConfigError
-from ..ledger.entries import Use
+from ..policy.ledger.entries import Use
 from ..rounds.job import Job
 from ..rounds.privacy_report import PrivacyReporter
 from ..rounds.upload import Uploader
 from .committee import preview as committee_preview
 from .committee.mode import CommitteeProtection
-from .homomorphic.mode import HomomorphicProtection
-from .homomorphic.preview import EncryptedPreview
 from .interface import PreviewRound, SiteProtection, UploadPreview
 from .plain.mode import PlainProtection
 from .plain.preview import PlainPreview
@@ -86,7 +85,13 @@ class SiteProtections:
 
     def forget(self, run: str, through: int) -> None:
         """Delete a run's state in every mode: a release names no mode, and a restarted site may not know it."""
-        for protection in dict.fromkeys(map(self.get, SITE_PROTECTIONS)):
+        # An extension's mode keeps its state in memory, so one that has not been used has none.
+        names = [
+            name
+            for name, (factory, _) in SITE_PROTECTIONS.items()
+            if name not in extensions.EXTENSIONS or factory in self._built
+        ]
+        for protection in dict.fromkeys(map(self.get, names)):
             protection.forget(run, through)
 
 
@@ -109,7 +114,9 @@ def _register_built_in() -> None:
         "committee", lambda site: CommitteeProtection(site.uploader, site.secagg), committee_preview.begin_preview
     )
     register_site_protection(
-        "homomorphic", lambda site: HomomorphicProtection(site.uploader, site.secagg.home), EncryptedPreview
+        "homomorphic",
+        lambda site: extensions.homomorphic.HomomorphicProtection(site.uploader, site.secagg.home),
+        lambda round: extensions.homomorphic.EncryptedPreview(round),
     )
 
 

@@ -17,43 +17,35 @@ from ...errors import BudgetExhausted, ConfigError, SiteVeto, StoreError, TaskFa
 from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.renyi import epsilon
-from ...privacy.analytics.query import DELTA
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, NoiselessRelease, PoissonSampledGaussian, event_from_json
-from ...privacy.guarantee import Coverage, Unit
+from ...privacy.guarantee import DELTA, Coverage, Unit
 from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
 from ...privacy.secagg.client.state import SiteState
 from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from ...protos.messages import Assignment, Phase, UploadHeader, Work
-from ..home import SiteHome
-from ..isolation.call import NO_CONTROL, Control, Interrupted
-from ..isolation.site_tasks import SiteTask, call_task, get_name, get_task_secret, retire_workers
-from ..ledger.balance import (
-    RunStatement,
-    Share,
-    find_budget_unit,
-    group_private_runs,
-    list_events,
-    list_uses,
-)
-from ..ledger.entries import Charge, Purpose, Use
-from ..ledger.forecast import choose_metrics_epsilon
-from ..ledger.ledger import Ledger
-from ..ledger.ledger import open_ledger as open_ledger
-from ..ledger.new_budgets import NewBudgets
-from ..ledger.paid_records import Records, add_paid, keep_paid, read_records
-from ..ledger.settings import DatasetSettings
-from ..ledger.split_mode import read_current_key, require_mode
-from ..ledger.units import convert_uses, find_unit
-from ..people.disjoint import NO_RECORDS
+from ..data.people.disjoint import NO_RECORDS
 from ..policy import Policy
+from ..policy.ledger.balance import RunStatement, Share, find_budget_unit, group_private_runs, list_events, list_uses
+from ..policy.ledger.entries import Charge, Purpose, Use
+from ..policy.ledger.forecast import choose_metrics_epsilon
+from ..policy.ledger.ledger import Ledger
+from ..policy.ledger.ledger import open_ledger as open_ledger
+from ..policy.ledger.new_budgets import NewBudgets
+from ..policy.ledger.paid_records import Records, add_paid, keep_paid, read_records
+from ..policy.ledger.settings import DatasetSettings
+from ..policy.ledger.split_mode import read_current_key, require_mode
+from ..policy.ledger.units import convert_uses, find_unit
 from ..storage.evaluations import EvaluationStore
+from ..storage.home import SiteHome
 from ..studies.cost import EXACT_BUFFERS
 from ..studies.entries import DisclosureKind
 from ..studies.gate import APPROVAL, StudyGate
 from ..studies.size import state_run
 from ..task import TrainingJob
 from .health import RESTORE, HealthCheck, report_fault
+from .isolation.call import NO_CONTROL, Control, Interrupted
+from .isolation.site_tasks import SiteTask, call_task, get_name, get_task_secret, retire_workers
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
 log = logging.getLogger(__name__)

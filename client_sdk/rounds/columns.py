@@ -17,12 +17,12 @@ from ...algorithms.scaling.comparison import MAX_LISTED, compare_columns
 from ...algorithms.scaling.histograms import NUM_BINS
 from ...core.logs import log_event
 from ...core.parameters import use_parameters
-from ..isolation.call import Call, Control, Interrupted
-from ..isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
 from ..storage.columns import ColumnRecord, ColumnStore
 from ..task import Task
 from ..tasks.column_check import ColumnComparison, compare_task, list_column_names
 from .health import report_fault
+from .isolation.call import Call, Control, Interrupted
+from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
 from .task_calls import StoredModel
 
 log = logging.getLogger(__name__)

@@ -28,15 +28,18 @@ from ...models.layout import Layout
 from ...models.modelfile import ModelFile, has_large_base, parse_base_name, read_base_name, round_bytes
 from ...protos.bounds import MAX_PATCHES
 from ...protos.messages import ActivityKind
-from ..algorithm.broadcast import require_broadcast_size
-from ..home import SiteHome
-from ..isolation.site_tasks import SiteTask, call_task, read_layout
 from ..storage.bases import BaseStore
+from ..storage.home import SiteHome
 from ..tasks.personal.received import ReceivedStore
 from ..tasks.personal.store import PersonalRun, PersonalStore
-from ..transport.backoff import Backoff
-from ..transport.patches import rebuild_model, select_patches
-from ..transport.transfer import (
+from ..training.algorithm.broadcast import require_broadcast_size
+from .isolation.site_tasks import SiteTask, call_task, read_layout
+from .job import Job
+from .task_calls import ListMissingTensors, LocalBuffers, StoredModel
+from .task_thread import run_task_code
+from .transport.backoff import Backoff
+from .transport.patches import rebuild_model, select_patches
+from .transport.transfer import (
     MODELS_KEPT,
     Connect,
     ProgressCallback,
@@ -45,9 +48,6 @@ from ..transport.transfer import (
     evict_oldest,
     is_retryable,
 )
-from .job import Job
-from .task_calls import ListMissingTensors, LocalBuffers, StoredModel
-from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
 

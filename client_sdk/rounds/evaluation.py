@@ -37,8 +37,8 @@ from ...privacy.evaluation import (
 )
 from ...privacy.evaluation_regression import release_regression
 from ...privacy.events import Gaussian
-from ..data_rules import get_data_rules
-from ..held_out.overlap import SplitHistory, check_overlap
+from ..config.data_rules import get_data_rules
+from ..data.held_out.overlap import SplitHistory, check_overlap
 from ..task import (
     EvaluationOutline,
     JobOrigin,

@@ -19,9 +19,7 @@ from ...errors import BaseUnavailable, FoedusError, PolicyRefused, TaskFailed
 from ...models.modelfile import Model, ModelFile, write_round_model
 from ...plan import Evaluation, Protection
 from ...protos.messages import ActivityKind
-from ..isolation.call import Call, Control
-from ..isolation.site_tasks import SiteTask, call_task, read_layout
-from ..ledger.entries import Use
+from ..policy.ledger.entries import Use
 from ..storage.columns import ColumnStore
 from ..storage.state_store import StateStore
 from ..task import JobOrigin, LocalResult, Measurement, TrainingJob
@@ -30,6 +28,8 @@ from .columns import ColumnCheck
 from .download import BaseFetcher
 from .encoding import find_compressor, needs_dither
 from .health import is_fault
+from .isolation.call import Call, Control
+from .isolation.site_tasks import SiteTask, call_task, read_layout
 from .job import Interrupted, Job
 from .policy_check import get_protection
 from .privacy_report import PrivacyReporter

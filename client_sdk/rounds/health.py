@@ -19,13 +19,13 @@ from ...core.logs import log_event
 from ...core.review_rules import NOT_READY
 from ...errors import ConfigError, FoedusError, Objection, StoreError, TaskFailed
 from ...plan import LocalTraining
-from ..home import SiteHome
-from ..isolation.call import Control, Interrupted
-from ..isolation.failures import redact_error
-from ..isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
-from ..ledger.record_key import derive_secret
+from ..policy.ledger.record_key import derive_secret
 from ..storage.data_samples import DataSample, SampleStore
+from ..storage.home import SiteHome
 from .health_calls import SAMPLE_SIZE, FitsDevice, SampleData
+from .isolation.call import Control, Interrupted
+from .isolation.failures import redact_error
+from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
 
 log = logging.getLogger(__name__)
 

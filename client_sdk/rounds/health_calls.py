@@ -11,11 +11,11 @@ from ...core.memory import is_out_of_memory
 from ...core.parameters import use_parameters
 from ...models.layout import stored_bytes
 from ...plan import LocalTraining
-from ..isolation.call import Call, Control
-from ..people.contents import reading_alike
+from ..data.people.contents import reading_alike
 from ..storage.data_samples import DataSample
 from ..task import Task, get_layout
 from ..tasks.placement import find_torch_task
+from .isolation.call import Call, Control
 
 if TYPE_CHECKING:
     from ..tasks.torch_task import TorchTask

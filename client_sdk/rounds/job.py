@@ -16,12 +16,12 @@ from ...errors import FoedusError, Objection
 from ...protos.bounds import MAX_EXAMPLES
 from ...protos.config_digest import training_sha256
 from ...protos.messages import Assignment, Refusal, Work
-from ..isolation.call import Control
-from ..isolation.call import Interrupted as Interrupted
-from ..isolation.failures import redact_error
 from ..task import TrainingJob, job_seed, no_report
-from ..transport.backoff import Backoff
+from .isolation.call import Control
+from .isolation.call import Interrupted as Interrupted
+from .isolation.failures import redact_error
 from .timing import JobTimer
+from .transport.backoff import Backoff
 
 R = TypeVar("R")
 

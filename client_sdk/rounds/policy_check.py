@@ -11,13 +11,13 @@ from ...errors import SiteVeto
 from ...plan import Protection
 from ...planning.review import check_earlier_noise
 from ...protos.messages import Assignment, Phase
-from ..approval import load_policy
-from ..home import SiteHome
-from ..isolation.site_tasks import SiteTask
 from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read_model_uses
 from ..policy.checks import check_code, check_hours, object_to_missing_roster_key, to_refusal
+from ..policy.code_approval import load_policy
 from ..policy.schema import Policy
+from ..storage.home import SiteHome
 from ..studies.gate import StudyGate
+from .isolation.site_tasks import SiteTask
 
 
 def get_protection(assignment: Assignment) -> Protection:

@@ -10,12 +10,12 @@ from ...core.logs import log_event
 from ...errors import FoedusError
 from ...protos.bounds import MAX_SCHEMA_BYTES, printable
 from ...protos.messages import TaskSchema
-from ..home import SiteHome
-from ..isolation.call import Call, Control
-from ..isolation.failures import redact_error
-from ..isolation.site_tasks import SiteTask, call_task, get_name, refresh_task
+from ..storage.home import SiteHome
 from ..task import Task
 from ..tasks.interchange.description import describe_task
+from .isolation.call import Call, Control
+from .isolation.failures import redact_error
+from .isolation.site_tasks import SiteTask, call_task, get_name, refresh_task
 from .policy_check import check_description
 from .task_thread import run_task_code
 

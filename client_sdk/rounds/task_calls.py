@@ -24,21 +24,21 @@ from ...plan import AlgorithmPlan, Evaluation, ExamplePrivacy, LocalTraining
 from ...privacy.events import PoissonSampledGaussian, event_to_json
 from ...privacy.guarantee import Coverage
 from ...protos.messages import Work
-from ..algorithm.broadcast import read_broadcast
-from ..algorithm.runner import dp_sgd_parameters, train_model
-from ..frozen import build_frozen, guard_base, remember_verified
-from ..held_out.keys import SplitDigest
-from ..held_out.overlap import keep_history
-from ..isolation.call import Call, Control, Interrupted
-from ..ledger.members import name_split
-from ..ledger.paid_records import hash_records, write_records
-from ..people.copies import choose_row_rule
+from ..data.held_out.keys import SplitDigest
+from ..data.held_out.overlap import keep_history
+from ..data.people.copies import choose_row_rule
+from ..policy.ledger.members import name_split
+from ..policy.ledger.paid_records import hash_records, write_records
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
 from ..tasks.placement import find_torch_task
+from ..training.algorithm.broadcast import read_broadcast
+from ..training.algorithm.runner import dp_sgd_parameters, train_model
+from ..training.frozen_source import build_frozen, guard_base, remember_verified
 from .encoding import encode_upload
 from .evaluation import SplitTask, evaluate_task, find_own_code_obstacle, find_private_obstacle, require_per_example
+from .isolation.call import Call, Control, Interrupted
 from .validation import validate_result
 
 

@@ -18,13 +18,13 @@ from ...protos.config_digest import training_sha256
 from ...protos.messages import ActivityKind, Assignment, Phase, Receipt, Work
 from ..policy import Policy, check_round
 from ..storage.outbox import Outbox
+from ..storage.payload import UploadPayload
 from ..studies.entries import DisclosureKind
-from ..transport.backoff import Backoff
-from ..transport.inline import InlineUploads
-from ..transport.payload import UploadPayload
-from ..transport.transfer import Connect, ProgressCallback, is_retryable, upload
 from .budget import PrivacyBudgets
 from .job import Interrupted, Job
+from .transport.backoff import Backoff
+from .transport.inline import InlineUploads
+from .transport.transfer import Connect, ProgressCallback, is_retryable, upload
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 
 from ...core.files import private_folder, write_private
 from ...errors import ConfigError
-from ..home import SiteHome
+from .home import SiteHome
 
 
 @dataclass(frozen=True, slots=True)

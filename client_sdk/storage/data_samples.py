@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from ...core.files import private_folder, storage_errors, write_private
-from ..home import SiteHome
+from .home import SiteHome
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from ...core.files import private_folder, remove_path, storage_errors, write_pri
 from ...core.recency import mark_newest, sort_oldest_first
 from ...errors import Corrupt
 from ...protos.bounds import require_digest
-from ..home import SiteHome
+from .home import SiteHome
 
 MAX_KEPT = 256  # an older result is evaluated and charged again if the server still asks for it
 

@@ -31,8 +31,8 @@ from ...core.logs import log_event
 from ...errors import ProtocolError, StaleRound, StoreError
 from ...protos.bounds import MAX_WATERMARKS
 from ...protos.messages import Receipt, UploadHeader, Watermark
-from ..transport.payload import UploadPayload
 from .database import database_errors, open_outbox_database, transaction
+from .payload import UploadPayload
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from ...core.class_names import Names, format_names, parse_names
 from ...core.files import private_folder, storage_errors, write_private
 from ...errors import ConfigError, Corrupt
-from ..home import SiteHome
+from .home import SiteHome
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,10 +26,9 @@ from pydantic import TypeAdapter
 
 from ...core.files import private_folder
 from ...errors import SchemaTooNew, StaleRound
-from ...privacy.analytics.differencing import ANY_DATA, Cohort
-from ...privacy.analytics.overlap import QuerySketch
-from ...privacy.analytics.sessions import find_exposed_cohort
 from ...privacy.events import Event, event_from_json, event_to_json
+from ...privacy.queries.differencing import ANY_DATA, Cohort, find_exposed_cohort
+from ...privacy.queries.overlap import QuerySketch
 from ...privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort
 from ...privacy.secagg.client.state import SiteState, deserialise_state, serialise_state
 from ...privacy.secagg.crypto.encoding import SITE_ID_BYTES

@@ -12,11 +12,11 @@ from contextlib import closing
 from dataclasses import replace
 
 from ...errors import Objection, PolicyRefused
-from ...privacy.analytics.differencing import Cohort
+from ...privacy.queries.differencing import Cohort
 from ...protos.messages import StudyProposal
 from ...protos.objections import NEW_COHORT
-from ..home import SiteHome
 from ..policy import Policy
+from ..storage.home import SiteHome
 from ..storage.secagg_store import SecAggStore
 from .entries import Proposal
 from .history import History

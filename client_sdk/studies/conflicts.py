@@ -9,13 +9,13 @@ from ...core.review_rules import TASK_CRASHED
 from ...errors import Objection
 from ...plan import Plan
 from ..config import LedgerSettings
-from ..home import SiteHome
-from ..ledger.balance import Share, is_disjoint
-from ..ledger.entries import Entry
-from ..ledger.forecast import read_budget
-from ..ledger.ledger import open_ledger
 from ..policy import Policy
 from ..policy.history import read_model_uses
+from ..policy.ledger.balance import Share, is_disjoint
+from ..policy.ledger.entries import Entry
+from ..policy.ledger.forecast import read_budget
+from ..policy.ledger.ledger import open_ledger
+from ..storage.home import SiteHome
 from .entries import Proposal
 from .history import History
 from .review import RunRequest, check_policy, outline_work, review_run

@@ -15,9 +15,9 @@ from ...privacy.accounting.accountant import epsilon
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.evaluation import allot_noise, calibrate, compute_share
 from ...privacy.events import Event, Gaussian, NoiselessRelease, self_compose
-from ..ledger.balance import is_disjoint
-from ..ledger.entries import Use
-from ..ledger.forecast import (
+from ..policy.ledger.balance import is_disjoint
+from ..policy.ledger.entries import Use
+from ..policy.ledger.forecast import (
     MIN_EPSILON,
     BudgetState,
     choose_metrics_epsilon,
@@ -25,7 +25,7 @@ from ..ledger.forecast import (
     list_round_objections,
     object_to_share,
 )
-from ..ledger.reservations import PlannedUse
+from ..policy.ledger.reservations import PlannedUse
 
 NO_EVALUATION = "set evaluation.every = 0 to train without metrics"
 EXACT_BUFFERS = (

@@ -14,10 +14,10 @@ import time
 from ...errors import ConfigError, NotFound
 from ...planning.consents import NO_DP
 from ...protos.bounds import printable
-from ..approval import load_policy
-from ..home import SiteHome
+from ..policy.code_approval import load_policy
 from ..storage.columns import ColumnStore
 from ..storage.data_samples import SampleStore
+from ..storage.home import SiteHome
 from .entries import Decision, Verdict
 from .overview import Study, find_study, list_studies
 from .record import StudyRecord

@@ -6,6 +6,8 @@ import math
 from collections.abc import Mapping
 
 from ...algorithms.private_training.selection import select_private_training
+from ...core import extensions
+from ...core.extensions import TABULAR_TASK
 from ...core.parameters import DICTIONARY
 from ...core.protections import Access
 from ...errors import ConfigError
@@ -13,11 +15,7 @@ from ...plan import Plan
 from ...planning.assignments import count_examples_per_weight
 from ...planning.check.disclosure import describe_disclosure
 from ...planning.outline import NOMINAL_LAYOUT, count_sites_needed, outline_round
-from ...planning.tabular import TASK_NAME
-from ...planning.tabular.statistics import build_event
 from ...privacy.accounting.renyi import epsilon
-from ...privacy.analytics.flow import describe_flow
-from ...privacy.analytics.query import Profile, Query, Question
 from ...privacy.events import Event, SkellamSum
 from .cost import Target, compose_targets
 from .outgoing import LABELS, When, format_items, select_items
@@ -32,7 +30,7 @@ def list_columns(terms: Terms) -> tuple[str, ...]:
         return terms.tabular.tabular.target, *terms.tabular.tabular.features
     if terms.query is not None:
         return terms.query.columns
-    if terms.plan is None or terms.plan.task != TASK_NAME:
+    if terms.plan is None or terms.plan.task != TABULAR_TASK:
         return ()
     target, features = (terms.plan.training.parameters.get(name) for name in ("target", "features"))
     return tuple(map(str, (target, *features))) if isinstance(features, list) else ()
@@ -114,13 +112,13 @@ def list_details(terms: Terms, delta: float) -> dict[str, list[str]]:
     return details
 
 
-def _name_statistic(question: Question) -> str:
-    if isinstance(question, Profile) and question.counts_misfits:
+def _name_statistic(question: extensions.analytics.Question) -> str:
+    if isinstance(question, extensions.analytics.Profile) and question.counts_misfits:
         return f"misfitting values of {question.column}"
     return f"{question.kind} of {question.column}"
 
 
-def _describe_units(query: Query) -> str:
+def _describe_units(query: extensions.analytics.Query) -> str:
     names = query.list_unitless()
     if not names:
         return ""
@@ -155,7 +153,7 @@ def _find_route(plan: Plan) -> When:
     return When.MASKED if Access.MASKED_SUM in plan.mode.provides else When.SHARED
 
 
-def describe_analysis(query: Query, index: int, delta: float) -> str:
+def describe_analysis(query: extensions.analytics.Query, index: int, delta: float) -> str:
     """Describe one of a query's analyses, its columns, its ε at ``delta``, and the sums that leave the site for it."""
     analysis, context = query.analyses[index], query.context
     num_steps, noise = analysis.count_steps(context), "noisy" if query.noise else "exact"
@@ -164,7 +162,8 @@ def describe_analysis(query: Query, index: int, delta: float) -> str:
     cost = ""
     if query.noise:
         cost = f"; alone ε = {ROUNDING * epsilon([list_query_events(query)[index]], delta):.3g}"
-    disclosure = f"{analysis.describe_disclosure(context)} {describe_flow(has_noise=query.noise is not None)}"
+    flow = extensions.analytics.describe_flow(has_noise=query.noise is not None)
+    disclosure = f"{analysis.describe_disclosure(context)} {flow}"
     if query.noise is None and (analysis.where or query.list_derived(index)):
         disclosure += " A subgroup or a derived column can single out a person or a site."
     return f"{query.describe_analysis(index)} ({sums} of {columns}{cost}): {disclosure}"
@@ -221,15 +220,15 @@ def _describe_cost(*targets: Target) -> str:
     return "no differential privacy" if math.isinf(cost) else f"ε = {cost:.3g} at δ = {delta:g}"
 
 
-def estimate_query_epsilon(query: Query, delta: float, num_answers: int = 1) -> float:
+def estimate_query_epsilon(query: extensions.analytics.Query, delta: float, num_answers: int = 1) -> float:
     """Return an upper estimate of the ε of answering a query, with all its analyses."""
     return math.inf if query.noise is None else ROUNDING * epsilon(list_query_events(query) * num_answers, delta)
 
 
-def list_query_events(query: Query) -> tuple[Event, ...]:
+def list_query_events(query: extensions.analytics.Query) -> tuple[Event, ...]:
     """Return the events of a query with noise, up to rounding: one per analysis, or one for all its statistics."""
     if not query.analyses:
-        return (build_event(query),)
+        return (extensions.tabular.build_event(query),)
     context = query.context
     shapes = filter(None, (analysis.compute_sensitivity(context) for analysis in query.analyses))
     return tuple(

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 
 from ...core.output import format_time
 from ...errors import FoedusError
-from ..ledger.entries import Charge
-from ..ledger.new_budgets import NewBudget, NewBudgets
-from ..ledger.paid_records import list_paid, read_records
-from ..surveys import SurveyStore
+from ..policy.ledger.entries import Charge
+from ..policy.ledger.new_budgets import NewBudget, NewBudgets
+from ..policy.ledger.paid_records import list_paid, read_records
 from .conflicts import SiteFiles
 from .history import History
+from .surveys import SurveyStore
 
 SHARED_BUDGET = "which shared this budget"
 

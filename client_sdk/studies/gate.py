@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cached_property, partial
 
+from ...core import extensions
 from ...core.configuration import load, validate_json
 from ...core.inputs import read_text
 from ...core.logs import log_event
@@ -17,19 +18,17 @@ from ...core.protections import MODES
 from ...errors import ConfigError, Objection, SiteVeto
 from ...plan import Plan
 from ...planning.consents import NO_DP
-from ...privacy.analytics.differencing import Cohort
-from ...privacy.analytics.query import Query
 from ...privacy.peers.records import SERVER_NAME
+from ...privacy.queries.differencing import Cohort
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal, Work
 from ...protos.objections import AWAITS_APPROVAL
 from ..config import SiteConfig
-from ..home import SiteHome
-from ..ledger.balance import Share
-from ..ledger.entries import Use
 from ..policy import Policy
 from ..policy.current import open_policy
-from ..run_keys import has_run_key
+from ..policy.ledger.balance import Share
+from ..policy.ledger.entries import Use
+from ..storage.home import SiteHome
 from .cohorts import ADDED, has_consent, hash_cohort, is_announced, is_same_request, object_to_cohort
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
 from .history import Consent, History, Result, identify, identify_result
@@ -54,6 +53,7 @@ from .releases import (
     find_repetition,
     list_evaluated_models,
 )
+from .run_keys import has_run_key
 from .server_seat import SEAT_TAKEN, record_seat, request_seat
 from .sessions import find_pooling_excess, find_session_excess
 from .size import PublicTerms, read_public_terms
@@ -635,7 +635,7 @@ def _refuse_unsigned(run: str, excess: str) -> None:
 def _admit_step(history: History, proposal: Proposal | None, question: Question) -> bool:
     """Return whether a request is a step of the proposed query. Other analyses are refused, whatever the policy."""
     proposed = read_terms(proposal).query if proposal else None
-    asked = validate_json(Query, question.query_json, "the query")
+    asked = validate_json(extensions.analytics.Query, question.query_json, "the query")
     is_proposed = proposed is not None and asked.model_copy(update={"step": None}).digest == proposed.digest
     if not asked.analyses and not (proposed and proposed.analyses):
         return asked.has_units_step and is_proposed

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from ...core import extensions
 from ...core.configuration import validate_json
+from ...core.extensions import TABULAR_TASK
 from ...errors import ConfigError
 from ...plan import DEFAULT_MIN_SITES
-from ...planning.tabular import TASK_NAME
-from ...privacy.analytics.query import Query
 from ...privacy.submitters.attribution import OTHER_ROUNDS, UNSIGNED, Attribution
 from ...protos.levels import describe_fallback, read_level
 from ...protos.messages import Assignment, Question, StudyProposal
-from ..home import SiteHome
 from ..policy import Policy, PolicyRefusal
 from ..policy.submitters import check_submitter, identify_submitter
-from ..run_keys import store_run_key
+from ..storage.home import SiteHome
 from .cohorts import announce_cohort
 from .entries import Proposal
 from .history import Histories, History
 from .releases import allow_repeats, describe_repeats
+from .run_keys import store_run_key
 from .terms import find_increase, is_part_of, read_terms, trains_only_head
 
 FindCode = Callable[[str], str]  # returns the digest of an installed task's code
@@ -126,7 +126,7 @@ def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: flo
     if terms.plan is not None:
         name, task, dataset = terms.plan.name, terms.plan.task, policy.dataset_of(terms.plan.task)
     elif terms.tabular is not None and terms.query is not None:
-        name, task, dataset = terms.tabular.name, TASK_NAME, policy.dataset_of(TASK_NAME)
+        name, task, dataset = terms.tabular.name, TABULAR_TASK, policy.dataset_of(TABULAR_TASK)
     elif terms.query is not None:
         name, task, dataset = terms.query.name, "", _find_dataset(terms.query, policy)
     else:
@@ -265,10 +265,10 @@ def describe_assignment(assignment: Assignment, policy: Policy, now: float) -> P
 
 def describe_question(question: Question, policy: Policy, now: float) -> Proposal:
     """Like ``describe_assignment``, for a query. Raises ``ConfigError`` if it is invalid."""
-    run, query = question.work.run, validate_json(Query, question.query_json, "the query")
+    run, query = question.work.run, validate_json(extensions.analytics.Query, question.query_json, "the query")
     dataset = _find_dataset(query, policy)
     return Proposal(study=run, run=run, kind="query", name=query.name, unix_seconds=now, dataset=dataset)
 
 
-def _find_dataset(query: Query, policy: Policy) -> str:
+def _find_dataset(query: extensions.analytics.Query, policy: Policy) -> str:
     return policy.data.dataset if policy.uses_table(query.columns) else policy.analytics.dataset or ""

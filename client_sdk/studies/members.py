@@ -10,7 +10,7 @@ from ...errors import FoedusError
 from ...privacy.pki.certificates import read_identity
 from ...privacy.submitters.members import MemberRoster
 from ...privacy.submitters.roster import SubmitterRoster
-from ..home import SiteHome
+from ..storage.home import SiteHome
 
 
 def save_members(home: SiteHome, study: str, signed: bytes) -> None:

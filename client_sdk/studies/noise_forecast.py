@@ -5,9 +5,9 @@ from __future__ import annotations
 from ...algorithms.private_training.selection import select_private_training
 from ...errors import ConfigError
 from ...plan import Plan
-from ..home import SiteHome
-from ..surveys import SurveyStore
+from ..storage.home import SiteHome
 from .entries import Proposal
+from .surveys import SurveyStore
 
 
 def forecast_noise(home: SiteHome, proposal: Proposal, plan: Plan) -> tuple[str, ...]:

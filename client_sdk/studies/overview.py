@@ -13,25 +13,25 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal, TypeAlias
 
 from ...algorithms.personalised import find_personal
+from ...core import extensions
 from ...core.class_names import parse_names
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
 from ...planning.epsilon_meaning import FITS_NOTHING, explain_epsilon
 from ...planning.notices.robustness import check_discarded_updates
 from ...privacy.events import NoiselessRelease
-from ..approval import load_policy
 from ..config import SiteConfig
-from ..data_rules import DataNotes
-from ..home import SiteHome
-from ..ledger.balance import compute_spent, is_disjoint, list_uses
-from ..ledger.entries import Charge, Released
-from ..ledger.ledger import open_ledger
+from ..config.data_rules import DataNotes
 from ..policy import Policy
-from ..source.fitting import quote_fitting
-from ..source.snapshot import read_code
+from ..policy.code_approval import load_policy
+from ..policy.ledger.balance import compute_spent, is_disjoint, list_uses
+from ..policy.ledger.entries import Charge, Released
+from ..policy.ledger.ledger import open_ledger
 from ..storage.columns import ColumnRecord, ColumnStore
+from ..storage.home import SiteHome
 from ..storage.run_labels import LabelStore
-from ..surveys import SurveyStore
+from ..storage.source.fitting import quote_fitting
+from ..storage.source.snapshot import read_code
 from .cohorts import awaits_consent, describe_cohort
 from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
 from .cost import Target, compose_targets, cover_all, list_targets
@@ -55,6 +55,7 @@ from .record import StudyRecord
 from .remainder import describe_remainder
 from .review_notes import read_notes
 from .server_seat import SERVER_SEAT, describe_seat
+from .surveys import SurveyStore
 from .terms import Terms, find_first_rounds, outline_tabular, read_terms
 
 LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
@@ -579,3 +580,14 @@ def _convert_entry(study: str, entry: LedgerEntry) -> Disclosure | None:
     if kind is None:
         return None
     return Disclosure(study=study, run=run, round=round, kind=kind, num_bytes=None, sha256=sha256, unix_seconds=time)
+
+
+def review_studies(home: SiteHome) -> list[Study]:
+    """Return ``list_studies`` with the findings. This reads the table of each exact analysis that awaits approval."""
+    policy = load_policy(home, keep_copies=False)
+    return [
+        replace(study, findings=extensions.analytics.review_query(home, policy, study))
+        if study.kind == "query" and study.request
+        else study
+        for study in list_studies(home)
+    ]

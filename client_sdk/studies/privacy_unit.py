@@ -10,14 +10,14 @@ from typing import Literal, TypeAlias, get_args
 
 from ...algorithms.personalised import find_personal
 from ...core.configuration import load
+from ...core.extensions import TABULAR_TASK
 from ...core.files import private_folder, write_private
 from ...errors import SiteVeto
-from ...planning.tabular import TASK_NAME
 from ...privacy.guarantee import Coverage, Unit
 from ..config import SiteConfig
-from ..home import SiteHome
-from ..ledger.entries import Use
-from ..ledger.units import find_unit, has_unit
+from ..policy.ledger.entries import Use
+from ..policy.ledger.units import find_unit, has_unit
+from ..storage.home import SiteHome
 from .conflicts import SiteFiles
 from .description import list_columns, list_properties
 from .entries import Proposal
@@ -67,7 +67,7 @@ def find_study_unit(
     saved = _read_unit(files.home, proposal.run, proposal.code_sha256)
     if terms.query is not None and saved != "unknown":  # it has been answered
         return saved
-    reads_table = terms.query is not None or proposal.task == TASK_NAME
+    reads_table = terms.query is not None or proposal.task == TABULAR_TASK
     if reads_table and state != "done":
         return _find_source_unit(files, terms)
     return saved

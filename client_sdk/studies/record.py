@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ..home import SiteHome
 from ..storage.hash_chain import ChainedFile
+from ..storage.home import SiteHome
 from .entries import Entry, format_entry, parse_entry
 from .history import Histories
 

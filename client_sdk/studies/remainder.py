@@ -8,10 +8,10 @@ from dataclasses import replace
 from ...plan import Plan
 from ...privacy.accounting.accountant import Accountant
 from ...privacy.accounting.remainder import as_gaussian, find_remainder
-from ..ledger.balance import compose_use, list_uses
-from ..ledger.entries import Use
-from ..ledger.ledger import open_ledger
-from ..ledger.reservations import list_reserved
+from ..policy.ledger.balance import compose_use, list_uses
+from ..policy.ledger.entries import Use
+from ..policy.ledger.ledger import open_ledger
+from ..policy.ledger.reservations import list_reserved
 from .conflicts import SiteFiles
 
 _TOLERANCE = 1.005  # of the accountant's discretisation

@@ -16,10 +16,10 @@ from ...plan import Plan
 from ...planning.outline import count_sites_needed
 from ...privacy.guarantee import Coverage
 from ...privacy.secagg.client.model_reuse import ModelUse
-from ..ledger.balance import NEXT_SPLIT
-from ..ledger.entries import Use
-from ..ledger.forecast import BudgetState
 from ..policy import Policy, review_plan
+from ..policy.ledger.balance import NEXT_SPLIT
+from ..policy.ledger.entries import Use
+from ..policy.ledger.forecast import BudgetState
 from .cost import Cost, RunWork, review_cost
 
 

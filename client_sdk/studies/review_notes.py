@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ...core.files import private_folder, storage_errors, write_private
 from ...planning.ported_training import TrainingChanges
-from ..home import SiteHome
+from ..storage.home import SiteHome
 from .review import TaskTraits
 
 

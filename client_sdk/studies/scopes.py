@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from ...privacy.analytics.differencing import ANY_DATA, Cohort
+from ...privacy.queries.differencing import ANY_DATA, Cohort
 from ..policy import Policy
-from ..tables.options import fold_name
-from ..tables.registered import TableEntry
+from ..policy.tables.options import fold_name
+from ..policy.tables.registered import TableEntry
 
 _TABLE, _COLUMN = "table ", "column "
 

@@ -17,10 +17,10 @@ from ...core.rounding import round_down, round_up
 from ...plan import Plan
 from ...privacy.events import Event, PoissonSampledGaussian
 from ...protos.messages import Assignment
-from ..ledger.balance import RunStatement, summarise_run
-from ..ledger.entries import Use
-from ..ledger.settings import DatasetSettings
 from ..policy import Policy
+from ..policy.ledger.balance import RunStatement, summarise_run
+from ..policy.ledger.entries import Use
+from ..policy.ledger.settings import DatasetSettings
 
 _HEADROOM = 1e-9  # of a ceiling; too small to show in any statement
 

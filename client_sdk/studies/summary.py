@@ -10,8 +10,8 @@ from ...core.configuration import load
 from ...planning.epsilon_meaning import FALSE_POSITIVE_RATE, bound_detection
 from ...privacy.submitters.members import MemberRoster, Role
 from ..config import SiteConfig
-from ..home import SiteHome
 from ..policy import Policy
+from ..storage.home import SiteHome
 from .members import read_members
 from .outgoing import When
 from .overview import Study

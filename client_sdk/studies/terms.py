@@ -11,6 +11,7 @@ from typing import Any
 
 from ...algorithms.compression.auto import CODECS, FULL
 from ...algorithms.tuning.run_structure import get_structure, with_structure
+from ...core import extensions
 from ...core.configuration import Settings, validate, validate_json
 from ...core.parameters import DICTIONARY
 from ...errors import ConfigError
@@ -18,9 +19,6 @@ from ...plan import Compression, Plan, Protection
 from ...planning.amendment import AMENDED_TABLES, LIMITS
 from ...planning.assignments import plan_assignment
 from ...planning.resolver import resolve
-from ...planning.tabular.plan import TabularPlan
-from ...planning.tabular.recipe import TABULAR_LEVELS, draft_plan
-from ...privacy.analytics.query import Query
 from ...privacy.committee.limits import resolve_quorum
 from ...privacy.committee.protocol.descriptor import RoundDescriptor
 from ...privacy.secagg.planning.fallback import replace_mode
@@ -45,8 +43,8 @@ class Terms:
     """A proposal's parsed texts. It has a plan or a query, unless an older server has left it undescribed."""
 
     plan: Plan | None = None
-    query: Query | None = None
-    tabular: TabularPlan | None = None
+    query: extensions.analytics.Query | None = None
+    tabular: extensions.tabular.TabularPlan | None = None
 
 
 def read_terms(proposal: Proposal) -> Terms:
@@ -57,11 +55,11 @@ def read_terms(proposal: Proposal) -> Terms:
 @lru_cache(maxsize=64)
 def _parse_terms(study: str, kind: str, text: str, tabular_json: str) -> Terms:
     what = f"the description of study {study}"
-    tabular = validate_json(TabularPlan, tabular_json, what) if tabular_json else None
+    tabular = validate_json(extensions.tabular.TabularPlan, tabular_json, what) if tabular_json else None
     if not text:
         return Terms()
     if kind == "query":
-        return Terms(query=validate_json(Query, text, what), tabular=tabular)
+        return Terms(query=validate_json(extensions.analytics.Query, text, what), tabular=tabular)
     return Terms(plan=validate_json(Plan, text, what), tabular=tabular)
 
 
@@ -83,13 +81,13 @@ def find_first_rounds(history: History, run: str) -> int:
     return proposals[0].first_rounds or plan.rounds
 
 
-def outline_tabular(tabular: TabularPlan, num_sites: int, level: Level = CURRENT) -> Plan:
+def outline_tabular(tabular: extensions.tabular.TabularPlan, num_sites: int, level: Level = CURRENT) -> Plan:
     """Return the run of a tabular plan as far as it is known before the statistics, or raise ``ConfigError``."""
-    draft = validate(Plan, draft_plan(tabular, num_sites, level), f"the plan {tabular.name!r}")
+    draft = validate(Plan, extensions.tabular.draft_plan(tabular, num_sites, level), f"the plan {tabular.name!r}")
     return resolve(draft, num_sites, calibrate=False, levels={SERVER: level}).plan
 
 
-def is_part_of(terms: Terms, tabular: TabularPlan, num_sites: int) -> bool:
+def is_part_of(terms: Terms, tabular: extensions.tabular.TabularPlan, num_sites: int) -> bool:
     """Return whether a query or run is one that a tabular plan leads to among ``num_sites`` sites."""
     columns = {tabular.tabular.target, *tabular.tabular.features}
     if (query := terms.query) is not None:
@@ -100,7 +98,7 @@ def is_part_of(terms: Terms, tabular: TabularPlan, num_sites: int) -> bool:
     if (plan := terms.plan) is None:
         return False
     try:
-        drafts = [outline_tabular(tabular, num_sites, level) for level in TABULAR_LEVELS]
+        drafts = [outline_tabular(tabular, num_sites, level) for level in extensions.tabular.TABULAR_LEVELS]
     except ConfigError:
         return False
     target, features = (plan.training.parameters.get(name) for name in ("target", "features"))

@@ -5,15 +5,16 @@ from __future__ import annotations
 from functools import lru_cache
 from pathlib import Path
 
+from ...core import extensions
 from ...core.configuration import load
+from ...core.extensions import TABULAR_TASK
 from ...errors import FoedusError
-from ...planning.tabular import TASK_NAME
 from ..config import SiteConfig
-from ..home import SiteHome
 from ..policy import Policy
-from ..surveys import SurveyStore
-from ..tables.registered import TableEntry, read_entry
+from ..policy.tables.registered import TableEntry
+from ..storage.home import SiteHome
 from .overview import Study
+from .surveys import SurveyStore
 
 
 def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
@@ -25,7 +26,7 @@ def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
         columns = (
             f"Declared input columns: {', '.join(names)}. The task also reads its labels, and may read other columns."
         )
-    if study.columns and study.task in ("", TASK_NAME) and policy.uses_table(study.columns):
+    if study.columns and study.task in ("", TABULAR_TASK) and policy.uses_table(study.columns):
         return [_describe_table(home, policy, study), columns]
     source = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
     if task := load(SiteConfig, home.config).tasks.get(study.task):  # its parameters may hold a password
@@ -52,7 +53,7 @@ def _describe_table(home: SiteHome, policy: Policy, study: Study) -> str:
 
 @lru_cache(maxsize=32)
 def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tuple[int, int | None]:
-    table = read_entry(TableEntry.model_validate_json(entry_json), home)
+    table = extensions.tables.read_entry(TableEntry.model_validate_json(entry_json), home)
     return len(table), None if table.people is None else table.count_people()
 
 

@@ -15,8 +15,8 @@ from ...core.metrics import flatten_metrics
 from ...errors import ConfigError, InvalidUpdate, LayoutMismatch
 from ...models.layout import Layout, Role, first_not_finite, infer_layout
 from ...models.modelfile import Model
-from ..algorithm.runner import with_proximal_term
 from ..task import EvaluationOutline, LocalResult, Measurement, TrainingJob
+from ..training.algorithm.runner import with_proximal_term
 from ..training.schedule import track_steps
 from .continual.row_set import Rows, RowSet
 from .pooled_metrics import PooledMetrics

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ...core.class_names import Names, locate_names
-from ..class_numbering import ANSWER, CONFLICT, ENCODED, StoredNames, TaskClasses, compare_classes, compare_set
-from ..data_rules import DataNotes
+from ..config.data_rules import DataNotes
+from ..training.class_numbering import ANSWER, CONFLICT, ENCODED, StoredNames, TaskClasses, compare_classes, compare_set
 
 MAX_CLASSES = 8
 MAX_NAME_LENGTH = 40

@@ -15,7 +15,7 @@ from ...algorithms.interface import Vector
 from ...algorithms.scaling.comparison import compare_columns
 from ...algorithms.scaling.histograms import Floats
 from ...models.modelfile import Model
-from ..data_rules import DataNotes
+from ..config.data_rules import DataNotes
 from ..task import Task, no_check
 from .placement import find_torch_task
 

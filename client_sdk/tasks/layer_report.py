@@ -15,8 +15,8 @@ from ...models.head_only import freeze_layout, is_large_network
 from ...plan import Plan
 from ...planning.layers import watches_noise
 from ...protos.messages import LayerReport
-from ..algorithm.runner import dp_sgd_parameters
 from ..task import Task, TrainingJob
+from ..training.algorithm.runner import dp_sgd_parameters
 from .layer_sizes import LayerSizes
 from .placement import find_torch_task
 

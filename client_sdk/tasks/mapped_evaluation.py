@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..devices.memory import free_bytes
+from ..config.devices.memory import free_bytes
+from ..dpsgd.batching.physical_batch import MemoryMeter, count_bytes
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.encoder_cache.runner import EncoderCache
-from ..dpsgd.hooks import force_eager
-from ..dpsgd.physical_batch import MemoryMeter, count_bytes
+from ..dpsgd.gradients.provenance import force_eager
 from ..dpsgd.vmap.group import divide_group, open_group, unobserved
 from ..dpsgd.vmap.operations import MappedOperations
 from ..dpsgd.vmap.recurrent import RecurrentLayers

@@ -23,12 +23,12 @@ from ...core.counts.layout import MAX_CURVES
 from ...core.counts.predictions import CountedMetrics
 from ...core.trials import suppress_rejection
 from ...errors import CannotLearn
-from ..cluster_settings import Precision
+from ..config.cluster import Precision
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import read_templates
 from ..dpsgd.checks.synthetic import Fill, Source, synthesize
-from ..dpsgd.hooks import force_eager
-from ..dpsgd.model_state import ModelState
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.gradients.provenance import force_eager
 from ..training.batch_types import batch_leaves, map_batch, to_device
 from ..training.datasets import distinct_examples
 from ..training.precision import autocast

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from ...core.logs import log_event
 from ...errors import ConfigError
-from ..devices.choice import Devices, choose_device, is_left_to_site
-from ..devices.survey import Advice, find_obstacle, survey_gpus
+from ..config.devices.choice import Devices, choose_device, is_left_to_site
+from ..config.devices.survey import Advice, find_obstacle, survey_gpus
 
 if TYPE_CHECKING:
     from .torch_task import TorchTask

@@ -24,13 +24,13 @@ from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import LocalTraining
-from ..class_numbering import DeclaredNames, TaskClasses
-from ..held_out.keys import SplitDigest
-from ..people.contents import shorten
-from ..people.disjoint import fingerprint_held_out
-from ..people.evaluation import order_by_person
-from ..people.identifiers import People, group_by_person
+from ..data.held_out.keys import SplitDigest
+from ..data.people.contents import shorten
+from ..data.people.disjoint import fingerprint_held_out
+from ..data.people.evaluation import order_by_person
+from ..data.people.identifiers import People, group_by_person
 from ..task import EvaluationOutline, LocalResult, ObservedPredictions, TrainingJob
+from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
 from .pooled_metrics import PooledMetrics, Scores

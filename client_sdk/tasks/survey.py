@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 from ...core.class_names import Names, get_run_labels, replace_labels
 from ...errors import ConfigError
-from ..class_numbering import TaskClasses, choose_labels, read_classes
-from ..data_rules import DataNotes, EqualRows
-from ..held_out.records import resolve_subsets
-from ..held_out.seed import split_seed
-from ..people.copies import choose_row_rule, count_equal_rows, has_likely_copies
-from ..splits import describe_splits
+from ..config.data_rules import DataNotes, EqualRows
+from ..data.held_out.records import resolve_subsets
+from ..data.held_out.seed import split_seed
+from ..data.people.copies import choose_row_rule, count_equal_rows, has_likely_copies
+from ..data.splits import describe_splits
 from ..task import Task, no_check, outline_evaluation
+from ..training.class_numbering import TaskClasses, choose_labels, read_classes
 from .class_notes import describe_numbering
 from .column_check import describe_padding, list_column_names
 from .layer_report import survey_layers

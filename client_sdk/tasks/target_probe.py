@@ -15,9 +15,9 @@ from torch.utils.data import ConcatDataset
 
 from ...core.class_names import Names, get_run_labels, locate_names
 from ...core.trials import suppress_rejection
-from ..class_numbering import ENCODED, MAPPING, STATED, DeclaredNames, StoredNames, TaskClasses
-from ..held_out.seed import SPLIT_SEED
+from ..data.held_out.seed import SPLIT_SEED
 from ..training.batch_types import to_device
+from ..training.class_numbering import ENCODED, MAPPING, STATED, DeclaredNames, StoredNames, TaskClasses
 from ..training.class_numbers import find_stored_names, list_targets, locate_targets, renumber_batch
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from ...core.class_names import Names
 from ...models.base_state import BaseState
 from ...models.layout import Layout
-from ..class_numbering import DeclaredNames, StoredNames
+from ..data.people.copies import CopyFinder
 from ..dpsgd.encoder_cache.store import OutputStore
-from ..people.copies import CopyFinder
+from ..training.class_numbering import DeclaredNames, StoredNames
 
 
 @dataclass(frozen=True, slots=True)

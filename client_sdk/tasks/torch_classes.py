@@ -14,8 +14,16 @@ from torch.utils.data import DataLoader
 from ...core.class_names import Names, are_indices, are_placeholders, get_run_labels, locate_names, validate_names
 from ...core.trials import suppress_rejection
 from ...errors import ConfigError
-from ..class_numbering import ANSWER, CONFLICT, ENCODED, DeclaredNames, StoredNames, apply_declarations, compare_set
-from ..data_rules import get_data_rules
+from ..config.data_rules import get_data_rules
+from ..training.class_numbering import (
+    ANSWER,
+    CONFLICT,
+    ENCODED,
+    DeclaredNames,
+    StoredNames,
+    apply_declarations,
+    compare_set,
+)
 from ..training.class_numbers import RenumberingCollate, find_stored_names, get_statement
 from ..training.loading import Batches
 from .target_probe import TargetProbe, has_ready_batches, list_output_widths

@@ -25,14 +25,14 @@ from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...privacy.events import PoissonSampledGaussian
 from ...privacy.mechanisms.gaussian import deviation, fresh_secret
+from ..data.held_out.seed import split_seed
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.index_bounds import check_indices
-from ..dpsgd.failures import FailureLog
-from ..dpsgd.hooks import force_eager
+from ..dpsgd.examples.failures import FailureLog
+from ..dpsgd.examples.sampling import MicroBatch, PoissonSampler, micro_batches
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.gradients.provenance import force_eager
 from ..dpsgd.mechanism import GaussianNoise
-from ..dpsgd.model_state import ModelState
-from ..dpsgd.sampling import MicroBatch, PoissonSampler, micro_batches
-from ..held_out.seed import split_seed
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.batch_types import to_device
 from ..training.loading import Batches

@@ -9,16 +9,16 @@ from dataclasses import dataclass, replace
 import torch
 
 from ...core.class_names import get_run_labels
-from ..class_numbering import DeclaredNames, TaskClasses
-from ..data_rules import get_data_rules
-from ..held_out.overlap import digest_set, sets_overlap
-from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
-from ..people.columns import hide_person
-from ..people.copies import choose_row_rule
-from ..people.disjoint import fingerprint_records
-from ..people.identifiers import People
-from ..splits import select_units
+from ..config.data_rules import get_data_rules
+from ..data.held_out.overlap import digest_set, sets_overlap
+from ..data.held_out.seed import SPLIT_SEED, draw_training_set, split_seed
+from ..data.people.columns import hide_person
+from ..data.people.copies import choose_row_rule
+from ..data.people.disjoint import fingerprint_records
+from ..data.people.identifiers import People
+from ..data.splits import select_units
 from ..task import TrainingJob
+from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.class_numbers import RenumberingCollate
 from ..training.datasets import (
     Data,

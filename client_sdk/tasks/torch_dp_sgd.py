@@ -16,24 +16,24 @@ from ...models.layout import Role
 from ...models.modelfile import Model
 from ...models.structure import find_structure
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
-from ..algorithm.shared_noise import build_clipped_sum
-from ..data_rules import DataNotes, get_data_rules
+from ..config.data_rules import DataNotes, get_data_rules
+from ..data.people.identifiers import People
+from ..dpsgd.batching.physical_batch import BatchSearch
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.checks.weighting import describe_weights
 from ..dpsgd.encoder_cache.resident import MODULE_KEY, borrow_module
 from ..dpsgd.encoder_cache.store import OutputStore
-from ..dpsgd.model_state import ModelState
-from ..dpsgd.physical_batch import BatchSearch
+from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.ranks import Ranks
 from ..dpsgd.rehearsal import rehearse
 from ..dpsgd.step import DpSgd
 from ..dpsgd.tuning.observation import observe_structure
 from ..dpsgd.tuning.step import RoundTuning
-from ..people.identifiers import People
 from ..task import DpSgdParameters, TrainingJob
+from ..training.algorithm.shared_noise import build_clipped_sum
 from ..training.datasets import (
     for_poisson_sampling,
 )

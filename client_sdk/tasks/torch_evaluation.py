@@ -18,16 +18,16 @@ from torch.utils.data import Subset
 from ...core.logs import log_event
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
-from ..cluster_settings import Precision
-from ..data_rules import get_data_rules
+from ..config.cluster import Precision
+from ..config.data_rules import get_data_rules
 from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ..dpsgd.checks.logging_watch import LoggingWatch
-from ..dpsgd.clipping import disable_tf32
-from ..dpsgd.empty_means import skip_empty_means
 from ..dpsgd.encoder_cache.runner import EncoderCache
-from ..dpsgd.losses import NEEDS_BATCH
-from ..dpsgd.model_state import ModelState
-from ..dpsgd.unpadded import evaluate_unpadded
+from ..dpsgd.examples.unpadded import evaluate_unpadded
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.loss.empty_means import skip_empty_means
+from ..dpsgd.loss.losses import NEEDS_BATCH
+from ..dpsgd.paths.clipping import disable_tf32
 from ..losses import predict
 from ..task import Measurement, evaluates_unpadded
 from ..training.datasets import distinct_examples

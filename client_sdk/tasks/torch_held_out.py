@@ -15,11 +15,11 @@ from torch.utils.data import Subset
 
 from ...core.class_names import use_labels
 from ...models.modelfile import Model
-from ..data_rules import get_data_rules
+from ..config.data_rules import get_data_rules
+from ..data.people.evaluation import order_by_person, regroup
+from ..data.people.identifiers import People
 from ..dpsgd.encoder_cache.encoders import hash_base
 from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
-from ..people.evaluation import order_by_person, regroup
-from ..people.identifiers import People
 from ..task import EvaluationOutline, Measurement
 from ..training.datasets import (
     distinct_examples,

@@ -11,13 +11,13 @@ from torch import nn
 from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...privacy.guarantee import Unit
-from ..class_numbering import DeclaredNames
-from ..data_rules import EqualRows
-from ..dpsgd.losses import Losses
+from ..config.data_rules import EqualRows
+from ..data.people.columns import Person
+from ..data.people.identifiers import People
+from ..dpsgd.loss.losses import Losses
 from ..dpsgd.rehearsal import Rehearsals
-from ..people.columns import Person
-from ..people.identifiers import People
 from ..task import DpSgdParameters, Measurement, TrainingJob
+from ..training.class_numbering import DeclaredNames
 from ..training.datasets import Data
 from ..training.optimizer import OptimizerFactory
 from ..training.trainer import Batches, Collate, Examples

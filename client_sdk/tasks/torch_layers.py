@@ -11,7 +11,7 @@ from ...models.head_only import LEAST_BODY_VALUES
 from ...models.layout import Layout
 from ...protos.messages import LayerReport
 from ..dpsgd.checks.probe import Runner
-from ..dpsgd.model_state import ModelState
+from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.tuning.observation import find_only_output
 from ..task import TrainingJob

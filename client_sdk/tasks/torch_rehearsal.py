@@ -15,7 +15,7 @@ from torch import nn
 from ...core.logs import log_event
 from ...errors import CannotLearn, ConfigError
 from ...models.layout import Layout
-from ..devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
+from ..config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from ..dpsgd.checks.faults import MACHINE_FAULT, is_machine_error
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import SEE_TRACEBACK, read_templates

@@ -9,10 +9,10 @@ from itertools import chain, islice
 import numpy as np
 from torch.utils.data import Subset
 
-from ..held_out.records import hash_record
-from ..people.columns import Person, find_people, remove_person
-from ..people.contents import hash_examples, reading_alike
-from ..people.disjoint import fingerprint_held_out
+from ..data.held_out.records import hash_record
+from ..data.people.columns import Person, find_people, remove_person
+from ..data.people.contents import hash_examples, reading_alike
+from ..data.people.disjoint import fingerprint_held_out
 from ..training.datasets import visits_all
 from ..training.trainer import Batches, Examples
 

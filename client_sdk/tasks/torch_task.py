@@ -25,24 +25,24 @@ from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...privacy.guarantee import Unit
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
-from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
-from ..cluster_settings import Precision
-from ..data_rules import DataNotes, EqualRows
-from ..devices.choice import UNSET, parse_device
+from ..config.cluster import Precision
+from ..config.data_rules import DataNotes, EqualRows
+from ..config.devices.choice import UNSET, parse_device
+from ..config.mean_metrics import MetricFindings
+from ..data.held_out.seed import SPLIT_SEED
+from ..data.people.columns import Person, find_people
+from ..data.people.identifiers import People
+from ..data.splits import seed_sets, site_splits
 from ..dpsgd.calibration import repeat_measurement
 from ..dpsgd.encoder_cache.store import OutputStore
-from ..dpsgd.losses import Losses
+from ..dpsgd.loss.losses import Losses
+from ..dpsgd.loss.weight_rules import WeightRules
 from ..dpsgd.rehearsal import Rehearsals
-from ..dpsgd.weight_rules import WeightRules
-from ..held_out.seed import SPLIT_SEED
-from ..mean_metrics import MetricFindings
-from ..people.columns import Person, find_people
-from ..people.identifiers import People
-from ..source.callers import list_calling_files
-from ..splits import seed_sets, site_splits
+from ..storage.source.callers import list_calling_files
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
+from ..training.class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..training.conversion import load_model, module_to_layout, view_frozen, view_module
 from ..training.datasets import (
     Data,

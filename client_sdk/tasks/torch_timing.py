@@ -14,13 +14,13 @@ from torch.utils.data import Subset
 
 from ...algorithms.private_training.selection import select_private_training
 from ...models.layout import Role
+from ..dpsgd.batching.physical_batch import BatchSearch, stack_copies
 from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.store import OutputStore
-from ..dpsgd.model_state import ModelState
-from ..dpsgd.physical_batch import BatchSearch, stack_copies
+from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..task import DpSgdParameters, TrainingJob
 from ..training.loading import Batches

@@ -11,10 +11,10 @@ from ...algorithms.private_training.selection import select_private_training
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ...models.modelfile import Model
-from ..algorithm.optimizer_state import KeptOptimizer
-from ..algorithm.runner import with_proximal_term
 from ..dpsgd.units import plan_people
 from ..task import DpSgdParameters, LocalResult, TrainingJob
+from ..training.algorithm.optimizer_state import KeptOptimizer
+from ..training.algorithm.runner import with_proximal_term
 from ..training.checkpoint import Checkpoint
 from ..training.conversion import module_to_model
 from ..training.loading import avoid_single_example

@@ -19,8 +19,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from ...core.class_names import Names, are_placeholders
 from ...errors import ConfigError
-from ..class_numbering import COLUMN, ENCODED, LIST, STATED, StoredNames
-from ..data_rules import get_data_rules
+from ..config.data_rules import get_data_rules
+from .class_numbering import COLUMN, ENCODED, LIST, STATED, StoredNames
 from .loading import Collate
 
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")

@@ -29,8 +29,8 @@ from torch.utils.data import (
 
 from ...core.logs import log_event
 from ...errors import ConfigError
-from ..held_out.transforms import use_global_generator
 from .examples import BatchedReads
+from .generators import use_global_generator
 from .loading import Batches, Collate, Examples
 from .order import Order, ReadyBatch, SeededShuffle, length_of
 from .workers import WorkerOptions

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..held_out.seed import GENERATOR_LOCK
+from .generators import GENERATOR_LOCK
 
 _TWISTER = slice(24, 24 + 624 * 8)  # the Mersenne Twister's words in the state of a CPU generator
 

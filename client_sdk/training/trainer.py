@@ -18,7 +18,7 @@ with explain_imports():
 
 from ...core.logs import log_event
 from ...errors import ConfigError, InvalidUpdate
-from ..cluster_settings import Precision
+from ..config.cluster import Precision
 from ..task import TrainingJob
 from .batch_types import to_device
 from .checkpoint import Checkpoint, Progress

@@ -21,9 +21,9 @@ from torch.multiprocessing.reductions import reduce_tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from ...core.logs import log_event
-from ..held_out.transforms import use_global_generator
 from .batch_types import map_batch
 from .examples import forget_watchers
+from .generators import use_global_generator
 from .rng import isolated_randomness
 
 log = logging.getLogger(__name__)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from ...client_sdk.config import LedgerSettings
-from ...client_sdk.home import SiteHome
-from ...client_sdk.ledger.balance import compute_guarantee, list_uses
 from ...client_sdk.policy import Policy
+from ...client_sdk.policy.ledger.balance import compute_guarantee, list_uses
 from ...client_sdk.rounds.budget import open_ledger
+from ...client_sdk.storage.home import SiteHome
 from ...core.configuration import load
 from ...plan import ExamplePrivacy
 from ...privacy.guarantee import Guarantee

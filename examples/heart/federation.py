@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ...client_sdk.home import SiteHome
+from ...client_sdk.storage.home import SiteHome
 from ...models.modelfile import ModelFile, write_model
 from ...plan import Plan
 from ...privacy.guarantee import Guarantee

@@ -9,8 +9,8 @@ import numpy.typing as npt
 
 from ...core import configuration
 from ...errors import RoundFailed
-from ...privacy.analytics.answer import Answers
-from ...privacy.analytics.query import Query
+from ...extensions.analytics.answer import Answers
+from ...extensions.analytics.query import Query
 from .data import FEATURES, NUM_FEATURES, Patients
 
 SMALLEST_DEVIATION = 1e-3  # avoids dividing by zero for a constant feature

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from ...client_sdk.loading import InstalledTask
+from ...client_sdk.rounds.loading import InstalledTask
 from ...client_sdk.site import Site
 from ...client_sdk.storage.secagg_store import SecAggStore
 from ...client_sdk.task import TrainingJob

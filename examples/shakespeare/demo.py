@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from ...client_sdk.cluster_settings import ParallelLayout
+from ...client_sdk.config.cluster import ParallelLayout
 from ...core.configuration import load, validate
 from ...core.files import write
 from ...core.output import table

@@ -9,6 +9,7 @@ from ...aggregators.gossip.topology import build_graph
 from ...algorithms.compression.downloads import max_patch_bytes
 from ...algorithms.compression.uploads import UpdateCompressor, shrink_layout
 from ...algorithms.extras import build_update_layout, list_downloads
+from ...core import extensions
 from ...models.modelfile import round_bytes
 from ...models.structure import count_group_values
 from ...plan import AGREEMENT, Gossip
@@ -16,7 +17,6 @@ from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ...privacy.committee.protocol.descriptor import tensor_sizes
 from ...privacy.committee.protocol.traffic import Traffic, estimate_traffic
 from ...privacy.committee.roster import NUM_MEMBERS
-from ...privacy.homomorphic.files import count_model_bytes, count_upload_bytes
 from ...privacy.secagg.frozen.protocol.share_sizes import max_share_bytes, proof_width, shared_length
 from ...privacy.secagg.frozen.sharing.field import ELEMENT_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
@@ -53,7 +53,10 @@ def estimate_round_traffic(outline: RoundOutline, link: SiteLink = TYPICAL_LINK)
     if plan.gossip is not None:
         return _estimate_gossip(plan.gossip, n, layout.update_bytes)
     if plan.mode.hides_model:
-        upload, download = count_upload_bytes(layout), count_model_bytes(layout, n)
+        upload, download = (
+            extensions.homomorphic.count_upload_bytes(layout),
+            extensions.homomorphic.count_model_bytes(layout, n),
+        )
         return RoundTraffic(upload, download, n * (upload + download))
     model, compressor = round_bytes(layout), UpdateCompressor.for_plan(plan)
     if plan.download_compression is not None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ...core.extensions import TABULAR_TASK
 from ...core.notice import Notice
 from ...core.parameters import STATISTICS
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ...privacy.secagg.frozen.protocol.share_sizes import UNEQUAL_RULES
 from ...privacy.secagg.planning.session import is_example_weighted
-from ..tabular import TASK_NAME
 from .committee import describe_committee
 
 VISIBLE_TO_SERVER = {  # what the server learns about the updates in each mode
@@ -64,7 +64,7 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
 
 def _reveals_sizes(plan: Plan) -> bool:
     """Return whether a site's ε depends on its size. The tabular task calibrates every site to one noisy average."""
-    is_tabular = plan.task == TASK_NAME and STATISTICS in plan.training.parameters
+    is_tabular = plan.task == TABULAR_TASK and STATISTICS in plan.training.parameters
     return plan.example_privacy is not None and not is_tabular
 
 

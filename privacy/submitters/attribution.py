@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
 
+from ...core import extensions
 from ...core.configuration import validate_json
 from ...errors import ConfigError, ProtocolError
 from ...plan import Plan
-from ..analytics.query import Query
 from .changes import list_unsigned_keys
 from .roster import SubmitterRoster
 from .statements import AmendRequest, ExtendRequest, QueryRequest, RunRequest, SignedStatement
@@ -61,7 +61,7 @@ class Study:
 
     federation: str
     id: str
-    settings: Plan | Query
+    settings: Plan | extensions.analytics.Query
     tabular_sha256: str = ""
 
 
@@ -102,7 +102,7 @@ def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
         return "the signature belongs to another study"
     if first.tabular_sha256 != study.tabular_sha256:
         return "the tabular plan differs from the signed one"
-    if isinstance(study.settings, Query):
+    if not isinstance(study.settings, Plan):
         is_signed = isinstance(first.request, QueryRequest) and first.request.sha256 == study.settings.digest.hex()
         return "" if is_signed and not later else "the query differs from the signed one"
     changes = [one.request for one in later if isinstance(one.request, AmendRequest | ExtendRequest)]

@@ -12,9 +12,9 @@ from pydantic import Field, PositiveInt
 from ...core.configuration import Settings, validate_json
 from ...errors import ConfigError, ProtocolError, SecureSumFailed
 from ...plan import ApprovalReference, Name, Purpose
-from ..homomorphic.sealing import SealedKey
 from ..pki.certificates import is_signature, sign_message
 from ..secagg.crypto.encoding import Reader, encode_list, encode_uint
+from .sealed_keys import SealedKey
 
 MAX_BUNDLE_BYTES: Final = 512 << 10
 _LABEL: Final = b"foedus/submitters/v1/statement\0"  # no TLS handshake or certificate request starts like this

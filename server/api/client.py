@@ -11,21 +11,18 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
 from contextlib import aclosing, closing, suppress
 from pathlib import Path
-from typing import Any, Literal, Protocol, TypeVar, overload, runtime_checkable
+from typing import Any, Literal, Protocol, TypeVar, cast, overload, runtime_checkable
 
+from ...core import extensions
 from ...core.blocking import iterate_blocking, run_blocking
+from ...core.extensions import TABULAR_TASK
 from ...core.lookup import resolve_name
 from ...core.review_rules import NOTHING_SPENT
 from ...errors import ConfigError, ConnectionFailed, NotFound, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
 from ...plan import Plan
 from ...planning.ported_training import adopt_best_metric, describe_ported
-from ...planning.tabular import TASK_NAME as TABULAR_TASK
-from ...planning.tabular.plan import TabularPlan
-from ...privacy.analytics.analyses.results import Results
-from ...privacy.analytics.answer import Answers
-from ...privacy.analytics.policy import fit_quantiles
-from ...privacy.analytics.submission import warn_of_undefined
+from ...privacy.queries.policy import fit_quantiles
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from . import operator
@@ -127,7 +124,7 @@ class Client:
 
     def submit(
         self,
-        plan: PlanSource | TabularPlan,
+        plan: PlanSource | extensions.tabular.TabularPlan,
         model: ModelFactory | Model | str | os.PathLike[str] | None = None,
         *,
         skip: Collection[str] = (),
@@ -158,19 +155,20 @@ class Client:
         """
         with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
-                from .review import require_acceptance
-                from .tabular import submit_tabular  # imports the server's plan checks
-
                 _require_no_model(model, skip)
                 return read_run(
                     self.call(
-                        lambda stub: submit_tabular(
-                            stub, tabular, wait_seconds=wait_seconds, warn=warn, note=note, review=require_acceptance
+                        lambda stub: extensions.tabular.submit_tabular(
+                            stub,
+                            tabular,
+                            wait_seconds=wait_seconds,
+                            warn=warn,
+                            note=note,
+                            review=extensions.tabular.require_acceptance,
                         )
                     )
                 )
-            assert not isinstance(plan, TabularPlan)  # noqa: S101
-            checked, path = _load_submission(plan, model, Path(scratch))
+            checked, path = _load_submission(cast(PlanSource, plan), model, Path(scratch))
             created = self.call(
                 lambda stub: operator.submit(stub, checked, path, skip=skip, wait_seconds=wait_seconds, warn=warn)
             )
@@ -178,7 +176,7 @@ class Client:
 
     def review(
         self,
-        plan: PlanSource | TabularPlan,
+        plan: PlanSource | extensions.tabular.TabularPlan,
         model: ModelFactory | Model | str | os.PathLike[str] | None = None,
         *,
         skip: Collection[str] = (),
@@ -196,14 +194,15 @@ class Client:
             ConfigError: The server itself would refuse the plan or the model. The message lists every conflict.
             VersionMismatch: The server is older than 0.4.0.
         """
-        from .review import review_plan, review_tabular  # imports the server's plan checks
+        from .review import review_plan  # imports the server's plan checks
 
         with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
                 _require_no_model(model, skip)
-                return self.call(lambda stub: review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn))
-            assert not isinstance(plan, TabularPlan)  # noqa: S101
-            checked, source = _load_submission(plan, model, Path(scratch))
+                return self.call(
+                    lambda stub: extensions.tabular.review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn)
+                )
+            checked, source = _load_submission(cast(PlanSource, plan), model, Path(scratch))
 
             async def ask(stub: OperationsStub) -> RunReview:
                 patterns = [skip] if isinstance(skip, str) else skip
@@ -544,7 +543,7 @@ class Client:
 
         return self.call(read)
 
-    def query(self, query: QuerySource, *, warn: Callable[[str], None] = log.warning) -> Answers:
+    def query(self, query: QuerySource, *, warn: Callable[[str], None] = log.warning) -> extensions.analytics.Answers:
         """Run a federated analytics query and return its results. ``run_query`` also returns the participants.
 
         Args:
@@ -569,7 +568,7 @@ class Client:
         *,
         warn: Callable[[str], None] = log.warning,
         progress: Callable[[str], None] = log.info,
-    ) -> Results:
+    ) -> extensions.analytics.Results:
         """Run a query's statistical analyses and return their results.
 
         An analysis that fails, for example because of separation, has a result with a ``problem`` and no tables.
@@ -635,7 +634,7 @@ class Client:
             message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
         operator.require_answered(message)
         if requested.questions:  # the results of analyses hold this warning
-            for warning in warn_of_undefined(requested):
+            for warning in extensions.analytics.warn_of_undefined(requested):
                 warn(warning)
         return message
 

@@ -7,14 +7,14 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from ...core import extensions
+from ...core.columns.dictionary import hash_dictionary
+from ...core.extensions import TABULAR_TASK
 from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
 from ...core.protections import MODES
 from ...errors import ConfigError
 from ...models.modelfile import ModelFile
 from ...plan import MIN_MASKED_SITES
-from ...planning.tabular import TASK_NAME as TABULAR_TASK
-from ...planning.tabular.model import TabularModel
-from ...privacy.analytics.dictionary import hash_dictionary
 from .results import RunSummary
 
 MAX_NAME_LENGTH = 63
@@ -58,7 +58,7 @@ def read_settings(model: Path, task: str | None) -> dict[str, Any]:
     if task != TABULAR_TASK:
         return {"task": task}
     packed = ModelFile.open(model).read()
-    unpacked = TabularModel.from_model(packed)
+    unpacked = extensions.tabular.TabularModel.from_model(packed)
     preprocessing = unpacked.preprocessing
     parameters = {
         "target": preprocessing.target.column,

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
+from ...core import extensions
 from ...core.configuration import load, read_toml, validate
 from ...errors import ConfigError
 from ...plan import Plan
-from ...planning.tabular.plan import TabularPlan
-from ...privacy.analytics.query import Query
 
 PlanSource = Plan | Mapping[str, Any] | str | os.PathLike[str]
-QuerySource = Query | Mapping[str, Any] | str | os.PathLike[str]
+QuerySource: TypeAlias = "extensions.analytics.Query | Mapping[str, Any] | str | os.PathLike[str]"
 
 
 def load_plan(
@@ -51,24 +50,24 @@ def load_plan(
     return plan, folder / plan.model if plan.model else None
 
 
-def load_tabular_plan(source: PlanSource | TabularPlan) -> TabularPlan | None:
+def load_tabular_plan(source: PlanSource | extensions.tabular.TabularPlan) -> extensions.tabular.TabularPlan | None:
     """Return the validated plan if it has a ``[tabular]`` table, or else None."""
-    if isinstance(source, TabularPlan):
-        return source
+    if not isinstance(source, Plan | Mapping | str | os.PathLike):
+        return source if isinstance(source, extensions.tabular.TabularPlan) else None
     is_file = isinstance(source, str | os.PathLike)
     values = read_toml(Path(source).expanduser()) if isinstance(source, str | os.PathLike) else source
     if not isinstance(values, Mapping) or "tabular" not in values:
         return None
-    return validate(TabularPlan, values, str(source) if is_file else "the plan")
+    return validate(extensions.tabular.TabularPlan, values, str(source) if is_file else "the plan")
 
 
-def load_query(source: QuerySource) -> Query:
+def load_query(source: QuerySource) -> extensions.analytics.Query:
     """Return a validated query, or raise ConfigError."""
-    if isinstance(source, Query):
+    if isinstance(source, extensions.analytics.Query):
         return source
     if isinstance(source, Mapping):
-        return validate(Query, source, "the query")
-    return load(Query, Path(source).expanduser())
+        return validate(extensions.analytics.Query, source, "the query")
+    return load(extensions.analytics.Query, Path(source).expanduser())
 
 
 def _list_set_keys(plan: Plan) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
+from ...core import extensions
 from ...core.class_names import parse_names
 from ...core.counts.labels import list_site_averages
 from ...privacy.lineage import read_lineage
@@ -35,7 +36,6 @@ from .results import (
 )
 
 if TYPE_CHECKING:
-    from ...privacy.analytics.analyses.results import Results
     from ...protos.v1 import operations_pb2
 
 
@@ -158,28 +158,25 @@ def read_query_summary(message: operations_pb2.Query) -> QuerySummary:
     )
 
 
-def parse_results(message: operations_pb2.Query) -> Results:
+def parse_results(message: operations_pb2.Query) -> extensions.analytics.Results:
     """Return the results of an answered query's analyses, with the query, its purpose and its date."""
-    from ...privacy.analytics.analyses.results import Results
-
     origin = {
         "query_json": message.query_json,
         "purpose": message.purpose,
         "approval_reference": message.approval_reference,
         "finished": message.finished_unix_seconds,
     }
-    return Results.model_validate_json("".join(message.results_json)).model_copy(update=origin)
+    return extensions.analytics.Results.model_validate_json("".join(message.results_json)).model_copy(update=origin)
 
 
 def read_query(message: operations_pb2.Query) -> QueryResult:
     """Convert a query from ``operator.show_query``."""
-    from ...privacy.analytics.answer import Answers
-    from ...privacy.analytics.misfits import read_misfit_counts
-
     return QueryResult(
         **vars(read_query_summary(message)),
         query=json.loads(message.query_json),
-        answers=read_misfit_counts(Answers.from_json(message.answer_json)) if message.answer_json else None,
+        answers=extensions.analytics.read_misfit_counts(extensions.analytics.Answers.from_json(message.answer_json))
+        if message.answer_json
+        else None,
         sites=tuple(QuerySite(site=s.site, verdict=s.verdict, code=s.code, reason=s.reason) for s in message.sites),
         results=parse_results(message) if message.results_json else None,
         progress=message.progress,

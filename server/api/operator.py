@@ -17,6 +17,7 @@ from typing import BinaryIO, TypeVar
 
 import grpc
 
+from ...core import extensions
 from ...core.blocking import run_blocking
 from ...core.class_names import parse_names
 from ...core.configuration import read_toml, validate
@@ -36,15 +37,9 @@ from ...errors import (
 )
 from ...models.base_state import BaseState
 from ...models.card import write_card
+from ...models.kinds import describe_tabular_model, read_class_names
 from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan
-from ...privacy.analytics.analyses.results import Results
-from ...privacy.analytics.answer import Answers
-from ...privacy.analytics.misfits import add_misfit_counts, read_misfit_counts
-from ...privacy.analytics.query import Query
-from ...privacy.analytics.steps import fit_to_sites
-from ...privacy.analytics.submission import check_submission, omit_default_events
-from ...privacy.homomorphic.files import read_encrypted_header
 from ...privacy.pki.certificates import new_request, renew_at
 from ...privacy.submitters.statements import AmendRequest, ExtendRequest
 from ...protos.invitation import Invitation
@@ -55,7 +50,7 @@ from ..compat.older_servers import require_amendments, require_known_query
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
 from .messages import parse_results, read_run
-from .run_keys import has_run_key, require_run_key, write_decrypted
+from .signing import has_run_key
 from .submission_upload import ChannelStub, find_signer, upload_submission
 
 log = logging.getLogger(__name__)
@@ -313,7 +308,7 @@ async def show_query(
 
 async def run_query(
     stub: operations_pb2_grpc.OperationsStub,
-    query: Query,
+    query: extensions.analytics.Query,
     *,
     tabular_json: str = "",
     note: Callable[[str], None] = log.warning,
@@ -325,9 +320,11 @@ async def run_query(
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
     if query.analyses:  # the sites check min_sites, so it is set before signing
-        check_submission(query)
-        query = fit_to_sites(omit_default_events(query), await _count_asked_sites(stub, query))
-    query = add_misfit_counts(query)
+        extensions.analytics.check_submission(query)
+        query = extensions.analytics.fit_to_sites(
+            extensions.analytics.omit_default_events(query), await _count_asked_sites(stub, query)
+        )
+    query = extensions.analytics.add_misfit_counts(query)
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
@@ -341,7 +338,7 @@ async def run_query(
     return result
 
 
-async def _count_asked_sites(stub: operations_pb2_grpc.OperationsStub, query: Query) -> int:
+async def _count_asked_sites(stub: operations_pb2_grpc.OperationsStub, query: extensions.analytics.Query) -> int:
     if query.sites is not None:
         return len(set(query.sites))
     members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
@@ -385,7 +382,7 @@ async def wait_for_query(
     return result
 
 
-def read_answers(shown: operations_pb2.Query) -> Answers:
+def read_answers(shown: operations_pb2.Query) -> extensions.analytics.Answers:
     """Return the results of a query's questions.
 
     Raises:
@@ -396,10 +393,10 @@ def read_answers(shown: operations_pb2.Query) -> Answers:
     require_answered(shown)
     if shown.results_json:
         raise ConfigError(f"query {shown.id} has analyses, not questions", hint="read it with show_query(id).results")
-    return read_misfit_counts(Answers.from_json(shown.answer_json))
+    return extensions.analytics.read_misfit_counts(extensions.analytics.Answers.from_json(shown.answer_json))
 
 
-def read_results(shown: operations_pb2.Query) -> Results:
+def read_results(shown: operations_pb2.Query) -> extensions.analytics.Results:
     """Return the results of a query's analyses. Raises the errors of ``require_answered``."""
     require_answered(shown)
     return parse_results(shown)
@@ -425,7 +422,9 @@ def require_answered(shown: operations_pb2.Query) -> None:
     raise RoundFailed(message)
 
 
-async def ask_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> Answers:
+async def ask_query(
+    stub: operations_pb2_grpc.OperationsStub, query: extensions.analytics.Query
+) -> extensions.analytics.Answers:
     """Run a federated analytics query and return its results.
 
     Args:
@@ -443,18 +442,18 @@ async def ask_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> A
 
 async def analyse_query(
     stub: operations_pb2_grpc.OperationsStub,
-    query: Query,
+    query: extensions.analytics.Query,
     *,
     note: Callable[[str], None] = log.warning,
     progress: Callable[[str], None] = log.info,
-) -> Results:
+) -> extensions.analytics.Results:
     """Run a query's analyses and return their results. Raises the errors of ``ask_query``."""
     if not query.analyses:
         raise ConfigError(f"the query {query.name!r} has questions, not analyses", hint="call query() instead")
     return read_results(await run_query(stub, query, note=note, progress=progress))
 
 
-def require_questions(query: Query) -> None:
+def require_questions(query: extensions.analytics.Query) -> None:
     """Raise ``ConfigError`` if a query has analyses, before it spends any privacy budget."""
     if query.analyses:
         raise ConfigError(f"the query {query.name!r} has analyses, not questions", hint="call analyse() instead")
@@ -478,8 +477,6 @@ async def fetch_with_card(
     stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path
 ) -> tuple[str, str]:
     """Like ``fetch``, but also write the model's card. Return the file's SHA-256, and a warning or ""."""
-    from ...planning.tabular.card import describe_tabular_model
-    from ...planning.tabular.model import read_class_names
     from .card import build_card
 
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
@@ -511,14 +508,16 @@ async def _fetch_tensors(
         return await _download(stub, status, which, path)
     if not isinstance(stub, ChannelStub):
         raise ConfigError(f"run {status.id} is encrypted", hint="fetch its model through foedus.connect")
-    key = require_run_key(stub.home, status.id)
+    key = extensions.homomorphic.require_run_key(stub.home, status.id)
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         encrypted, initial = Path(scratch, "encrypted"), Path(scratch, "initial")
         await _download(stub, status, which, encrypted)
-        if (header := read_encrypted_header(encrypted)) is None:
+        if (header := extensions.homomorphic.read_encrypted_header(encrypted)) is None:
             raise NotFound(f"run {status.id} has no trained model yet")
         await _download(stub, status, "initial", initial)
-        return await asyncio.to_thread(write_decrypted, key, encrypted, header, ModelFile.open(initial), path)
+        return await asyncio.to_thread(
+            extensions.homomorphic.write_decrypted, key, encrypted, header, ModelFile.open(initial), path
+        )
 
 
 async def _download(

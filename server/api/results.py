@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from ...core import extensions
 from ...core.frames import add_metrics, make_frame
 from ...errors import Objection
 from .verdict import RunVerdict, decide_verdict, has_model_metrics
@@ -15,8 +16,6 @@ from .verdict import RunVerdict, decide_verdict, has_model_metrics
 if TYPE_CHECKING:
     import pandas as pd
 
-    from ...privacy.analytics.analyses.results import Results
-    from ...privacy.analytics.answer import Answers
     from ...privacy.guarantee import Guarantee
 
 RunState = Literal["queued", "running", "paused", "finished", "failed", "stopped"]
@@ -596,9 +595,9 @@ class QueryResult(QuerySummary):
     """
 
     query: Mapping[str, Any] = field(repr=False)
-    answers: Answers | None = field(repr=False)
+    answers: extensions.analytics.Answers | None = field(repr=False)
     sites: tuple[QuerySite, ...] = field(repr=False)
-    results: Results | None = field(default=None, repr=False)
+    results: extensions.analytics.Results | None = field(default=None, repr=False)
     progress: str = field(default="", repr=False)
 
     def to_json(self) -> dict[str, Any]:

@@ -9,14 +9,15 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
+from ...core import extensions
 from ...core.configuration import validate_json
 from ...core.protections import MODES
 from ...errors import ConfigError
 from ...models.layout import Layout
 from ...plan import Plan
-from ...privacy.analytics.query import Query
-from ...privacy.homomorphic.sealing import SealedKey
 from ...privacy.pki.certificates import read_identity
+from ...privacy.submitters.key_store import KeyStore
+from ...privacy.submitters.sealed_keys import SealedKey
 from ...privacy.submitters.statements import (
     AmendRequest,
     ExtendRequest,
@@ -31,7 +32,6 @@ from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ..compat.older_servers import read_levels
 from .credentials import OperatorHome
-from .run_keys import create_run_key, share_run_key
 
 
 class Signer:
@@ -69,10 +69,10 @@ class Signer:
             plan_json = spec.plan.model_dump_json()
         sealed_key = None
         if plan is not None and plan.mode.hides_model:
-            sealed_key = await create_run_key(self._home, self._stub, study, plan.cohort)
+            sealed_key = await extensions.homomorphic.create_run_key(self._home, self._stub, study, plan.cohort)
         return self._sign(RunRequest(plan_json=plan_json), study, tabular_json=tabular_json, sealed_key=sealed_key)
 
-    def sign_query(self, query: Query, tabular_json: str = "") -> bytes:
+    def sign_query(self, query: extensions.analytics.Query, tabular_json: str = "") -> bytes:
         """Sign a query with its purpose."""
         request = QueryRequest(
             sha256=query.digest.hex(), purpose=query.purpose, approval_reference=query.approval_reference
@@ -87,7 +87,7 @@ class Signer:
         sealed_key = None
         added = request.add_sites if isinstance(request, AmendRequest) else ()
         if added and (mode := MODES.get(json.loads(shown.plan_json)["protection"])) and mode.hides_model:
-            sealed_key = await share_run_key(self._home, self._stub, shown.id, added)
+            sealed_key = await extensions.homomorphic.share_run_key(self._home, self._stub, shown.id, added)
         return self._sign(request, shown.id, previous=shown.statement_sha256, sealed_key=sealed_key)
 
     def _sign(
@@ -111,3 +111,8 @@ class Signer:
             sealed_key=sealed_key,
         )
         return sign_statement(statement, self._home.read_key()).to_bytes()
+
+
+def has_run_key(home: OperatorHome, run: str) -> bool:
+    """Return whether this operator holds a run's key."""
+    return KeyStore(home.run_keys).locate(run).exists()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...core import extensions
 from ...core.output import emit, escape, json_option, print_warning
 from ...errors import EXIT_FAILED
 from .run_format import describe_notices, format_notice
@@ -69,8 +70,6 @@ def check(
     from ...planning.check.verdict import Blocked, check_plan
     from ...planning.outline import NOMINAL_LAYOUT
     from ...planning.summary import summarise_plan
-    from ...planning.tabular.plan import TabularPlan
-    from ...planning.tabular.recipe import draft_plan
     from ...privacy.committee.network import SiteLink
 
     if math.isnan(mbit + rtt_ms):
@@ -78,9 +77,9 @@ def check(
     if model is not None and values is not None:
         raise click.UsageError("give --model or --values, not both")
     stated = read_toml(path)
-    tabular = validate(TabularPlan, stated, str(path)) if "tabular" in stated else None
+    tabular = validate(extensions.tabular.TabularPlan, stated, str(path)) if "tabular" in stated else None
     if tabular is not None:  # the statistics affect nothing that is checked
-        stated = draft_plan(tabular, sites)
+        stated = extensions.tabular.draft_plan(tabular, sites)
     parsed = validate(Plan, stated, str(path))
     layout = _find_layout(parsed, path.parent, model, values)
     result = check_plan(stated, sites, layout or NOMINAL_LAYOUT, SiteLink(mbit * 1e6 / 8, rtt_ms / 1000))

@@ -8,9 +8,9 @@ from typing import NoReturn
 from grpc.aio import AioRpcError
 
 from ...algorithms.auto_schedule import STATE_SCHEDULE
+from ...core import extensions
 from ...errors import AccessDenied, VersionMismatch
 from ...plan import Plan
-from ...privacy.analytics.query import Query
 from ...protos.levels import SERVER, Level, read_level
 from ...protos.status import from_rpc_error
 from ...protos.v1 import operations_pb2
@@ -42,7 +42,7 @@ def require_known_plan(plan: Plan, error: AioRpcError) -> None:
         _ask_to_upgrade("this server is too old to choose the rounds", Level.V0_5, ", or set rounds = 6 in the plan")
 
 
-def require_known_query(query: Query, error: AioRpcError) -> None:
+def require_known_query(query: extensions.analytics.Query, error: AioRpcError) -> None:
     """Raise VersionMismatch if a server has refused a query because it is too old for it."""
     answer = str(from_rpc_error(error))
     if query.analyses and answer.startswith("the query: questions"):

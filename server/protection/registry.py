@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache, partial
+
+from ...core import extensions
 from ...core.protections import MODES
 from ..federation import Federation
 from .committee.mode import CommitteeProtection
-from .homomorphic.mode import HomomorphicProtection
 from .interface import ServerProtection
 from .plain.mode import PlainProtection
 from .session.mode import SessionProtection
 
-IMPLEMENTATIONS: dict[str, type[ServerProtection]] = {
+IMPLEMENTATIONS: dict[str, Callable[[Federation], ServerProtection]] = {
     "none": PlainProtection,
     "committee": CommitteeProtection,
-    "homomorphic": HomomorphicProtection,
+    "homomorphic": lambda fed: extensions.homomorphic.EncryptedRounds(fed),
     **{name: SessionProtection for name, mode in MODES.items() if mode.uses_session},
 }
 
@@ -25,6 +28,6 @@ def register_server_protection(name: str, implementation: type[ServerProtection]
     IMPLEMENTATIONS[name] = implementation
 
 
-def build_protections(fed: Federation) -> dict[str, ServerProtection]:
-    """Return each mode's object for one server."""
-    return {name: implementation(fed) for name, implementation in IMPLEMENTATIONS.items()}
+def build_protections(fed: Federation) -> dict[str, Callable[[], ServerProtection]]:
+    """Return a function for each mode that builds its object for one server, when it is first needed."""
+    return {name: cache(partial(implementation, fed)) for name, implementation in IMPLEMENTATIONS.items()}

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.accounting.run_account import compose_round, read_account
-from ...privacy.analytics.query import DELTA
 from ...privacy.events import Event
+from ...privacy.guarantee import DELTA
 from ...privacy.mechanisms.gaussian import fresh_secret
 from ...privacy.secagg.client.dp_events import make_site_event
 from ...privacy.secagg.frozen.parameters.groups import derive_group_sessions

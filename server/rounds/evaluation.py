@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from ...core.counts.labels import label_averages, name_classes
+from ...core.extensions import TABULAR_TASK
 from ...errors import FoedusError
+from ...models.kinds import read_class_names
 from ...planning.notices.evaluation import check_bounds
-from ...planning.tabular import TASK_NAME as TABULAR_TASK
-from ...planning.tabular.model import read_class_names
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..collection import Collection
 from ..federation import Federation

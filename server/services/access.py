@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from ...core import extensions
 from ...errors import CertificateExpired, RateLimited, StoreError
-from ...privacy.attestation.evidence import TOKEN_KEY
+from ...privacy.attested_code import TOKEN_KEY
 from ...privacy.pki.certificates import certificate_key_sha256, expires, read_identity, verify_issued
 from ...privacy.pki.identity import Identity
-from ..attestation import AttestationGate
 from ..config import Limits
 from ..storage.registry import Registry
 from ..storage.runs import RunRecords
@@ -91,7 +91,7 @@ class AccessControl:
     authority_pem: bytes
     limits: Limits
     now: Callable[[], float] = time.time
-    attestation: AttestationGate | None = None
+    attestation: extensions.attestation.AttestationGate | None = None
     _buckets: dict[str, TokenBucket] = field(default_factory=dict)
     _open: Counter[str] = field(default_factory=Counter)
     _refusing: Counter[str] = field(default_factory=Counter)

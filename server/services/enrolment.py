@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ...core import extensions
 from ...errors import AccessDenied, EnrolmentError, PeerUntrusted, ProtocolError
-from ...privacy.attestation.evidence import CodeDigests
-from ...privacy.attestation.verifier import Evidence
+from ...privacy.attested_code import CodeDigests
 from ...privacy.pki.certificates import (
     MAX_PEM_BYTES,
     certificate_key_sha256,
@@ -17,7 +17,6 @@ from ...privacy.secrets import Secret
 from ...protos.bounds import MAX_TASKS, require_digest, require_identifier
 from ...protos.status import TLS_PROXY_HINT
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc
-from ..attestation import AttestationGate
 from ..federation import Federation
 from ..storage.members import Member, MemberState, Renewal
 from .access import Context, caller
@@ -127,12 +126,14 @@ class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
             for name, digest in request.tasks.items()
         }
         records = request.records_sha256 and require_digest(request.records_sha256, "records_sha256")
-        evidence = Evidence(request.quote, request.signature, request.pcr_values, CodeDigests(tasks, records))
+        evidence = extensions.attestation.Evidence(
+            request.quote, request.signature, request.pcr_values, CodeDigests(tasks, records)
+        )
         who = caller.get()
         token, reference = self._get_gate().finish(who.name, who.key_sha256, request.challenge, evidence)
         return enrolment_pb2.AttestationToken(token=token, reference=reference)
 
-    def _get_gate(self) -> AttestationGate:
+    def _get_gate(self) -> extensions.attestation.AttestationGate:
         gate = self._fed.attestation
         if gate is None or not gate.applies_to(caller.get().name):
             raise ProtocolError("this server does not require attestation of the site")

@@ -8,6 +8,7 @@ from contextlib import aclosing
 
 from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
+from ...core import extensions
 from ...core.class_names import format_names
 from ...errors import AccessDenied, ConfigError, Draining, NotFound, RunStateError
 from ...planning.amendment import Amendment
@@ -19,8 +20,6 @@ from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
 from ..compat.noise_seeds import require_noise_seeds
 from ..compat.whole_models import map_to_whole_digests
-from ..coordinators.analytics.analyses import describe_progress
-from ..coordinators.analytics.runner import QueryRunner
 from ..federation import Federation
 from ..hosting.backup.rollback import require_watermarks
 from ..notices import check_metric
@@ -57,11 +56,14 @@ class OperationsService(HistoryMethods):
     """gRPC service for operators. ``permissions`` lists the roles that may call each method."""
 
     def __init__(
-        self, fed: Federation, runs: RunManager, queries: QueryRunner, authority: Authority, drain: Callable[[], None]
+        self,
+        fed: Federation,
+        runs: RunManager,
+        authority: Authority,
+        drain: Callable[[], None],
     ) -> None:
         super().__init__(fed)
         self._runs = runs
-        self._queries = queries
         self._authority = authority
         self._drain = drain
         self.draining = False
@@ -262,16 +264,16 @@ class OperationsService(HistoryMethods):
             )
         signed = read_signature(self._fed, request.signature, "query")
         return views.query_summary_to_pb(
-            self._queries.submit(request.query_json, caller.get().name, signed, request.tabular_json)
+            self._fed.open_query_runner().submit(request.query_json, caller.get().name, signed, request.tabular_json)
         )
 
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
     ) -> AsyncIterator[operations_pb2.Query]:
         """Stream a query and its participants, after waiting up to ``wait_seconds`` for it to end."""
-        stored = await self._queries.wait(request.query, request.wait_seconds)
+        stored = await self._fed.open_query_runner().wait(request.query, request.wait_seconds)
         asked, results = self._fed.queries.asked(stored.id), self._fed.queries.find_results(stored.id)
-        progress = describe_progress(self._fed, stored)
+        progress = extensions.analytics.describe_progress(self._fed, stored)
         messages = [*views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched, progress=progress)]
         for signed in self._fed.signatures.chain(stored.id):
             if isinstance(signed.statement.request, QueryRequest):
@@ -292,7 +294,7 @@ class OperationsService(HistoryMethods):
                 f"query {stored.id} is not your own, so cancelling it needs the role administrator",
                 hint="ask its submitter or an administrator",
             )
-        return views.query_summary_to_pb(self._queries.cancel(stored.id, caller.get().name))
+        return views.query_summary_to_pb(self._fed.open_query_runner().cancel(stored.id, caller.get().name))
 
     def _is_owner(self, stored: StoredQuery) -> bool:
         name = caller.get().name

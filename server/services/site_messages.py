@@ -37,8 +37,6 @@ from ...protos.messages import (
     Welcome,
     Work,
 )
-from ..coordinators.analytics.assignments import list_outstanding_queries, list_query_releases
-from ..coordinators.analytics.runner import QueryRunner
 from ..coordinators.gossip.relay import Relay
 from ..federation import Federation
 from ..hosting.backup.rollback import RollbackGuard
@@ -49,6 +47,7 @@ from ..notices import record_notice
 from ..protection.committee.key_rotation import accept_new_keys, greet_candidate
 from ..protection.committee.lost_members import report_absence
 from ..protection.session.evaluation import list_open_requests
+from ..protection.session.queries import list_outstanding_queries, list_query_releases
 from ..protection.session.site_limits import is_weight_refusal_settled
 from ..rounds.assignments import list_outstanding, list_releases
 from ..rounds.metrics import limit_report
@@ -71,7 +70,6 @@ class SessionHandler:
     """Server side of the session protocol, shared by all sites."""
 
     fed: Federation
-    queries: QueryRunner
     relay: Relay
     rollbacks: RollbackGuard | None = None  # a simulated server is never restored
 
@@ -135,7 +133,8 @@ class SessionHandler:
         """Record that a site has disconnected."""
         fed = self.fed
         fed.sessions.close(session)
-        fed.split_relay.drop_unclaimed(session.site)
+        if fed.split_relay is not None:
+            fed.split_relay.drop_unclaimed(session.site)
         fed.registry.set_last_seen(session.site, fed.clock.now())
         fed.feed.publish("site_disconnected", site=session.site, detail=session.closing)
         report_absence(fed, session.site)
@@ -172,7 +171,7 @@ class SessionHandler:
                 self._leave_pooling(site, evaluation, message)
             case Refusal() if message.work.phase is Phase.QUERY:
                 self._require_asked(site, message.work)
-                self.queries.record_refusal(site, message)
+                self.fed.open_query_runner().record_refusal(site, message)
             case Refusal():
                 self._handle_refusal(site, message)
                 if self.rollbacks is not None:

@@ -95,7 +95,7 @@ class TransferService:
         header = upload_header_from_pb(first.header)
         work = Work(header.run, header.round, Phase.TRAIN)
         if first.split_link:  # the update counts for the data site
-            site = self._fed.split_relay.find_uploader(site, first.split_link, work)
+            site = self._fed.open_split_relay().find_uploader(site, first.split_link, work)
         await fetch_layout(self._fed, site, work)
         header = replace(header, model_sha256=await translate_digest(self._fed, site, work, header.model_sha256))
         upload = await self._intake.begin(site, header)
@@ -133,7 +133,7 @@ class TransferService:
             return path, self._relay.get_work(sha256)
         if work := find_work_needing(fed, site, sha256) or find_work_with_patch(fed, site, sha256):
             return fed.blobs.locate(sha256), work
-        for link in fed.split_relay.list_links(site):
+        for link in fed.split_relay.list_links(site) if fed.split_relay else ():
             if find_work_needing(fed, link.site, sha256, link.work):
                 return fed.blobs.locate(sha256), link.work
         if broadcast := find_broadcast(fed, site, sha256):

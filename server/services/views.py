@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict
 
+from ...core import extensions
 from ...core.notice import Notice
-from ...privacy.analytics.analyses.results import Result, Results
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
@@ -221,7 +221,7 @@ def query_to_pb(
         yield operations_pb2.Query(sites=map(_asked_site_to_pb, asked[start : start + MAX_SITES]))
 
 
-def results_to_pb(results: Results, *, with_models: bool) -> Iterator[operations_pb2.Query]:
+def results_to_pb(results: extensions.analytics.Results, *, with_models: bool) -> Iterator[operations_pb2.Query]:
     """Yield the results of a query's analyses in parts."""
     if not with_models:
         results = results.model_copy(update={"results": tuple(map(_withhold_model, results.results))})
@@ -230,7 +230,7 @@ def results_to_pb(results: Results, *, with_models: bool) -> Iterator[operations
         yield operations_pb2.Query(results_json=[text[start : start + MAX_RESULT_CHARACTERS]])
 
 
-def _withhold_model(result: Result) -> Result:
+def _withhold_model(result: extensions.analytics.Result) -> extensions.analytics.Result:
     if not result.model_json:
         return result
     warning = "the model is not included: only the query's submitter and administrators can fetch it"

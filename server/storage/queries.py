@@ -11,12 +11,9 @@ from enum import StrEnum
 
 import numpy as np
 
+from ...core import extensions
 from ...core.clock import Clock
 from ...errors import Objection, RunStateError
-from ...privacy.analytics.analyses.results import Results
-from ...privacy.analytics.answer import Answers
-from ...privacy.analytics.query import Query
-from ...privacy.analytics.sessions import Total
 from ...privacy.events import event_from_json, event_to_json
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
@@ -56,11 +53,11 @@ class StoredQuery:
     id: str
     state: QueryState
     reason: str
-    query: Query
+    query: extensions.analytics.Query
     created: float
     finished: float | None
     attempt: int
-    answers: Answers | None
+    answers: extensions.analytics.Answers | None
     submitter: str = ""
     number: int = 1
     step_json: str = ""
@@ -93,7 +90,7 @@ class QueryRecords:
     store: Store
     clock: Clock
 
-    def create(self, query: Query, id: str = "", *, submitter: str = "") -> StoredQuery:
+    def create(self, query: extensions.analytics.Query, id: str = "", *, submitter: str = "") -> StoredQuery:
         """Store a new query in the queued state, with a random id unless one is given."""
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a query") as db:
@@ -158,7 +155,7 @@ class QueryRecords:
         return self.find(id)
 
     def advance(
-        self, stored: StoredQuery, outcome: Total | str, step_json: str, cohort: Collection[str]
+        self, stored: StoredQuery, outcome: extensions.analytics.Total | str, step_json: str, cohort: Collection[str]
     ) -> StoredQuery:
         """Record the current sum, or why there is none, together with the next step.
 
@@ -191,12 +188,14 @@ class QueryRecords:
         with self.store.transaction(f"clearing refusals of query {id}") as db:
             self._reset(db, id, sites, Verdict.ASKED)
 
-    def find_sum(self, id: str, number: int) -> Total | str:
+    def find_sum(self, id: str, number: int) -> extensions.analytics.Total | str:
         """Return the outcome that ``advance`` has recorded for an earlier sum of an unfinished query."""
         (row,) = self.store.query("SELECT * FROM query_sums WHERE query = ? AND number = ?", id, number)
         if row["problem"]:
             return str(row["problem"])
-        return Total(np.frombuffer(row["counters"], "<i8").copy(), row["deviation"], event_from_json(row["event_json"]))
+        return extensions.analytics.Total(
+            np.frombuffer(row["counters"], "<i8").copy(), row["deviation"], event_from_json(row["event_json"])
+        )
 
     def delete_leftover_sums(self) -> None:
         """Delete the sums of the queries that were ended by restoring a backup."""
@@ -204,10 +203,10 @@ class QueryRecords:
             with self.store.transaction(f"deleting the sums of query {id}") as db:
                 self._delete_sums(db, id)
 
-    def find_results(self, id: str) -> Results | None:
+    def find_results(self, id: str) -> extensions.analytics.Results | None:
         """Return the results of a query's analyses, if there are any."""
         rows = self.store.query("SELECT results_json FROM query_results WHERE query = ?", id)
-        return Results.model_validate_json(rows[0]["results_json"]) if rows else None
+        return extensions.analytics.Results.model_validate_json(rows[0]["results_json"]) if rows else None
 
     def set_reason(self, id: str, reason: str) -> None:
         """Record for whom an unfinished query waits."""
@@ -234,7 +233,7 @@ class QueryRecords:
             if changed:
                 self._event(db, f"query_{verdict}", query=id, site=site, code=code, **name_responder(site, verdict))
 
-    def answer(self, id: str, answers: Answers, verdicts: Mapping[str, Verdict]) -> StoredQuery:
+    def answer(self, id: str, answers: extensions.analytics.Answers, verdicts: Mapping[str, Verdict]) -> StoredQuery:
         """Store the results and each participant's final status."""
         text = answers.to_json()
         with self.store.transaction(f"answering query {id}") as db:
@@ -249,7 +248,7 @@ class QueryRecords:
             self._event(db, "query_answered", query=id, **fields)
         return self.find(id)
 
-    def save_results(self, id: str, results: Results) -> StoredQuery:
+    def save_results(self, id: str, results: extensions.analytics.Results) -> StoredQuery:
         """End a query with the results of its analyses."""
         text = results.model_dump_json()
         with self.store.transaction(f"answering query {id}") as db:
@@ -292,11 +291,11 @@ def _query_from(row: Row) -> StoredQuery:
         id=row["id"],
         state=QueryState(row["state"]),
         reason=row["reason"],
-        query=Query.model_validate(json.loads(row["query_json"])),
+        query=extensions.analytics.Query.model_validate(json.loads(row["query_json"])),
         created=row["created"],
         finished=row["finished"],
         attempt=row["attempt"],
-        answers=Answers.from_json(row["answer_json"]) if row["answer_json"] else None,
+        answers=extensions.analytics.Answers.from_json(row["answer_json"]) if row["answer_json"] else None,
         submitter=row["submitter"],
         number=row["number"],
         step_json=row["step_json"],

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ...privacy.analytics.query import Query
+from ...core import extensions
 from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from ..federation import Federation
 from ..storage.queries import QueryState
@@ -29,7 +29,7 @@ class CohortChange:
     added: frozenset[str] = frozenset()
 
 
-def compare_cohorts(fed: Federation, query: Query, sites: frozenset[str]) -> CohortChange:
+def compare_cohorts(fed: Federation, query: extensions.analytics.Query, sites: frozenset[str]) -> CohortChange:
     """Compare the sites that a query will ask with those of the recent exact results."""
     if query.noise is not None:
         return CohortChange()

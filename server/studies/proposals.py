@@ -7,10 +7,10 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 
+from ...core import extensions
 from ...core.class_names import format_names
 from ...core.configuration import validate_json
 from ...errors import FoedusError
-from ...planning.tabular.plan import TabularPlan
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.features import describe_missing_features
 from ...protos.messages import STUDIES, STUDY_APPROVAL, STUDY_REVIEW, StudyDecision, StudyEnd, StudyProposal
@@ -56,7 +56,7 @@ def repeat_proposals(fed: Federation) -> None:
 def validate_tabular(tabular_json: str) -> None:
     """Check the tabular plan that accompanies a submission, if any. Raises ``ConfigError`` or ``ProtocolError``."""
     if require_size(tabular_json.encode(), MAX_QUERY_BYTES, "the tabular plan"):
-        validate_json(TabularPlan, tabular_json, "the tabular plan")
+        validate_json(extensions.tabular.TabularPlan, tabular_json, "the tabular plan")
 
 
 def propose_run(fed: Federation, id: str) -> None:

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed
+from ...client_sdk.training.algorithm.runner import train_model
 from ...models.modelfile import Model
 from ..task_wrapper import TaskWrapper
 

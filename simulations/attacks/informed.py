@@ -15,8 +15,8 @@ import numpy as np
 from ...aggregators.rules.agreement import LATEST_VERSION
 from ...algorithms.tuning.algorithm import NOISE, SETTINGS, read_tuning
 from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
-from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.task import LocalResult, Task, TrainingJob, as_private
+from ...client_sdk.training.algorithm.runner import train_model
 from ...core.name_lookup import nearest
 from ...errors import ConfigError
 from ...models.layout import Layout, Role

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor, nn
 
 from ...algorithms.private_training.selection import select_private_training
-from ...client_sdk.dpsgd.clipper import GhostClipper
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
+from ...client_sdk.dpsgd.paths.clipper import GhostClipper
 from ...client_sdk.dpsgd.step import DpSgd
 from ...client_sdk.dpsgd.tuning.step import RoundTuning
 from ...client_sdk.task import DpSgdParameters

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from ...client_sdk.dpsgd.clipper import GhostClipper
-from ...client_sdk.dpsgd.clipping import ClipBound
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
+from ...client_sdk.dpsgd.paths.clipper import GhostClipper
+from ...client_sdk.dpsgd.paths.clipping import ClipBound
 from ...privacy.mechanisms.gaussian import deviation
 from ...privacy.secagg.crypto.prg import SEED_BYTES, Ring, apply_masks
 from ...privacy.secagg.crypto.quantise import choose_scale, quantise

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.func import functional_call, stack_module_state, vmap
 from torch.nn.functional import cross_entropy
 
-from ...client_sdk.dpsgd.clipper import GhostClipper
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
+from ...client_sdk.dpsgd.paths.clipper import GhostClipper
 from ...client_sdk.dpsgd.step import DpSgd
 from ...client_sdk.task import DpSgdParameters
 from ...client_sdk.training.checkpoint import Progress

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from ...algorithms.scaling.measuring_round import HISTOGRAMS
 from ...algorithms.tuning.run_structure import require_right_guess, set_structure
-from ...client_sdk.algorithm.structure import read_structure
+from ...client_sdk.training.algorithm.structure import read_structure
 from ...core.extras import explain_imports
 
 with explain_imports():
@@ -18,10 +18,10 @@ from ...algorithms.extras import list_downloads
 from ...algorithms.interface import Tensors
 from ...algorithms.registry import algorithm_for
 from ...algorithms.tuning.algorithm import AutoTune
-from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.policy.algorithms import find_dp_sgd_conflict
 from ...client_sdk.rounds.validation import validate_measurement, validate_result
 from ...client_sdk.task import Task, TrainingJob, job_seed
+from ...client_sdk.training.algorithm.runner import train_model
 from ...core import configuration
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
@@ -55,8 +55,8 @@ def client_app(
     The app uses the message format of Flower's built-in strategies: it receives ``arrays`` and ``config`` (including
     FedProx's ``proximal-mu``) and replies with ``arrays`` and ``metrics`` (including ``num-examples``).
 
-    For cluster training, give a ``TaskEntry`` a ``layout``, load it with ``foedus.client_sdk.loading.load_tasks``, and
-    pass the ``task`` of the result.
+    For cluster training, give a ``TaskEntry`` a ``layout``, load it with
+    ``foedus.client_sdk.rounds.loading.load_tasks``, and pass the ``task`` of the result.
 
     Args:
         task: The task, or a function that builds it from the node's context, e.g. from ``node_config["partition-id"]``.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from ...algorithms.tuning.run_structure import with_structure
-from ...client_sdk.algorithm.structure import poll_structure
+from ...client_sdk.training.algorithm.structure import poll_structure
 from ...core.extras import explain_imports
 
 with explain_imports():

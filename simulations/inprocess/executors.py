@@ -11,11 +11,11 @@ import numpy as np
 
 from ...aggregators.registry import aggregator_for
 from ...algorithms.interface import Tensors
-from ...client_sdk.algorithm.runner import train_model
-from ...client_sdk.held_out.overlap import SplitHistory
+from ...client_sdk.data.held_out.overlap import SplitHistory
 from ...client_sdk.rounds.evaluation import evaluate_task
 from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import JobOrigin, LocalResult, Measurement, Task, TrainingJob
+from ...client_sdk.training.algorithm.runner import train_model
 from ...core.counts.layout import Counts
 from ...core.parameters import use_parameters
 from ...models.modelfile import Model

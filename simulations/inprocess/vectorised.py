@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
 from ...algorithms.interface.correction import Term
-from ...client_sdk.devices.choice import resolve_auto
+from ...client_sdk.config.devices.choice import resolve_auto
 from ...client_sdk.task import LocalResult, Task, TrainingJob
 from ...client_sdk.tasks.torch_task import TorchTask
 from ...client_sdk.training.batch_types import batch_leaves, map_batch

@@ -14,7 +14,8 @@ from typing import TypeVar, get_args
 import click
 
 from ...client_sdk.commands.data_options import read_options
-from ...client_sdk.tables.options import ReadOptions
+from ...client_sdk.policy.tables.options import ReadOptions
+from ...core import extensions
 from ...core.configuration import read_toml
 from ...core.files import write
 from ...core.notice import Notice
@@ -177,14 +178,15 @@ def _print_notes(notices: Iterable[Notice]) -> None:
 def _simulate_analyses(
     query: Path, files: SiteFiles, person: str | None, report: Path | None, options: ReadOptions, *, as_json: bool
 ) -> None:
-    from ...server.api.reports import check_report_folder, format_results, write_report
-    from ..analytics import simulate_analysis
-
     if report:
-        check_report_folder(report)
-    results = simulate_analysis(query, files, person=person, options=options)
-    written = f"\nwrote {escape(str(write_report(results, report)))}" if report else ""
-    emit({"results": results.model_dump(mode="json")}, format_results(results) + written, as_json=as_json)
+        extensions.analytics.check_report_folder(report)
+    results = extensions.analytics.simulate_analysis(query, files, person=person, options=options)
+    written = f"\nwrote {escape(str(extensions.analytics.write_report(results, report)))}" if report else ""
+    emit(
+        {"results": results.model_dump(mode="json")},
+        extensions.analytics.format_results(results) + written,
+        as_json=as_json,
+    )
     if any(result.problem for result in results.results):
         raise SystemExit(EXIT_FAILED)
 
@@ -193,9 +195,8 @@ def _simulate_tables(
     plan: Path, files: SiteFiles, person: str | None, out: Path | None, options: ReadOptions, *, as_json: bool
 ) -> History:
     from ...models.modelfile import write_model
-    from ..tabular import simulate_tabular
 
-    history = simulate_tabular(plan, files, person=person, options=options)
+    history = extensions.tabular.simulate_tabular(plan, files, person=person, options=options)
     if out:
         write_model(out, history.model)
     metrics, notices = history.rounds[-1].metrics, [asdict(notice) for notice in history.notices]

@@ -16,10 +16,10 @@ from flwr.serverapp.strategy.strategy_utils import sample_nodes
 from flwr.simulation import run_simulation
 
 from ...algorithms.tuning.run_structure import with_structure
-from ...client_sdk.algorithm.structure import poll_structure
-from ...client_sdk.held_out.overlap import SplitHistory
+from ...client_sdk.data.held_out.overlap import SplitHistory
 from ...client_sdk.task import LocalResult, Measurement, Task, TrainingJob
 from ...client_sdk.tasks.adapters.flower.telemetry import disable_telemetry
+from ...client_sdk.training.algorithm.structure import poll_structure
 from ...core.conflict import raise_conflicts
 from ...core.ray_start import quiet_ray_start
 from ...errors import RoundFailed

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...client_sdk.task import Task
-from ...client_sdk.task_source import load_attribute
+from ...client_sdk.tasks.entry import load_attribute
 from ...core.name_lookup import require_parameters
 from ...errors import ConfigError
 from ..attacks import Malicious, attack

@@ -7,9 +7,9 @@ from dataclasses import replace
 from functools import cache
 from random import Random
 
-from ...client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from ...client_sdk.dpsgd.calibration import resolve_privacy
 from ...client_sdk.task import LocalResult, Task, TrainingJob
+from ...client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import Plan

@@ -22,9 +22,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from ...algorithms.personalised import personalise_all
-from ...client_sdk.algorithm.structure import poll_structure
-from ...client_sdk.frozen import with_own_base
 from ...client_sdk.task import Task
+from ...client_sdk.training.algorithm.structure import poll_structure
+from ...client_sdk.training.frozen_source import with_own_base
 from ...core.files import disable_fsync, private_folder
 from ...errors import ConfigError, Deadlock, NotFound, ServerUnreachable, TaskFailed
 from ...models.modelfile import Model, ModelFile, round_sha256, write_model

@@ -14,7 +14,6 @@ from ...privacy.pki.identity import Identity
 from ...protos.messages import Hello, Receipt, UploadHeader
 from ...server.assembly import build_federation
 from ...server.config import ServerConfig, ServerHome
-from ...server.coordinators.analytics.runner import QueryRunner
 from ...server.coordinators.gossip.relay import Relay
 from ...server.federation import Federation
 from ...server.rounds.assignments import find_broadcast, may_fetch
@@ -51,7 +50,7 @@ class VirtualServer:
         self.store = open_store(self.home, self.config)
         self.fed = build_federation(self.home, self.config, self.clock, self.store)
         self.runs, self.intake = RunManager(self.fed), UploadReceiver(self.fed)
-        self.conversation = SessionHandler(self.fed, QueryRunner(self.fed), Relay(self.fed))
+        self.conversation = SessionHandler(self.fed, Relay(self.fed))
 
     def enrol(self, site: str, signing_key: bytes) -> None:
         """Enrol a site, using its name in place of a certificate key digest."""

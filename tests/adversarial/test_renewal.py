@@ -4,7 +4,7 @@ import time
 
 import pytest
 from expiry import WEEK, expire
-from foedus.client_sdk.enrolment import recover
+from foedus.client_sdk.connection.enrolment import recover
 from foedus.core.clock import ManualClock
 from foedus.errors import CertificateExpired, EnrolmentError, NotApproved, PeerUntrusted
 from foedus.privacy.pki import anonymous

@@ -9,11 +9,11 @@ import pytest
 import torch
 from foedus.algorithms.auto_schedule import AutoSchedule
 from foedus.algorithms.interface import ServerRound
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.client_sdk.training.damped_adam import DampedAdam
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.plan import LocalTraining, Plan

@@ -7,15 +7,15 @@ import torch
 from foedus import ArrayTask, TorchTask, TrainingJob, sklearn_task
 from foedus.algorithms.interface import Correction
 from foedus.algorithms.interface.correction import GradientCorrector
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.tables.options import ReadOptions
-from foedus.client_sdk.tabular.rows import read_file
-from foedus.client_sdk.tabular.task import TabularTask
+from foedus.client_sdk.policy.tables.options import ReadOptions
+from foedus.client_sdk.training.algorithm.runner import train_model
+from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
+from foedus.extensions.tabular.recipe import build_run
+from foedus.extensions.tabular.site.rows import read_file
+from foedus.extensions.tabular.site.task import TabularTask
+from foedus.extensions.tabular.statistics import Statistics
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
-from foedus.planning.tabular.plan import TabularPlan
-from foedus.planning.tabular.preprocessing import Numeric, Preprocessing
-from foedus.planning.tabular.recipe import build_run
-from foedus.planning.tabular.statistics import Statistics
 from sklearn.linear_model import SGDRegressor
 
 RNG = np.random.default_rng(0)

@@ -6,9 +6,9 @@ import foedus
 import pytest
 from click.testing import CliRunner
 from foedus.errors import ConfigError
+from foedus.extensions.tabular.simulation import simulate_tabular
 from foedus.planning.check.verdict import check_plan
 from foedus.server.commands.plan import plan as plan_command
-from foedus.simulations.tabular import simulate_tabular
 from personal_task import make
 from tabular_data import make_patients, make_plan, write_sites
 

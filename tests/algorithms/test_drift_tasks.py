@@ -8,11 +8,11 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError
 from foedus.plan import AlgorithmPlan, LocalTraining
 from sklearn.linear_model import SGDRegressor

@@ -10,9 +10,9 @@ import pytest
 import slope_task
 from foedus.algorithms.interface import Algorithm, Contribution, Correction, Extra, Feature
 from foedus.algorithms.registry import BUILT_IN
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.policy import Policy, WorkRequest, check
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError, InvalidUpdate, ProtocolError
 from foedus.plan import AlgorithmPlan, LocalTraining, Plan
 from foedus.planning.check.verdict import Blocked, check_plan

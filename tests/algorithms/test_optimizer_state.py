@@ -9,11 +9,11 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.algorithm.features import list_features
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.cluster.task import ClusterTask
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.policy import Policy, WorkRequest, check
+from foedus.client_sdk.training.algorithm.features import list_features
+from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.errors import ConfigError
 from foedus.models.site_state import SiteState
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan

@@ -6,10 +6,11 @@ import foedus
 import numpy as np
 import pytest
 from foedus.algorithms.personalised import add_global_metrics
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.errors import ConfigError
+from foedus.extensions.tabular.simulation import simulate_tabular
 from foedus.models.site_state import SiteState
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining, Plan
 from foedus.privacy import epsilon
@@ -17,7 +18,6 @@ from foedus.privacy.evaluation import sensitivity
 from foedus.simulations.scenarios.figures import compute_site_figures
 from foedus.simulations.scenarios.outcome import run_case
 from foedus.simulations.scenarios.settings import read_scenario
-from foedus.simulations.tabular import simulate_tabular
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
 from personal_task import TRAINING, assert_matches, compute_loss, make, run_reference
 from tabular_data import make_patients, make_plan, write_sites

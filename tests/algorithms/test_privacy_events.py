@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
 from foedus.client_sdk.losses import ClassificationLoss
-from foedus.client_sdk.tables.options import ReadOptions
-from foedus.client_sdk.tabular.rows import read_file
-from foedus.client_sdk.tabular.task import TabularTask
+from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters
+from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
+from foedus.extensions.tabular.recipe import build_run
+from foedus.extensions.tabular.site.rows import read_file
+from foedus.extensions.tabular.site.task import TabularTask
+from foedus.extensions.tabular.statistics import Statistics
 from foedus.plan import Plan
-from foedus.planning.tabular.plan import TabularPlan
-from foedus.planning.tabular.preprocessing import Numeric, Preprocessing
-from foedus.planning.tabular.recipe import build_run
-from foedus.planning.tabular.statistics import Statistics
 from torch.utils.data import TensorDataset
 
 # For each run: the round, noise multiplier, sampling rate and steps of every event.

@@ -8,7 +8,7 @@ import pytest
 import safetensors.numpy
 from foedus.algorithms import registry
 from foedus.algorithms.interface import Algorithm
-from foedus.client_sdk.algorithm.broadcast import read_broadcast, require_broadcast_size
+from foedus.client_sdk.training.algorithm.broadcast import read_broadcast, require_broadcast_size
 from foedus.errors import Corrupt, ProtocolError, RoundFailed
 from foedus.models.site_state import SiteState
 from foedus.plan import AlgorithmPlan, Plan

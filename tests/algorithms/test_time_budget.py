@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 from foedus import ArrayTask, TorchTask
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.plan import AlgorithmPlan, LocalTraining, Plan

@@ -19,4 +19,4 @@ def test_client_sdk_has_no_import_cycle():
         for imported in graph.find_modules_directly_imported_by(importer) & modules:
             sorter.add(*to_siblings(importer, imported))
     order = list(sorter.static_order())  # raises CycleError with the cycle
-    assert order.index("foedus.client_sdk.task") < order.index("foedus.client_sdk.algorithm")
+    assert order.index("foedus.client_sdk.task") < order.index("foedus.client_sdk.training.algorithm")

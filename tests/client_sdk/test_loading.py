@@ -4,8 +4,8 @@ import sys
 
 import pytest
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
-from foedus.client_sdk.task_source import code_sha256, load_task
+from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.tasks.entry import code_sha256, load_task
 from foedus.errors import ConfigError
 
 TASK = """

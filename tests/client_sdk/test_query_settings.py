@@ -6,12 +6,12 @@ from datetime import time
 from typing import Any
 
 import pytest
-from foedus.client_sdk.analytics.responder import require_allowed
 from foedus.client_sdk.policy import Policy, QuerySettings
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.core.configuration import load
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
-from foedus.privacy.analytics.query import Query
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.analytics.site.responder import require_allowed
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum
 
 NOON = time(12)

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from foedus.core.clock import SystemClock
 from foedus.errors import RoundFailed, VersionMismatch
-from foedus.privacy.analytics.analyses.results import Results
-from foedus.privacy.analytics.query import Query
+from foedus.extensions.analytics.analyses.results import Results
+from foedus.extensions.analytics.query import Query
 from foedus.protos.v1.common_pb2 import PHASE_TRAIN
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import Store

@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.ledger import open_ledger
-from foedus.client_sdk.ledger_keeper import open_recovery
+from foedus.client_sdk.connection.ledger_keeper import open_recovery
+from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.storage.home import SiteHome
 from release import V0_1, each_release
 from release_federation import invoke
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 import torch
-from foedus.client_sdk.ledger.entries import Charge, parse_entry
+from foedus.client_sdk.policy.ledger.entries import Charge, parse_entry
 from release import CURRENT, V0_3, V0_4, V0_5, V0_6
 from release_federation import Federation
 from safetensors.torch import load_file

@@ -7,7 +7,7 @@ import sys
 import pytest
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.diagnostics.doctor import check_ledger
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
 from release import CURRENT, V0_4
 from release_federation import invoke

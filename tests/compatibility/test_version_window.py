@@ -1,7 +1,7 @@
 """A server refuses a site that is two minor versions newer, so the site must know which version to announce."""
 
 from foedus import __version__
-from foedus.client_sdk.compat.session import find_accepted_version
+from foedus.client_sdk.connection.compat import find_accepted_version
 from foedus.errors import VersionMismatch
 from foedus.server.services.session import is_compatible
 from release import V0_1, V0_2, each_release

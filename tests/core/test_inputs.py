@@ -8,18 +8,18 @@ from functools import partial
 
 import pytest
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.gossip.merge_ledger import read_ledger
 from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.rounds.gossip.merge_ledger import read_ledger
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.core.configuration import load
 from foedus.core.inputs import read_json, read_pem
 from foedus.core.output import echo, table
 from foedus.core.toml_parser import MAX_DEPTH, parse_toml
 from foedus.errors import ConfigError
+from foedus.extensions.analytics.query import Query
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.planning.resolver import prepare_plan
-from foedus.privacy.analytics.query import Query
 from foedus.protos.invitation import Invitation, read_invitation
 from foedus.server.commands.roster_signing import read_roster_key
 from foedus.server.config import ServerConfig

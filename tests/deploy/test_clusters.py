@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 from foedus.client_sdk.cluster.elastic.scheduler import PORT, detect_allocation
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.diagnostics.doctor import check_key
 from loopback import loopback
 from real_sites import enrolled

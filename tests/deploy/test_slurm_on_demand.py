@@ -14,9 +14,9 @@ from pathlib import Path
 import psutil
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.entries import Charge
-from foedus.client_sdk.ledger.ledger import open_ledger
+from foedus.client_sdk.policy.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.storage.home import SiteHome
 from slurm_cluster import explain_unavailable, slurm_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]

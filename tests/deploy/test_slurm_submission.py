@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 import pytest
-from foedus.client_sdk.cluster.elastic.slurm_records import scan_records
+from foedus.extensions.slurm.records import scan_records
 from slurm_cluster import explain_unavailable, slurm_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

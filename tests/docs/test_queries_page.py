@@ -8,7 +8,7 @@ from pathlib import Path
 
 from foedus.client_sdk.policy import Policy
 from foedus.core.configuration import validate
-from foedus.privacy.analytics.query import Query
+from foedus.extensions.analytics.query import Query
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "extensions" / "analytics.md").read_text()
 QUERIES = PAGE.split("## Statistical analyses")[0]

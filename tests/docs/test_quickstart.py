@@ -14,8 +14,8 @@ from pathlib import Path
 
 import foedus
 import pytest
-from foedus.client_sdk.analytics.findings import review_studies
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.studies.overview import review_studies
 from foedus.examples.templates.cli import create_project
 from safetensors.torch import load_file
 from services import reserve_port

@@ -11,7 +11,7 @@ import safetensors.numpy
 from foedus.algorithms import registry
 from foedus.algorithms import validation as algorithm_validation
 from foedus.algorithms.interface import Algorithm, Contribution, Extra
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from loopback import plan
 from real_sites import serving
 from secure_trial import SecureTrial

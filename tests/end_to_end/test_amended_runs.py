@@ -10,11 +10,11 @@ import quadratic_task
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError, RunStateError, VersionMismatch
+from foedus.extensions.tabular.submission import find_unfinished
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import amend
-from foedus.server.api.tabular import find_unfinished
 from foedus.server.services.permissions import ALLOWED
 from foedus.server.storage.audit_log import verify_audit_log
 from gossip_sites import gossip, gossiping

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.frozen import list_seed_independent, with_own_base
 from foedus.client_sdk.rounds import download
+from foedus.client_sdk.training.frozen_source import list_seed_independent, with_own_base
 from foedus.errors import AccessDenied, BaseUnavailable, CorruptTransfer, MessageTooLarge, ServerUnreachable
 from foedus.models.modelfile import ModelFile, model_sha256, round_bytes, write_model
 from foedus.server.api.operator import delete, extend, fetch, submit

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import release_frozen_task
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.plan import Cohort, LocalTraining, Plan
 from foedus.simulations.local import LocalFederation
 from stream_server import stream_server

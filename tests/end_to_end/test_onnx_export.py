@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 import safetensors.numpy
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
 
 onnxruntime = pytest.importorskip("onnxruntime")

@@ -8,7 +8,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.analytics.consent import select_profile
+from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.storage.columns import ColumnStore
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.models.modelfile import ModelFile

@@ -400,7 +400,7 @@ toy = TorchTask(
 
 
 async def test_evaluation_may_take_longer_than_the_deadline(tmp_path):
-    from foedus.client_sdk.task_source import load_task
+    from foedus.client_sdk.tasks.entry import load_task
 
     async with federation(tmp_path, [0], task=SLOW_EVALUATION, heartbeat_seconds=0.5) as trial:
         model = (await asyncio.to_thread(load_task, "toy.py:toy", {}, trial.homes[0].path)).initial(0)

@@ -9,7 +9,7 @@ import tuning_site
 from agreement_reference import VERSION_2, agree
 from committee_federation import Consortium, make_plan
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol import descriptor

@@ -6,7 +6,7 @@ import asyncio
 import json
 
 import pytest
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.privacy.secagg.crypto.roster import Roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.invitation import Invitation

@@ -10,16 +10,16 @@ import tomlkit
 import torch
 from foedus.algorithms.extras import build_update_layout
 from foedus.client_sdk.adaptation.engine import adapt
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.diagnostics.task_check import check_task
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.tasks.torch_columns import fit_own_scale
 from foedus.errors import ConfigError
+from foedus.extensions.homomorphic.encoding import count_ciphertexts
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
-from foedus.privacy.homomorphic.encoding import count_ciphertexts
 from foedus.simulations.task_wrapper import TaskWrapper
 from raw_columns import QUICKSTART, check_model, check_scale, draw, make_task, make_tasks
 from torch import nn

@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 from dashboards import open_dashboard
 from expiry import expire
+from foedus.client_sdk.connection.enrolment import join, recover
 from foedus.client_sdk.diagnostics.doctor import examine
-from foedus.client_sdk.enrolment import join, recover
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.clock import SystemClock
 from foedus.errors import ConfigError, ServerUnreachable
 from foedus.protos import locator

@@ -14,17 +14,17 @@ import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.pages.snapshot import read_snapshot
+from foedus.client_sdk.diagnostics.pages.snapshot import read_snapshot
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.policy.submitters import check_submitter, identify_submitter
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ProtocolError, RunStateError, SiteVeto
+from foedus.extensions.analytics.query import Query
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
-from foedus.privacy.analytics.query import Query
 from foedus.privacy.pki.certificates import key_sha256, new_key_pem
 from foedus.privacy.submitters.attribution import UNSIGNED
 from foedus.privacy.submitters.members import Role, RosterMember, create_member_roster

@@ -10,8 +10,8 @@ import grpc
 import pytest
 import tuning_site
 from committee_federation import Consortium
-from foedus.client_sdk.gossip.model_store import GossipStore
-from foedus.client_sdk.ledger.balance import list_events
+from foedus.client_sdk.policy.ledger.balance import list_events
+from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import compute_privacy_loss
 from foedus.protos.levels import Level

@@ -7,7 +7,7 @@ import safetensors.numpy
 import tuning_site
 from committee_federation import Consortium
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.core.configuration import validate
 from foedus.plan import Plan

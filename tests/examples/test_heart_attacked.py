@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner
 from foedus.aggregators.registry import aggregator_for
 from foedus.cli import root
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import Task, TrainingJob, job_seed
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError
 from foedus.examples.heart import logistic
 from foedus.examples.heart.attacker import ATTACKS, flipping

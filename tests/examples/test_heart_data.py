@@ -23,10 +23,10 @@ from foedus.examples.heart.records import records_for
 from foedus.examples.heart.scaling import fit_scaling, parse_scaling, scaling_query
 from foedus.examples.heart.scores import accuracy, auc
 from foedus.examples.heart.task import heart_task, initial_model, task_for
+from foedus.extensions.analytics.answer import Answers
+from foedus.extensions.analytics.counters import decode, encode
 from foedus.models.layout import Role, names
 from foedus.plan import LocalTraining
-from foedus.privacy.analytics.answer import Answers
-from foedus.privacy.analytics.counters import decode, encode
 from hypothesis import given
 from hypothesis import strategies as st
 from sklearn.metrics import roc_auc_score

@@ -17,15 +17,15 @@ from foedus.examples.heart.scaling import expected_scaling
 from foedus.examples.hundred import demo as hundred
 from foedus.examples.notes import demo as notes
 from foedus.examples.templates.cli import TEMPLATES, create_project
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.analytics.server.descriptor import count_required_sites
+from foedus.extensions.analytics.steps import fit_to_sites
+from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.tabular.recipe import draft_plan
 from foedus.plan import Plan, drop_derived_limits
 from foedus.planning.effects import list_stated_keys
 from foedus.planning.resolver import resolve
-from foedus.planning.tabular.plan import TabularPlan
-from foedus.planning.tabular.recipe import draft_plan
-from foedus.privacy.analytics.query import Query
-from foedus.privacy.analytics.steps import fit_to_sites
 from foedus.privacy.committee import limits
-from foedus.server.coordinators.analytics.descriptor import count_required_sites
 
 pytestmark = pytest.mark.middle  # the text demos import peft
 

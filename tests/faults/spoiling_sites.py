@@ -6,7 +6,7 @@ from pathlib import Path
 
 import eager_sites
 import pytest
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.core import logs
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "support" / "secagg"))

@@ -7,8 +7,8 @@ from pathlib import Path
 import cluster_faulty
 import psutil
 import pytest
-from foedus.client_sdk.cluster_settings import ParallelLayout
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.plan import Cohort, Evaluation, LocalTraining, Plan
 from foedus.simulations.local import LocalFederation
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from foedus.client_sdk.diagnostics.doctor import examine
 from foedus.client_sdk.diagnostics.doctor_peers import probe_peer
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.core.clock import SystemClock
 from foedus.protos.address import split_address
 from loopback import Loopback, loopback, plan

@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-from foedus.client_sdk.cluster_settings import ParallelLayout
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.errors import FoedusError
+from foedus.extensions.analytics.query import Query
 from foedus.plan import Cohort, Evaluation, LocalTraining, Plan
-from foedus.privacy.analytics.query import Query
 from troubled_sites import SITES, TROUBLED, add, mean_update, submit, told, troubled_pids
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]

@@ -19,7 +19,7 @@ from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.state.shards import to_shard
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from foedus.client_sdk.dpsgd.noise import buckets, keystream
 from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.adaptation.engine import adapt
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.diagnostics.doctor import check_tasks
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import CannotLearn, ConfigError
 from foedus.examples.heart.task import task_for
 from foedus.plan import ExamplePrivacy, LocalTraining

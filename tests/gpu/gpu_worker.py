@@ -25,13 +25,13 @@ import psutil
 import pytest
 import torch
 from cluster_launching import launch, start_keeper
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.probe import Runner
-from foedus.client_sdk.loading import load_tasks
-from foedus.client_sdk.supervision import process_tree
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
+from foedus.core.supervision import process_tree
 from foedus.plan import ExamplePrivacy, LocalTraining
 from gpu_tasks import NUM_EXAMPLES, make_task
 from torch.nn import functional

@@ -5,7 +5,7 @@ import pytest
 from cluster_launching import launch
 from cluster_method_cases import compare_lightning, generated_tokens, measure_all
 from cluster_pipeline_cases import Case, assert_close, compare_cases
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 
 pytestmark = pytest.mark.slow
 DP, SHARD, TP, PP = ParallelLayout(dp=2), ParallelLayout(dp=2, shard=True), ParallelLayout(tp=2), ParallelLayout(pp=2)

@@ -12,7 +12,7 @@ import transformers
 from cluster_huggingface_dpsgd import AT_ONCE, COUNT, NEGLIGIBLE, compare_all, private_task, reference, relative_error
 from cluster_launching import launch
 from foedus import TrainingJob
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.plan import ExamplePrivacy, LocalTraining
 
 pytestmark = pytest.mark.slow

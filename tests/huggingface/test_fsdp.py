@@ -4,7 +4,7 @@ import huggingface as hf
 import pytest
 from cluster_launching import launch
 from cluster_tensor_cases import compare
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from cluster_cases import Case as TrainingCase
 from cluster_launching import launch
 from cluster_method_cases import first_hidden_state, generated_tokens, measure_all
 from cluster_pipeline_cases import OTHERS, Case, assert_close, compare_cases, train_with_dropout
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 
 pytestmark = pytest.mark.slow
 L, PP = ParallelLayout, ParallelLayout(pp=2)

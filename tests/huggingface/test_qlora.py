@@ -10,10 +10,10 @@ import pytest
 import qlora_task
 import torch
 import transformers
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.frozen import list_seed_independent
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.training.frozen_source import list_seed_independent
 from foedus.errors import BaseUnavailable
 from foedus.models import frozen_base
 from foedus.models.modelfile import write_model

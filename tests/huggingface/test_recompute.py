@@ -4,7 +4,7 @@ import huggingface as hf
 import pytest
 from cluster_launching import launch
 from cluster_pipeline_cases import Case, assert_close, compare_cases
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 
 pytestmark = pytest.mark.slow
 MORE = ("opt", "gemma2", "llama+prefix")  # prefix tuning trains the initial contents of the cache

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from cluster_launching import launch
 from cluster_tensor_cases import OTHERS, compare, train_with_dropout
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ import runpy
 import grpc
 import pytest
 from foedus.client_sdk.diagnostics.preview import preview
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.tasks.entry import code_sha256
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan

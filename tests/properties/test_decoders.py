@@ -11,7 +11,7 @@ from contextlib import suppress
 import grpc
 import pytest
 from foedus.errors import ConfigError, FoedusError, ProtocolError
-from foedus.privacy.analytics.shape import MAX_COUNTERS
+from foedus.extensions.analytics.shape import MAX_COUNTERS
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.protos import bounds, wire
 from foedus.protos.invitation import PREFIX, Invitation

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from foedus.errors import PolicyRefused
-from foedus.privacy.analytics.query import Query
+from foedus.extensions.analytics.query import Query
 from foedus.simulations.local import LocalFederation
 
 TASK = """

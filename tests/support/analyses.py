@@ -1,9 +1,9 @@
 """Run a statistical method on sites' columns in memory, through the real encoding."""
 
 import numpy as np
-from foedus.privacy.analytics.analyses.encoding import count_counters, decode_sums, encode_sums
-from foedus.privacy.analytics.analyses.method import Context, Records, Request
-from foedus.privacy.analytics.dictionary import Variable
+from foedus.core.columns.dictionary import Variable
+from foedus.extensions.analytics.analyses.encoding import count_counters, decode_sums, encode_sums
+from foedus.extensions.analytics.analyses.method import Context, Records, Request
 
 
 def make_context(method, dictionary=None, **settings):

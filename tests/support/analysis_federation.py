@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pandas as pd
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.privacy.analytics.query import Query
+from foedus.extensions.analytics.query import Query
 from loopback import loopback
 from query_federation import QueryTrial
 from real_sites import enrolled, make_adder, sign_roster

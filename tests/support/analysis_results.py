@@ -1,6 +1,6 @@
 """Results of analyses with every kind of figure, for tests of their rendering."""
 
-from foedus.privacy.analytics.analyses.results import Figure, Heading, Result, Results, Table
+from foedus.extensions.analytics.analyses.results import Figure, Heading, Result, Results, Table
 
 TERMS = [("age", 1.0312345678901234, 1.01, 1.05), ("sex: female", 1.0, None, None), ("sex: male", 0.5, 0.25, 1.0)]
 CURVES = [

@@ -12,18 +12,18 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
-from foedus.client_sdk.analytics.responder import QueryResponder
 from foedus.client_sdk.config import LedgerSettings, format_site_toml
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.connection.responder import QueryResponder
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.client_sdk.studies.exit import disclose_message
 from foedus.core.configuration import load
-from foedus.privacy.analytics.analyses.method import Request
-from foedus.privacy.analytics.query import Query, Step
-from foedus.privacy.analytics.sessions import session_fields
-from foedus.privacy.analytics.steps import decode_step, run_analyses
+from foedus.extensions.analytics.analyses.method import Request
+from foedus.extensions.analytics.query import Query, Step
+from foedus.extensions.analytics.sessions import session_fields
+from foedus.extensions.analytics.steps import decode_step, run_analyses
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
 from foedus.privacy.secagg.crypto.prg import Suite

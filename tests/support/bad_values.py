@@ -7,8 +7,8 @@ import numpy as np
 import torch
 from foedus import Standardize, TorchTask, TrainingJob
 from foedus.algorithms.scaling.measuring_round import HISTOGRAMS
-from foedus.client_sdk.algorithm.shared_noise import compute_clipped_sum
-from foedus.client_sdk.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.nn.functional import binary_cross_entropy, cross_entropy

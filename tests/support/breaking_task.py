@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.dpsgd import physical_batch
+from foedus.client_sdk.dpsgd.batching import physical_batch
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.nn.functional import cross_entropy

@@ -1,9 +1,9 @@
 """A synthetic study for the descriptive methods, with categories as indices."""
 
 import numpy as np
-from foedus.privacy.analytics.analyses.methods.crosstab import Crosstab
-from foedus.privacy.analytics.analyses.methods.kaplan_meier import KaplanMeier
-from foedus.privacy.analytics.analyses.methods.summary import Summary
+from foedus.extensions.analytics.analyses.methods.crosstab import Crosstab
+from foedus.extensions.analytics.analyses.methods.kaplan_meier import KaplanMeier
+from foedus.extensions.analytics.analyses.methods.summary import Summary
 
 ARMS = ["placebo", "low", "high"]
 STAGES = ["I", "II", "III", "IV"]

@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).parents[1] / "faults"))
 from eager_sites import hurry
 from faulty_study_task import hold, limit_disk
 from foedus.cli import main
-from foedus.client_sdk.review import reviewer
+from foedus.client_sdk.connection.reviewer import reviewer
 from foedus.client_sdk.rounds.budget import PrivacyBudgets
 from foedus.client_sdk.rounds.executor import JobExecutor
 from foedus.core.clock import SystemClock

@@ -32,7 +32,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
 SCRIPTS = (TESTS, TESTS.parent / "benchmarks")
-KEEPER = "client_sdk/supervision/keeper.py"
+KEEPER = "core/supervision/keeper.py"
 # Prefixes of the environment variables that take effect when the interpreter starts or a library is imported.
 READ_AT_START = (
     *("PYTHON", "LD_", "MALLOC_", "LC_", "LANG", "TZ"),
@@ -51,7 +51,7 @@ PRELOADED = {
     "foedus": (
         "foedus.cli",
         "foedus.client_sdk.commands.site",
-        "foedus.client_sdk.isolation.host",
+        "foedus.client_sdk.rounds.isolation.host",
         "foedus.client_sdk.site",
         "foedus.client_sdk.tasks.array_task",
         "foedus.server.app",

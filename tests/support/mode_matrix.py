@@ -12,9 +12,9 @@ import torch
 from click.testing import CliRunner
 from committee_federation import Consortium
 from foedus.cli import root
-from foedus.client_sdk.analytics.consent import select_profile
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.results import fetch_site_model
+from foedus.client_sdk.connection.results import fetch_site_model
+from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import list_budgets, list_studies

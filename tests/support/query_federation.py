@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.config import RecordsEntry, format_records_toml
-from foedus.client_sdk.home import SiteHome
-from foedus.privacy.analytics.query import Query
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.extensions.analytics.query import Query
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import show_query
 from loopback import Loopback, loopback

@@ -9,11 +9,11 @@ from dataclasses import replace
 
 from dashboards import Dashboard
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.entries import Use
-from foedus.client_sdk.ledger.ledger import open_ledger
-from foedus.client_sdk.ledger.settings import DatasetSettings
-from foedus.client_sdk.pages.app import serve_site_dashboard
+from foedus.client_sdk.diagnostics.pages.app import serve_site_dashboard
+from foedus.client_sdk.policy.ledger.entries import Use
+from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.policy.ledger.settings import DatasetSettings
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.entries import Disclosure, Ending, Proposal
 from foedus.client_sdk.studies.overview import list_studies

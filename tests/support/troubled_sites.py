@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import numpy as np
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.plan import LocalTraining, Plan
 
 TROUBLED = Path(__file__).parents[1] / "faults" / "troubled.py"

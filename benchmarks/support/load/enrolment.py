@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from foedus.client_sdk.config import TaskEntry, format_site_toml
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.policy import format_policy_toml
+from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.privacy.pki.certificates import new_key_pem, new_request, read_identity
 from foedus.privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import grpc
 from foedus import __version__
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.protos.messages import Heartbeat, Hello, TaskOffer
 from foedus.protos.v1 import common_pb2, session_pb2, session_pb2_grpc, transfer_pb2, transfer_pb2_grpc
 from foedus.protos.wire import site_message_to_pb

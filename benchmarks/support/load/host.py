@@ -13,11 +13,11 @@ import tomllib
 from pathlib import Path
 
 from foedus import Site
-from foedus.client_sdk import session
 from foedus.client_sdk import site as site_module
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.connection import session
+from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.storage.home import SiteHome
 
 IDLE_SECONDS = 3600.0
 

@@ -14,9 +14,9 @@ import foedus
 import numpy as np
 import pandas as pd
 import torch
-from foedus.client_sdk.tables.options import ReadOptions
-from foedus.client_sdk.tabular.rows import read_file
-from foedus.client_sdk.tabular.task import TabularTask
+from foedus.client_sdk.policy.tables.options import ReadOptions
+from foedus.extensions.tabular.site.rows import read_file
+from foedus.extensions.tabular.site.task import TabularTask
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import torch
 
-from ...supervision.stacks import dump_stacks_on_signal
+from ....core.supervision.stacks import dump_stacks_on_signal
 from .control import ControlStore, StopMode
 from .job_folder import JobFolder
 from .processes import RankEnv

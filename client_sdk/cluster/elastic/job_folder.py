@@ -23,12 +23,12 @@ from ....errors import StoreError
 from ....models.base_state import get_run_head
 from ....plan import ExamplePrivacy, LocalTraining
 from ....protos.messages import LayerReport
-from ...class_numbering import DeclaredNames
-from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
-from ...data_rules import DataRules, get_data_rules
-from ...splits import get_split_secret
+from ...config.cluster import ClusterSettings, ParallelLayout
+from ...config.data_rules import DataRules, get_data_rules
+from ...data.splits import get_split_secret
 from ...task import DpSgdParameters
+from ...training.class_numbering import DeclaredNames
 
 log = logging.getLogger(__name__)
 

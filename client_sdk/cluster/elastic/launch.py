@@ -10,16 +10,15 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from ....core import extensions
 from ....core.logs import log_event
-from ...cluster_settings import ClusterSettings, ParallelLayout
+from ...config.cluster import ClusterSettings, ParallelLayout
 from .agent import run_machine_agent
 from .control import ControlStore
 from .idle import IdleLock, end_idle_ranks
 from .job_folder import DumpArchiver, JobFolder, JobResult, LocalJob, job_folder
 from .membership import Machine
 from .processes import RANK_COMMAND
-from .slurm_address import choose_address
-from .slurm_request import SlurmRequest
 from .store import host_store
 from .supervisor import Supervisor
 
@@ -68,15 +67,17 @@ class ClusterSession:
             self._folder = folder = resources.enter_context(job_folder(jobs))
             self.idle_lock = IdleLock(folder.path)
             resources.callback(self.idle_lock.close)
-            store, address = host_store(choose_address(settings, jobs.parent, should_stop), should_stop)
+            store, address = host_store(
+                extensions.slurm.choose_address(settings, jobs.parent, should_stop), should_stop
+            )
             self._control = control = ControlStore(store)
             del store  # only the connections may keep the store open
             resources.callback(control.disconnect)
-            self._request: SlurmRequest | None = None
+            self._request: extensions.slurm.SlurmRequest | None = None
             if settings.sbatch is None:
                 self._supervisor = self._start_agent(resources, address, dumps, command)
             else:
-                self._request = SlurmRequest(jobs.parent, folder.path, address, command)
+                self._request = extensions.slurm.SlurmRequest(jobs.parent, folder.path, address, command)
                 resources.callback(self._request.release)
                 resources.callback(control.close)
                 self._supervisor = Supervisor(control, None, settings.max_restarts, request=self._request)

@@ -16,8 +16,8 @@ from ....core.configuration import load, validate_json
 from ....core.logs import log_event
 from ....errors import ConfigError
 from ...config import SiteConfig
-from ...home import SiteHome
-from ...task_source import require_code
+from ...storage.home import SiteHome
+from ...tasks.entry import require_code
 from .agent import run_machine_agent
 from .control import ControlStore
 from .job_folder import ClusterJob, DumpArchiver, LocalJob, job_folder

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from ....core.configuration import Settings
-from ...cluster_settings import ParallelLayout
+from ...config.cluster import ParallelLayout
 
 
 class Machine(Settings):

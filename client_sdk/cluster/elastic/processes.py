@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ....core.memory import disable_thread_cache
-from ...devices.visibility import select_gpus
-from ...supervision.process_tree import ProcessTree
-from ...supervision.stacks import DUMP_SIGNAL
+from ....core.supervision.process_tree import ProcessTree
+from ....core.supervision.stacks import DUMP_SIGNAL
+from ...config.devices.visibility import select_gpus
 from .network import find_interface, resolves_to_loopback
 
 RANK_COMMAND = (sys.executable, "-P", "-m", "foedus.client_sdk.cluster.jobs.rank")

@@ -6,9 +6,9 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from ....core.supervision.process_tree import describe_exit
 from ....errors import FoedusError, TaskFailed, error_classes
-from ...devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
-from ...supervision.process_tree import describe_exit
+from ...config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from .control import ExitCodes, RankFailure
 from .membership import Generation, Machine
 

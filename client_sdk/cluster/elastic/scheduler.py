@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ....errors import ConfigError
-from ...cluster_settings import ClusterSettings
+from ...config.cluster import ClusterSettings
 
 PORT = 29400  # torchrun's default
 SLURM_PORTS = 20_000, 10_000  # first port and range size; the job ID picks one, so that jobs rarely collide

@@ -7,15 +7,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from ....core import extensions
 from ....core.logs import log_event
 from ....errors import TaskFailed
-from ...cluster_settings import ParallelLayout
+from ...config.cluster import ParallelLayout
 from ...task import never_stop, no_report
 from .control import ControlStore, ExitCodes, RankFailure, StopMode
 from .job_folder import ClusterJob, JobFolder, JobResult
 from .membership import Generation, Machine, MachineRanks, fit_layout, min_replicas
 from .restarts import FailureCause, RestartBudget, StallDetector, find_root_cause
-from .slurm_request import SlurmRequest
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class Supervisor:
         own: Machine | None,
         max_restarts: int,
         agent_lives: Callable[[], bool] = lambda: True,
-        request: SlurmRequest | None = None,
+        request: extensions.slurm.SlurmRequest | None = None,
     ) -> None:
         self._control, self._request, self._agent_lives = control, request, agent_lives
         self._liveness = LivenessTracker(control, own)
@@ -188,7 +188,7 @@ class Supervisor:
                 return None
             time.sleep(POLL_SECONDS)
 
-    def _wait_for_allocation(self, request: SlurmRequest, number: int) -> Generation | None:
+    def _wait_for_allocation(self, request: extensions.slurm.SlurmRequest, number: int) -> Generation | None:
         while not self._poll_stop():
             present, fitted = self._fit_layout()
             if fitted and present >= self._job.settings.machines:

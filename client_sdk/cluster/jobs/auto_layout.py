@@ -11,7 +11,7 @@ from pathlib import Path
 from ....core.files import private_folder, write_private
 from ....core.logs import log_event
 from ....plan import LocalTraining
-from ...cluster_settings import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
+from ...config.cluster import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
 from ...task import no_report
 from ..elastic.machine import default_processes
 from ..model.micro_batches import micro_batch_size

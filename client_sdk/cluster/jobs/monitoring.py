@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ...cluster_settings import ObserveSettings
+from ...config.cluster import ObserveSettings
 from ...tasks.torch_task import TorchTask
 from ..elastic.rank import RankContext
 from ..monitor.congestion import Footprint

@@ -6,7 +6,7 @@ import logging
 from contextlib import suppress
 
 from ....core.logs import log_event
-from ...people.evaluation import regroup
+from ...data.people.evaluation import regroup
 from ...tasks.torch_evaluation import Evaluator
 from ...tasks.torch_task import TorchTask
 from ...training.loading import CPU, Batches

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ....errors import ConfigError
-from ...devices.memory import free_bytes
+from ...config.devices.memory import free_bytes
 from ...tasks.torch_task import TorchTask
 from ..collective_errors import JobCancelled, check_cancelled, run_on_rank_0
 from ..elastic.job_folder import JobResult

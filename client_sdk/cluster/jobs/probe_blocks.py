@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from ....errors import ConfigError
-from ...cluster_settings import ClusterSettings
+from ...config.cluster import ClusterSettings
 from ...training.trainer import Loss, module_mode, to_device
 from ..model.blocks import flatten_tensors
 from ..model.meta_init import placeholder_weights

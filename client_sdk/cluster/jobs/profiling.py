@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ....core.files import storage_errors
 from ....plan import LocalTraining
-from ...cluster_settings import ParallelLayout
+from ...config.cluster import ParallelLayout
 from .auto_layout import choose_layout
 from .site_task import SiteTask, run_measurement_job
 from .timeline import WARMUP_STEPS, merge_traces, trace_path

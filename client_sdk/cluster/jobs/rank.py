@@ -27,8 +27,8 @@ from ....core import logs
 from ....core.class_names import use_labels
 from ....core.parameters import use_parameters
 from ....models.base_state import BaseState, use_base_state
-from ...data_rules import use_data_rules
-from ...source.importer import unload_tasks
+from ...config.data_rules import use_data_rules
+from ...storage.source.importer import unload_tasks
 from ..collective_errors import run_on_rank_0
 from ..elastic.control import ControlStore
 from ..elastic.heartbeat import EXIT_ORPHANED, RankHeartbeat, write_stacks_on_request

@@ -10,13 +10,13 @@ import torch
 
 from ....errors import ConfigError
 from ....models.layout import Layout
+from ...data.people.identifiers import People
+from ...dpsgd.batching.physical_batch import BatchSearch
 from ...dpsgd.checks.doubts import collect_doubts
 from ...dpsgd.checks.probe import randomize
 from ...dpsgd.checks.validation import infer_example_losses
-from ...dpsgd.physical_batch import BatchSearch
 from ...dpsgd.rehearsal import rehearse
 from ...dpsgd.tuning.observation import observe_structure
-from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
 from ...tasks.torch_rehearsal import take_step
 from ...tasks.torch_task import TorchTask

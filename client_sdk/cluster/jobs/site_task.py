@@ -13,12 +13,12 @@ import torch
 from ....core.configuration import validate
 from ....errors import ConfigError
 from ....plan import LocalTraining
-from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
-from ...devices.choice import SiteDevice, is_left_to_site, resolve_auto
-from ...splits import set_split_secret
+from ...config.cluster import ClusterSettings, ParallelLayout
+from ...config.devices.choice import SiteDevice, is_left_to_site, resolve_auto
+from ...data.splits import set_split_secret
 from ...task import never_stop, no_report
-from ...task_source import load_task, require_code
+from ...tasks.entry import load_task, require_code
 from ...tasks.placement import set_device
 from ...tasks.torch_task import BUILD_SEED, TorchTask
 from ...training.datasets import Data

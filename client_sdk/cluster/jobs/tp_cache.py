@@ -14,7 +14,7 @@ from torch import nn
 from .... import __version__
 from ....core.files import private_folder, write_private
 from ....core.logs import log_event
-from ...home import SiteHome
+from ...storage.home import SiteHome
 from ..collective_errors import run_on_rank_0
 from ..elastic.job_folder import LocalJob
 from ..parallel.tensor_check import TensorParallelConfig, summarise_sharding

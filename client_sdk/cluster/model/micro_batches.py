@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ...cluster_settings import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
+from ...config.cluster import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ...cluster_settings import ClusterSettings
+from ...config.cluster import ClusterSettings
 from ...training.precision import AUTOCAST_DTYPES
 
 

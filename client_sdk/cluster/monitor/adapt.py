@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ...cluster_settings import ParallelLayout
+from ...config.cluster import ParallelLayout
 from ..model.micro_batches import apportion
 from .comparison import RankStep
 from .observe import Advice

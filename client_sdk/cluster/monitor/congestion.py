@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import ceil
 
-from ...cluster_settings import ParallelLayout
+from ...config.cluster import ParallelLayout
 from ..communication import Communication
 from .adapt import MeasuredStep
 from .comparison import waiting_share

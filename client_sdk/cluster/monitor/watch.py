@@ -18,8 +18,8 @@ import torch.distributed as dist
 
 from ....core.logs import log_event
 from ....errors import FoedusError
-from ...cluster_settings import ObserveSettings, ParallelLayout
-from ...devices.memory import free_bytes
+from ...config.cluster import ObserveSettings, ParallelLayout
+from ...config.devices.memory import free_bytes
 from .adapt import MeasuredStep, advise, initial_advice
 from .breakdown import Breakdown, profile_step
 from .comparison import Alert, RankStep, data_share, find_alerts, imbalance, waiting_share

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.distributed.tensor.parallel import loss_parallel
 
-from ...cluster_settings import ClusterSettings
+from ...config.cluster import ClusterSettings
 from ...tasks.torch_task import TorchTask
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors

@@ -15,8 +15,8 @@ from torch import nn
 
 from ....errors import ConfigError
 from ....plan import LocalTraining
-from ...cluster_settings import ClusterSettings
-from ...dpsgd.model_state import ModelState
+from ...config.cluster import ClusterSettings
+from ...dpsgd.gradients.model_state import ModelState
 from ...tasks.torch_task import TorchTask
 from ...training.loss_scale import LossScale
 from ...training.precision import needs_loss_scale

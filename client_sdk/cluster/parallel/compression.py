@@ -15,7 +15,7 @@ from torch._C._distributed_c10d import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from ...cluster_settings import ClusterSettings
+from ...config.cluster import ClusterSettings
 
 POWERSGD_RANK = 2
 # Prevents division by zero when orthogonalising the zero gradient of an unused parameter.

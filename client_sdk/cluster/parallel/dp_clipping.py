@@ -20,14 +20,14 @@ from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from ...dpsgd.class_weights import WEIGHTING
-from ...dpsgd.clipper import trainable_parameters
-from ...dpsgd.clipping import ClipBound, ClippedSums, clip_and_sum
-from ...dpsgd.hooks import LocalView, capture_gradients, upcast_half
-from ...dpsgd.layer_rules import WeightRule
-from ...dpsgd.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient
+from ...dpsgd.gradients.layer_rules import WeightRule
+from ...dpsgd.gradients.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient
+from ...dpsgd.loss.class_weights import WEIGHTING
+from ...dpsgd.paths.clipper import trainable_parameters
+from ...dpsgd.paths.clipping import ClipBound, ClippedSums, clip_and_sum
+from ...dpsgd.paths.hooks import LocalView, capture_gradients, upcast_half
+from ...dpsgd.paths.vmap_clipper import StackedView, VmapClipper
 from ...dpsgd.vmap.group import get_group
-from ...dpsgd.vmap_clipper import StackedView, VmapClipper
 from ..mesh import Mesh
 from .gradient_norm import to_local
 from .lockstep import Lockstep

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate
 
-from ...dpsgd.clipper import Clipper
-from ...dpsgd.clipping import ClipBound, ClippedSums
-from ...dpsgd.per_sample_gradients import PerSampleGradient
+from ...dpsgd.gradients.per_sample_gradients import PerSampleGradient
+from ...dpsgd.paths.clipper import Clipper
+from ...dpsgd.paths.clipping import ClipBound, ClippedSums
 from ...dpsgd.tuning.centring import CentredLayer
 from ...dpsgd.vmap.group import get_mapping_group
 from ..mesh import Mesh

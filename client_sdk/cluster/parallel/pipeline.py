@@ -18,7 +18,7 @@ from torch.distributed.pipelining.schedules import PipelineScheduleMulti, Pipeli
 from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError, FoedusError
-from ...cluster_settings import MULTI_STAGE_SCHEDULES, PipelineSchedule
+from ...config.cluster import MULTI_STAGE_SCHEDULES, PipelineSchedule
 from ...training.loss_weights import BatchMean
 from ...training.trainer import Loss
 from ..collective_errors import is_system_fault

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....models.layout import Layout
-from ...dpsgd.model_state import ModelState
+from ...dpsgd.gradients.model_state import ModelState
 from ...tasks.torch_task import TorchTask
 from .sharded import ShardedModel
 

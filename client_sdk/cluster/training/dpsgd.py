@@ -14,18 +14,18 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from ....privacy.mechanisms.gaussian import fresh_secret
+from ...data.people.identifiers import People
 from ...dpsgd.build import build_dp_sgd
 from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.probe import Runner
 from ...dpsgd.checks.validation import infer_example_losses
-from ...dpsgd.clipper import Clipper, trainable_parameters
 from ...dpsgd.encoder_cache.store import OutputStore
-from ...dpsgd.losses import Losses
+from ...dpsgd.loss.losses import Losses
+from ...dpsgd.paths.clipper import Clipper, trainable_parameters
 from ...dpsgd.ranks import Ranks
 from ...dpsgd.step import DpSgd
 from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.vmap.group import get_mapping_group
-from ...people.identifiers import People
 from ...task import DpSgdParameters
 from ...tasks.huggingface.independence import clamps_in_float16
 from ...tasks.torch_task import TorchTask

@@ -15,7 +15,7 @@ from ....core.class_names import get_run_labels
 from ....core.parameters import current_parameters
 from ...training.batch_types import batch_leaves, batch_structure
 from ...training.frozen import view_bytes
-from ..model_state import local_values
+from ..gradients.model_state import local_values
 
 _SCALARS = (str, bytes, int, float, type(None), np.generic, torch.dtype, torch.device)
 _PLAIN = frozenset({bool, int, float, str, type(None)})

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from ....core.memory import is_out_of_memory
 from ....errors import CannotLearn, ConfigError
-from ...devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
+from ...config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from ...training.batch_types import batch_leaves
-from ..losses import UnsupportedLoss
+from ..loss.losses import UnsupportedLoss
 from .passes import SEE_TRACEBACK, Pass, Passes, read_templates, refuse
 from .synthetic import Template, can_synthesize
 

@@ -22,9 +22,9 @@ from torch.overrides import TorchFunctionMode
 from ....errors import CannotLearn, ConfigError
 from ....plan import ExamplePrivacy
 from ...training.loading import Batches
-from ..clipper import trainable_parameters
-from ..losses import Losses
-from ..provenance import list_inputs, list_tensors
+from ..gradients.provenance import list_inputs, list_tensors
+from ..loss.losses import Losses
+from ..paths.clipper import trainable_parameters
 from .doubts import note_doubts
 from .passes import open_passes, read_templates, trial_mode
 from .probe import Runner, randomize

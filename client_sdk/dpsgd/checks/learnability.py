@@ -18,9 +18,9 @@ from torch import Tensor
 
 from ....core.logs import log_event
 from ....errors import CannotLearn
-from ...data_rules import get_data_rules
+from ...config.data_rules import get_data_rules
 from ...training.batch_types import batch_leaves
-from ..losses import UnsupportedLoss
+from ..loss.losses import UnsupportedLoss
 from .doubts import note_doubts
 from .faults import explain_machine_fault, is_machine_error
 from .passes import SEE_TRACEBACK, Pass, Passes, read_templates, refuse

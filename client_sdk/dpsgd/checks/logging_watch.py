@@ -15,10 +15,9 @@ from torch.overrides import TorchFunctionMode
 from ....core.memory import is_out_of_memory
 from ...training.batch_types import batch_leaves, map_batch, to_device
 from ...training.trainer import Loss
-from ..hooks import force_eager
-from ..losses import Losses
-from ..model_state import ModelState
-from ..provenance import list_inputs, list_tensors
+from ..gradients.model_state import ModelState
+from ..gradients.provenance import force_eager, list_inputs, list_tensors
+from ..loss.losses import Losses
 from ..vmap.allow_list import LOSSES
 from .probe import Runner
 

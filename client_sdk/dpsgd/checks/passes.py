@@ -20,12 +20,12 @@ from ...training.examples import read_example
 from ...training.loading import CPU, Batches, collate_copies
 from ...training.rng import isolated_randomness, seed_everything
 from ...training.trainer import module_mode
-from ..class_weights import read_shares
-from ..clipper import Clipper, SingleExampleClipper, trainable_parameters
-from ..clipping import ClipBound
-from ..failures import release_frames
-from ..losses import Losses
-from ..model_state import ModelState, frozen_statistics
+from ..examples.failures import release_frames
+from ..gradients.model_state import ModelState, frozen_statistics
+from ..loss.class_weights import read_shares
+from ..loss.losses import Losses
+from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
+from ..paths.clipping import ClipBound
 from .index_bounds import OutOfRange
 from .probe import Noiseless, Runner, spread_indices
 from .synthetic import Template, describe_schema

@@ -26,14 +26,15 @@ from ...training.examples import read_example
 from ...training.loading import collate_copies
 from ...training.rng import isolated_randomness, seed_everything, seed_torch
 from ...training.trainer import Batches, module_mode
-from ..class_weights import ClassWeights
-from ..clipper import Clipper, GhostClipper, trainable_parameters
-from ..clipping import ClipBound, ClippedSums
-from ..hooks import UnbatchableError, force_eager
-from ..losses import Losses
-from ..model_state import ModelState, frozen_statistics, local_values
-from ..sampling import concatenate, group_by_shape
-from ..vmap_clipper import VmapClipper
+from ..examples.sampling import concatenate, group_by_shape
+from ..gradients.model_state import ModelState, frozen_statistics, local_values
+from ..gradients.provenance import force_eager
+from ..loss.class_weights import ClassWeights
+from ..loss.losses import Losses
+from ..paths.clipper import Clipper, GhostClipper, trainable_parameters
+from ..paths.clipping import ClipBound, ClippedSums
+from ..paths.hooks import UnbatchableError
+from ..paths.vmap_clipper import VmapClipper
 from .digests import describe_settings, hash_batch, hash_module, hash_shards
 from .index_bounds import check_indices
 

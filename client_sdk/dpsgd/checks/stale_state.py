@@ -16,8 +16,8 @@ from ...training.loading import CPU
 from ...training.rng import seed_everything
 from ...training.spectral_norm import advance_spectral_norms
 from ...training.trainer import module_mode
-from ..clipper import trainable_parameters
-from ..model_state import local_values
+from ..gradients.model_state import local_values
+from ..paths.clipper import trainable_parameters
 from .passes import Passes
 from .probe import Noiseless, randomize
 

@@ -15,14 +15,14 @@ from torch import nn
 from ....core.memory import trim_heap
 from ....errors import ConfigError
 from ....plan import ExamplePrivacy
-from ...data_rules import get_data_rules
+from ...config.data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
-from ..clipper import Clipper, GhostClipper, SingleExampleClipper
-from ..failures import log_locally
-from ..fallback import watch_loops
-from ..losses import Losses
-from ..model_state import has_statistics
+from ..examples.failures import log_locally
+from ..gradients.fallback import watch_loops
+from ..gradients.model_state import has_statistics
+from ..loss.losses import Losses
+from ..paths.clipper import Clipper, GhostClipper, SingleExampleClipper
 from .probe import Probe, Runner, hash_task, open_probe
 from .vmap_trial import find_vmap_obstacle
 

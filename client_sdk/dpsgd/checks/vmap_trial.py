@@ -16,13 +16,13 @@ from torch import Tensor
 from ....errors import CannotLearn
 from ...training.batch_types import map_batch
 from ...training.loading import Batches
-from ..clipping import ClipBound, ClippedSums
-from ..failures import release_frames
-from ..losses import Losses
-from ..model_state import ModelState
+from ..examples.failures import release_frames
+from ..gradients.model_state import ModelState
+from ..loss.losses import Losses
+from ..paths.clipping import ClipBound, ClippedSums
+from ..paths.vmap_forward import forward_apart
 from ..vmap.group import UnbatchableError, open_group
 from ..vmap.stacks import stack
-from ..vmap_forward import forward_apart
 from .index_bounds import check_indices
 from .logging_watch import find_logging
 from .passes import read_templates

@@ -15,11 +15,11 @@ from torch import Tensor
 
 from ....core.parameters import current_parameters
 from ....errors import CannotLearn
-from ...data_rules import DataNotes, get_data_rules
+from ...config.data_rules import DataNotes, get_data_rules
 from ...training.loading import Batches
-from ..failures import collect_failures, log_locally
-from ..losses import Losses
-from ..weight_rules import WeightRules
+from ..examples.failures import collect_failures, log_locally
+from ..loss.losses import Losses
+from ..loss.weight_rules import WeightRules
 from .doubts import note_doubts
 from .passes import Pass, open_passes, read_templates, trial_mode
 from .probe import Runner

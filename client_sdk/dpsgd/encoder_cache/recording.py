@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.rng import read_generators
 from ..checks.digests import UncacheableError
-from ..fallback import is_checkpointed
-from ..model_state import ModelState
+from ..gradients.fallback import is_checkpointed
+from ..gradients.model_state import ModelState
 from ..vmap.group import is_dense, unobserved
 from .encoders import FrozenParts, count_weights
 from .tracing import Call, Source, Tracer, list_distinct, read_version

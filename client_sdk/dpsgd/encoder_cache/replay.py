@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ...training.batch_types import map_batch
-from ..provenance import Origin, Provenance
+from ..gradients.provenance import Origin, Provenance
 from ..vmap.group import get_group, unobserved
 from .encoders import FrozenParts
 from .recording import Output, Step, Trace

@@ -13,7 +13,7 @@ from ....models.frozen_base import FrozenBase
 from ....models.modelfile import Model
 from ...training.conversion import load_trained
 from ..checks.digests import describe_settings
-from ..model_state import ModelState
+from ..gradients.model_state import ModelState
 from .encoders import can_cache, hash_base
 from .store import OutputStore, count_stored_bytes
 

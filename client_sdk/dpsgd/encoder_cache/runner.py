@@ -25,10 +25,10 @@ from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, hash_rows
 from ..checks.index_bounds import check_indices
-from ..hooks import force_eager
-from ..losses import Losses
-from ..model_state import ModelState
-from ..sampling import MicroBatch
+from ..examples.sampling import MicroBatch
+from ..gradients.model_state import ModelState
+from ..gradients.provenance import force_eager
+from ..loss.losses import Losses
 from ..vmap.group import DivergenceError, UnbatchableError, open_group, unobserved
 from ..vmap.operations import MappedOperations
 from ..vmap.randomness import ExampleRandomness

@@ -19,11 +19,11 @@ from ....algorithms.tuning.statistics import Floats, RecordGradient, count_stati
 from ....models.structure import Layer, Structure
 from ....privacy.mechanisms.gaussian import deviation
 from ...task import DpSgdParameters
-from ..class_weights import read_scales, read_shares
-from ..clipper import Clipper
-from ..clipping import ClipBound, ClippedSums, full_precision
+from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, multiply_batched
+from ..loss.class_weights import read_scales, read_shares
 from ..mechanism import GaussianNoise
-from ..per_sample_gradients import DenseGradient, PerSampleGradient, multiply_batched
+from ..paths.clipper import Clipper
+from ..paths.clipping import ClipBound, ClippedSums, full_precision
 from .centring import CentredLayer
 
 _LOSS, _SUM = "a record's loss", "statistics of the records"  # the spaces set them apart from parameter names

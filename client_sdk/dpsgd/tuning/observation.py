@@ -31,8 +31,8 @@ from ...training.loading import Batches
 from ..checks.fixed_values import find_padding_rows
 from ..checks.passes import open_passes, read_templates, trial_mode
 from ..checks.probe import Runner
-from ..losses import Losses
-from ..model_state import local_values
+from ..gradients.model_state import local_values
+from ..loss.losses import Losses
 from .centring import CentredLayer, is_pointwise
 
 # The operations with which a weight acts as a layer. A weight penalty only adds to the loss.

@@ -21,7 +21,7 @@ from ....models.layout import Layout
 from ....models.structure import Layer, Structure, find_structure
 from ...task import DpSgdParameters, TrainingJob
 from ...training.standardize import substitute_outputs
-from ..clipping import ClipGroup
+from ..paths.clipping import ClipGroup
 from .centring import CentredLayer, centre_layers
 from .measurement import SampleSummer, measure, sum_statistics
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
-from ..provenance import list_tensors
+from ..gradients.provenance import list_tensors
 
 # ``torch.from_numpy``, ``Variable`` and ``vmap`` itself call these. They neither read nor write a value.
 _VIEWS = frozenset({"aten::alias", "aten::detach", "aten::expand", "aten::lift_fresh", "aten::permute"})

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..provenance import list_tensors
+from ..gradients.provenance import list_tensors
 
 _functorch: Any = torch._C._functorch
 

@@ -16,9 +16,9 @@ from torch.overrides import TorchFunctionMode
 from ....core.memory import is_out_of_memory
 from ...training.batch_types import batch_leaves, describe_batch, map_batch
 from ...training.rng import read_generators
-from ..ctc_targets import CTC_LOSSES, check_ctc_targets
-from ..fallback import time_loop
-from ..provenance import list_tensors, read_version
+from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
+from ..gradients.fallback import time_loop
+from ..gradients.provenance import list_tensors, read_version
 from .allow_list import is_listed
 from .group import ExampleGroup, is_batched, is_dense
 

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from ..fallback import is_checkpointed
+from ..gradients.fallback import is_checkpointed
 from .embedding_bag import embed_bags
 from .group import get_group, is_dense
 from .recurrent import LAYERS, run_cell, run_recurrent

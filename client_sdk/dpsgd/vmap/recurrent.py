@@ -14,7 +14,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ...training.batch_types import map_batch
-from ..provenance import list_tensors
+from ..gradients.provenance import list_tensors
 from .group import get_group, get_mapping_group, is_batched, is_dense
 from .time_steps import run_steps
 

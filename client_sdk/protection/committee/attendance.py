@@ -19,8 +19,8 @@ from ....protos.bounds import MAX_REASON_LENGTH
 from ....protos.chunks import encode_upload_chunk
 from ....protos.pace import ChunkSizer
 from ....protos.v1.committee_pb2 import JobEvent, MemberMessage, MemberRefusal
-from ...transport.payload import read_file_chunks
-from ...transport.transfer import Connect
+from ...rounds.transport.transfer import Connect
+from ...storage.payload import read_file_chunks
 from .links import open_stream, translate_stream_errors
 
 ATTEND: Final = "/foedus.v1.Committee/Attend"

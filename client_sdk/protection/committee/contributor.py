@@ -40,17 +40,17 @@ from ....privacy.secagg.client.join import require_safe_reuse
 from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.crypto.signing import site_id
 from ....protos.messages import ActivityKind, Assignment, Phase, Receipt, UploadHeader
-from ...home import SiteHome
-from ...ledger.entries import Use
 from ...policy import Policy
+from ...policy.ledger.entries import Use
 from ...rounds.budget import PrivacyBudgets
 from ...rounds.job import Job, Refused
+from ...rounds.transport.backoff import Backoff
+from ...rounds.transport.transfer import Connect, ProgressCallback, is_retryable, upload
 from ...rounds.upload import find_update, require_prepared
+from ...storage.home import SiteHome
 from ...storage.layouts import LayoutStore
 from ...storage.outbox import Outbox
-from ...transport.backoff import Backoff
-from ...transport.payload import UploadPayload
-from ...transport.transfer import Connect, ProgressCallback, is_retryable, upload
+from ...storage.payload import UploadPayload
 from ..session.client import SecAggClient
 from . import checks
 from .contribution_files import UPLOAD, ContributionFiles

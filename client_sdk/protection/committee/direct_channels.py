@@ -10,7 +10,7 @@ import grpc
 
 from ....privacy.peers.records import PeerRecord
 from ....privacy.pki.certificates import peer_name
-from ...home import Credentials, SiteHome
+from ...storage.home import Credentials, SiteHome
 
 AVOID_SECONDS: Final = 3600.0  # time for which the relay replaces a direct link that has failed
 

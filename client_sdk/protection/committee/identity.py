@@ -8,7 +8,7 @@ from ....privacy.committee.member.exchange_keys import ExchangeKeys
 from ....privacy.secrets import Secret
 from ....protos.bounds import MAX_EXCHANGE_KEYS
 from ....protos.messages import CommitteeKeys, KeysInUse
-from ...peers.identity import PeerIdentity
+from ...rounds.peers.identity import PeerIdentity
 
 
 class CandidateIdentity:

@@ -21,8 +21,8 @@ from ....privacy.committee.member.resumable import PERMANENT_ERRORS, RETRY_SECON
 from ....privacy.peers.records import SERVER_NAME, PeerRecord
 from ....protos.chunks import decode_link_message, encode_upload_chunk, serialise_upload
 from ....protos.v1 import committee_pb2
-from ...transport.rpc import translate_rpc_errors
-from ...transport.transfer import Connect
+from ...rounds.transport.rpc import translate_rpc_errors
+from ...rounds.transport.transfer import Connect
 from .direct_channels import DirectChannel, DirectChannels
 
 log = logging.getLogger(__name__)

@@ -19,11 +19,11 @@ from ....privacy.committee.member.runtime import Membership, compute
 from ....privacy.committee.protocol.job import CommitteeJob
 from ....privacy.secrets import Secret
 from ....protos.messages import CommitteeKeys, CommitteeRelease, CommitteeRequest, KeysInUse
-from ...home import SiteHome
 from ...policy import check_membership
 from ...policy.current import open_policy
+from ...rounds.transport.transfer import Connect
+from ...storage.home import SiteHome
 from ...storage.secagg_store import SecAggStore
-from ...transport.transfer import Connect
 from .attendance import Attendance
 from .contribution_files import ContributionFiles
 from .direct_channels import DirectChannels

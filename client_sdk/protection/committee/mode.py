@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....protos.messages import Assignment
-from ...ledger.entries import Use
+from ...policy.ledger.entries import Use
 from ...rounds.executor import JobExecutor
 from ...rounds.job import Job
 from ...rounds.upload import Uploader, find_update

@@ -27,9 +27,9 @@ from ....privacy.peers.records import PeerRecord, sign_peer_record
 from ....privacy.secagg.crypto.keys import generate_secret, public_key
 from ....protos.messages import UploadHeader
 from ...config import SiteConfig
-from ...home import SiteHome
-from ...ledger.entries import Use
 from ...policy import Policy, check_membership
+from ...policy.ledger.entries import Use
+from ...storage.home import SiteHome
 from ..interface import Disclosure, PreviewRound, PreviewUpdate
 from . import checks
 from .contributor import build_contribution_header, share_update

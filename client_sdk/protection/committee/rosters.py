@@ -6,8 +6,8 @@ from ....errors import AccessDenied, ConfigError, SecureSumFailed, SiteVeto
 from ....privacy.committee.roster import CommitteeRoster
 from ....privacy.pki.certificates import read_identity
 from ....privacy.secagg.crypto.roster import Roster
-from ...home import PIN_ROSTER_KEY, SiteHome
 from ...policy import Policy
+from ...storage.home import PIN_ROSTER_KEY, SiteHome
 from ...storage.secagg_store import SecAggStore
 
 

@@ -17,9 +17,9 @@ from ....privacy.committee.protocol.contribution import contribution_bytes
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CommitteeJob
 from ....protos.bounds import require_identifier
-from ...peers.inbox import forget_rounds
-from ...transport.backoff import Backoff
-from ...transport.transfer import Connect, ProgressCallback, download
+from ...rounds.peers.inbox import forget_rounds
+from ...rounds.transport.backoff import Backoff
+from ...rounds.transport.transfer import Connect, ProgressCallback, download
 from .contribution_files import HEADER, UPLOAD, ContributionFiles
 from .links import keep_cancellation
 

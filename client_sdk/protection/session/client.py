@@ -18,10 +18,10 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from ....core import extensions
 from ....core.files import storage_errors
 from ....core.logs import log_event
 from ....errors import ConfigError, FoedusError, Objection, PolicyRefused, SecureSumFailed, SiteVeto, StoreError
-from ....privacy.analytics.query import Query
 from ....privacy.secagg.abort import AbortCode
 from ....privacy.secagg.abort import Rejection as SumRefusal
 from ....privacy.secagg.client.member import BufferedUpdate, LocalContext
@@ -33,9 +33,9 @@ from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ....privacy.secagg.protocol.messages import unframe
 from ....protos.config_digest import config_sha256, training_sha256
 from ....protos.messages import Assignment, Question, Refusal, SecureMessage, SiteMessage, Work
-from ...home import SiteHome
+from ...storage.home import SiteHome
+from ...storage.payload import UploadPayload
 from ...storage.secagg_store import SecAggStore
-from ...transport.payload import UploadPayload
 from .frozen.transfers import BackgroundTransfers, build_sum_shares_payload
 from .steps import SecAggSteps, SummedInput, Update
 
@@ -133,7 +133,7 @@ class SecAggClient:
         self,
         request: Assignment | Question,
         local: LocalContext,
-        query: Query | None = None,
+        query: extensions.analytics.Query | None = None,
         *,
         task: str = "",
         epsilon: float = math.inf,

@@ -18,8 +18,8 @@ from ....planning.shared_noise import count_shared_statistics
 from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ....privacy.secagg.planning.session import list_tensor_sizes
 from ....protos.messages import Assignment
-from ...ledger.entries import Use
 from ...policy import Policy
+from ...policy.ledger.entries import Use
 from ...rounds.budget import log_spent
 from ...rounds.executor import JobExecutor
 from ...rounds.job import Interrupted, Job
@@ -27,7 +27,7 @@ from ...rounds.privacy_report import PrivacyReporter
 from ...rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ...rounds.upload import Uploader, find_update, require_prepared
 from ...storage.layouts import LayoutStore
-from ...transport.payload import UploadPayload
+from ...storage.payload import UploadPayload
 from ..interface import Admit, SiteProtection, store_layout
 from .client import SecAggClient, build_local_context, compute_weight, read_update
 from .shared_noise import HeldSums, sum_gradients

@@ -20,14 +20,14 @@ from ....errors import InvalidUpdate
 from ....privacy.secagg.client.state import SiteState
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....protos.messages import UploadHeader, Work
-from ...algorithm.broadcast import read_broadcast
-from ...algorithm.shared_noise import compute_clipped_sum
-from ...frozen import guard_base
-from ...isolation.call import Call, Control, Interrupted
-from ...ledger.entries import Use
+from ...policy.ledger.entries import Use
 from ...rounds.executor import JobExecutor
+from ...rounds.isolation.call import Call, Control, Interrupted
 from ...rounds.task_calls import JobSettings, StoredModel, Summary
 from ...task import Task
+from ...training.algorithm.broadcast import read_broadcast
+from ...training.algorithm.shared_noise import compute_clipped_sum
+from ...training.frozen_source import guard_base
 from ..interface import UpdateSpent
 
 

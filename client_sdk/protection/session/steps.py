@@ -16,12 +16,11 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from ....core import extensions
 from ....errors import ConfigError, Objection, SecureSumFailed
 from ....plan import ExamplePrivacy
-from ....privacy.analytics.differencing import Cohort, find_scoped_risk
-from ....privacy.analytics.query import Query
-from ....privacy.analytics.sessions import guard_against_differencing, require_session
 from ....privacy.pki.certificates import read_identity
+from ....privacy.queries.differencing import Cohort, find_scoped_risk, guard_against_differencing
 from ....privacy.secagg.abort import AbortCode, Rejection, abort, to_rejection
 from ....privacy.secagg.client.join import UNVERIFIED_ROSTER, join, require_safe_reuse
 from ....privacy.secagg.client.masking import mask
@@ -37,9 +36,9 @@ from ....privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescrip
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....privacy.secagg.protocol.messages import Offer, unframe
 from ....protos.messages import Phase, Work
-from ...home import PIN_ROSTER_KEY, SiteHome
 from ...policy import Policy, check_shared_noise
 from ...policy.current import open_policy
+from ...storage.home import PIN_ROSTER_KEY, SiteHome
 from ...storage.residuals import ResidualStore
 from ...storage.secagg_store import SecAggStore
 from ...studies.gate import StudyGate
@@ -66,7 +65,7 @@ class SummedInput:
     trains: bool = False
     privacy: ExamplePrivacy | None = None
     epsilon: float = math.inf
-    query: Query | None = None
+    query: extensions.analytics.Query | None = None
     strict: bool = True
 
     @property
@@ -302,7 +301,9 @@ class SecAggSteps:
             return to_rejection(error)
         return None
 
-    def _check_session(self, session: SessionDescriptor, work: Work, query: Query | None) -> Rejection | None:
+    def _check_session(
+        self, session: SessionDescriptor, work: Work, query: extensions.analytics.Query | None
+    ) -> Rejection | None:
         """Refuse an offer that does not match ``work``: it would be checked against the wrong round's state."""
         if (session.run, session.round) != (work.run, work.round):
             reason = (
@@ -314,7 +315,7 @@ class SecAggSteps:
             return Rejection(AbortCode.ALREADY_REVEALED, f"round {work.round} of run {work.run} is over")
         try:
             if query is not None:
-                require_session(query, session)
+                extensions.analytics.require_session(query, session)
         except SecureSumFailed as error:
             return to_rejection(error)
         return None

@@ -26,7 +26,7 @@ with explain_imports():
 from ....core.logs import log_event
 from ....core.parameters import current_parameters, to_json
 from ....errors import ConfigError
-from ...held_out.seed import split_seed
+from ...data.held_out.seed import split_seed
 from ...training.datasets import own_batch_size
 from ..recipe import NOMINAL_POSITION, Recipe, RunPosition
 from ..torch_task import TorchTask

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from ....core.metric_direction import needs_whole_dataset
 from ....errors import ConfigError
-from ...data_rules import get_data_rules
+from ...config.data_rules import get_data_rules
 from ...training.batch_types import batch_leaves
 from ..recipe import RunPosition, current_position
 from ..torch_evaluation import evaluates_separately

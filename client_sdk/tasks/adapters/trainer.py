@@ -21,7 +21,7 @@ with explain_imports():
 from ....core.metrics import is_valid_name
 from ....errors import ConfigError
 from ....planning.ported_training import BestMetric
-from ...held_out.seed import split_seed
+from ...data.held_out.seed import split_seed
 from ...training.order import SeededShuffle
 from ..recipe import Recipe, RunPosition
 from ..torch_task import TorchTask

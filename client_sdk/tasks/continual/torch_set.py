@@ -17,7 +17,7 @@ from ....algorithms.interface.training_set import Indices
 from ....errors import ConfigError
 from ....models.layout import Role
 from ....models.modelfile import Model
-from ...cluster_settings import Precision
+from ...config.cluster import Precision
 from ...task import LocalResult, TrainingJob
 from ...training.datasets import distinct_examples, visits_all
 from ...training.examples import read_example

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ....core.class_names import locate_names
 from ....errors import ConfigError
-from ...people.columns import Person, read_id, read_ids
+from ...data.people.columns import Person, read_id, read_ids
 from .encoding import TARGET_COLUMNS, Encoder, Example
 from .objectives import IGNORED, OBJECTIVES
 from .source import ModelSource

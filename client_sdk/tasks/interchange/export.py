@@ -15,13 +15,14 @@ import numpy as np
 import safetensors.numpy
 from safetensors import SafetensorError
 
+from ....core import extensions
 from ....core.files import storage_errors
 from ....errors import ConfigError, StoreError
 from ....models.head_only import thaw_body
 from ....models.interchange.adapted import mark_folder
+from ....models.kinds import PREPROCESSING, read_class_names
 from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
-from ....planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
 from ...task import Task
 from ..column_check import list_column_names
 from .folder_card import write_folder_card
@@ -94,9 +95,9 @@ def export_model(
         with storage_errors(f"writing {folder}"):
             scratch.mkdir(parents=True)
             if task is None:
-                from .onnx_export.tabular_graph import write_tabular_graph
-
-                write_tabular_graph(TabularModel.from_model(trained), scratch, categories or {}, warn)
+                extensions.tabular.write_tabular_graph(
+                    extensions.tabular.TabularModel.from_model(trained), scratch, categories or {}, warn
+                )
             elif onnx:
                 _write_onnx(trained, task, scratch, merge, inputs, warn)
             else:

@@ -17,8 +17,8 @@ from ....models.interchange.checkpoint import Checkpoint, is_foedus_model, open_
 from ....models.interchange.matching import Match, match_checkpoint
 from ....models.interchange.schema import ModelSchema
 from ....models.modelfile import Model, ModelFile
-from ...class_numbering import choose_labels, read_classes
 from ...task import Task
+from ...training.class_numbering import choose_labels, read_classes
 from .description import ModuleDescription
 from .modules import find_torch_task
 

@@ -21,11 +21,11 @@ from torch import Tensor, nn
 
 from ....core.metrics import flatten_metrics
 from ....errors import CannotLearn
+from ...config.mean_metrics import Finding, MetricFindings
 from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.passes import read_templates
 from ...dpsgd.checks.synthetic import FILLS, Fill, Source, synthesize
-from ...dpsgd.model_state import ModelState
-from ...mean_metrics import Finding, MetricFindings
+from ...dpsgd.gradients.model_state import ModelState
 from ...training.batch_types import batch_leaves
 from ...training.datasets import distinct_examples
 from ...training.loading import Batches

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from ....core.parameters import current_parameters, to_json
-from ...mean_metrics import MetricFindings
+from ...config.mean_metrics import MetricFindings
 from ...task import ObservedPredictions
 from ...training.loading import Batches
 from ...training.order import length_of

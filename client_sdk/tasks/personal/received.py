@@ -15,7 +15,7 @@ from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import FoedusError
 from ....models.modelfile import Model, ModelFile, read_base_name
 from ....protos.messages import Assignment, Phase
-from ...home import SiteHome
+from ...storage.home import SiteHome
 from .store import _replace
 
 log = logging.getLogger(__name__)

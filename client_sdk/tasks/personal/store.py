@@ -19,7 +19,7 @@ from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import NotFound
 from ....models.modelfile import read_base_name
 from ....plan import AlgorithmPlan
-from ...home import SiteHome
+from ...storage.home import SiteHome
 
 
 class PersonalRun(Settings):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from ....core import extensions
 from ....core.metric_direction import POOLED_PREFIX
 from ...api import performance as tables
-from ...api.reports.performance import plot_calibration, plot_roc
 
 
 def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> dict[str, Any]:
@@ -19,7 +19,13 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
         points = [(1 - one["specificity"]["value"], one["sensitivity"]["value"]) for one in tables.list_roc_points(row)]
         if points:
             auc = f"AUC {tables.format_estimate(row['auc'])}" if row.get("auc") else ""
-            curves.append((name, plot_roc(points[::-1], f"ROC curve of {name}", auc), tables.tabulate_thresholds(row)))
+            curves.append(
+                (
+                    name,
+                    extensions.analytics.plot_roc(points[::-1], f"ROC curve of {name}", auc),
+                    tables.tabulate_thresholds(row),
+                )
+            )
     bins = [one for one in performance.get("calibration", ()) if one.get("observed")]
     rates = [(one["predicted"], *(one["observed"][key] for key in ("value", "low", "high"))) for one in bins]
     return {
@@ -29,7 +35,8 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
         "risks": tables.tabulate_risks(performance),
         "is_noisy": performance.get("noisy", False),
         "curves": curves,
-        "calibration": rates and plot_calibration(rates, "Calibration", "", "Predicted probability", "Observed rate"),
+        "calibration": rates
+        and extensions.analytics.plot_calibration(rates, "Calibration", "", "Predicted probability", "Observed rate"),
     }
 
 

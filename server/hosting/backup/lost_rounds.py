@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from ....errors import StaleRound
 from ....plan import Plan
 from ....privacy.accounting.run_account import attach_budget, compose_round, read_account
-from ....privacy.analytics.query import DELTA
 from ....privacy.events import Event
+from ....privacy.guarantee import DELTA
 from ....privacy.mechanisms.central_dp import build_round_events, rounds_within_budget
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....protos.bounds import MAX_ROUND

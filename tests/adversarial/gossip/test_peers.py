@@ -10,7 +10,7 @@ from dataclasses import replace
 import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.client_sdk.home import Credentials as SiteCredentials
+from foedus.client_sdk.storage.home import Credentials as SiteCredentials
 from foedus.errors import (
     AccessDenied,
     CorruptTransfer,

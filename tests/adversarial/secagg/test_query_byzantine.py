@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.configuration import validate_json
 from foedus.errors import AccessDenied, ProtocolError, StaleRound
-from foedus.privacy.analytics.answer import Answers
-from foedus.privacy.analytics.query import Query
-from foedus.privacy.analytics.sessions import describe_local_query
+from foedus.extensions.analytics.answer import Answers
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.analytics.sessions import describe_local_query
 from foedus.privacy.secagg.client.member import Member
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.signing import Kind

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from foedus.extensions.analytics.server import coordinator
+from foedus.extensions.analytics.server.descriptor import build_query_descriptor
 from foedus.privacy.secagg.parameters.descriptor import Noise
-from foedus.server.coordinators.analytics import coordinator
-from foedus.server.coordinators.analytics.descriptor import build_query_descriptor
 from query_federation import asked, query_trial
 from real_sites import serving
 

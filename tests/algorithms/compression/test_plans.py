@@ -12,8 +12,8 @@ import pytest
 from compressed_task import SIZE, make, target, top_k
 from foedus.algorithms.compression import list_codecs
 from foedus.client_sdk.diagnostics.preview import preview
-from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.rounds.policy_check import check_assignment
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Compression, LocalTraining, Plan

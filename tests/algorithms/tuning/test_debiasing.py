@@ -8,7 +8,7 @@ from foedus.algorithms.interface import ServerRound
 from foedus.algorithms.tuning.algorithm import NOISE, RECIPE, SIZE, STATISTICS, AutoTune, read_tuning
 from foedus.algorithms.tuning.run_structure import select_debiasing, with_structure
 from foedus.algorithms.tuning.statistics import RecordGradient, encode_record
-from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup, clip_factors
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, ClipGroup, clip_factors
 from foedus.models.structure import DEBIASED, find_structure
 from foedus.plan import LocalTraining, Plan
 from foedus.planning.resolver import resolve

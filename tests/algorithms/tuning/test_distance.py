@@ -6,8 +6,8 @@ import torch
 from foedus import TorchTask
 from foedus.algorithms.tuning.distance import accelerate, choose_distance, choose_site_steps, fit_stride
 from foedus.algorithms.tuning.length import compute_noise_gain
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 from foedus import TorchTask
 from foedus.algorithms.tuning.algorithm import SETTINGS, AutoTune
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.algorithm.shared_noise import compute_clipped_sum
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
+from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import fit_plan

@@ -8,8 +8,8 @@ import torch
 from foedus import TorchTask
 from foedus.algorithms.interface import ServerRound
 from foedus.algorithms.registry import algorithm_for
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.plan import Plan
 from foedus.planning.assignments import plan_assignment
 from foedus.planning.noise_step import find_noise_step, find_upload_noise, fits_public_ranges

@@ -11,14 +11,14 @@ from foedus.client_sdk.adaptation import averaging, recipe
 from foedus.client_sdk.adaptation.engine import adapt, open_learner
 from foedus.client_sdk.adaptation.lbfgs import minimise
 from foedus.client_sdk.adaptation.regression import Records, Regression
-from foedus.client_sdk.tables.options import ReadOptions
-from foedus.client_sdk.tabular.rows import read_file
-from foedus.client_sdk.tabular.task import TabularTask
+from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.training.conversion import view_module
 from foedus.core.parameters import use_parameters
+from foedus.extensions.tabular.model import TabularModel
+from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
+from foedus.extensions.tabular.site.rows import read_file
+from foedus.extensions.tabular.site.task import TabularTask
 from foedus.models.modelfile import Model
-from foedus.planning.tabular.model import TabularModel
-from foedus.planning.tabular.preprocessing import Numeric, Preprocessing
 from foedus.simulations.gain_sites import make_linear
 from scipy.optimize import rosen, rosen_der
 from scipy.special import expit, softmax

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import foedus
 import pytest
 from foedus.client_sdk.adaptation import recipe
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.client_sdk.tasks.personal.received import ReceivedStore
 from foedus.client_sdk.tasks.personal.store import PersonalRun, PersonalStore
 from foedus.errors import ConfigError, NotFound

@@ -9,7 +9,7 @@ import foedus
 import lightning
 import pytest
 import torch
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.models.layout import Role

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import ported_tasks
 import pytest
-from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.plan import ExamplePrivacy
 from ported import make_job
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from cluster_launching import start_keeper
-from foedus.client_sdk.supervision import process_tree
+from foedus.core.supervision import process_tree
 
 
 @pytest.fixture(autouse=True)

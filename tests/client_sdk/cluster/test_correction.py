@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 from foedus.algorithms.interface import Correction
 from foedus.algorithms.interface.correction import GradientCorrector
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.plan import LocalTraining
 
 pytestmark = pytest.mark.slow

@@ -3,9 +3,9 @@
 import pytest
 from cluster_evaluation_cases import CASES, NUM_EXAMPLES, evaluate_alone, evaluate_cases
 from cluster_launching import launch
-from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.core.configuration import load
 
 pytestmark = pytest.mark.slow

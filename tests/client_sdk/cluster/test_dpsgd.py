@@ -23,11 +23,11 @@ from cluster_private_cases import (
     trained_on_few,
     unbatchable_on_one_replica,
 )
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import PrivateTask, Task, TrainingJob
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.configuration import load
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 import raising_task
-from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.rounds.evaluation import evaluate_task
+from foedus.client_sdk.rounds.loading import load_tasks
 from raising_task import FAULTS, NUM_SOUND, sum_by_hand, sum_by_step
 
 pytestmark = pytest.mark.slow

@@ -4,11 +4,11 @@ import shutil
 
 import numpy as np
 import pytest
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.frozen import guard_base
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.frozen_source import guard_base
 from foedus.errors import BaseUnavailable
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import LocalTraining

@@ -10,7 +10,7 @@ import training_loop
 from cluster_launching import launch
 from cluster_loop_cases import FEATURES, LAYOUTS, PRIVATE_FEATURES, layout_facts, loading_facts
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.loading import load_tasks
 from training_loop import Records, grouped_adamw, make_job, make_task, reference, update_error
 
 pytestmark = pytest.mark.slow

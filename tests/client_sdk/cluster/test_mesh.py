@@ -3,7 +3,7 @@
 import pytest
 from cluster_launching import COLLECTIVE_SECONDS, launch
 from cluster_mesh_cases import read_axis_timeouts
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 
 @pytest.mark.slow

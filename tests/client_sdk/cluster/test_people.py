@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.configuration import load
 from foedus.plan import ExamplePrivacy, LocalTraining

@@ -11,13 +11,13 @@ import raising_task
 from cluster_private_task import AT_ONCE, NUM, take_notes
 from cluster_tuning_cases import make_job
 from foedus import TrainingJob
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
-from foedus.client_sdk.algorithm.shared_noise import compute_clipped_sum
-from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.data_rules import DataRules, use_data_rules
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings
+from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.rounds.evaluation import evaluate_task, evaluate_units
+from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
+from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.errors import ConfigError, TaskFailed
 from foedus.models.layout import Role
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining

@@ -3,7 +3,7 @@
 import pytest
 from cluster_launching import launch
 from cluster_program_cases import ALL, compare_all
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 pytestmark = [pytest.mark.parity, pytest.mark.slow]
 

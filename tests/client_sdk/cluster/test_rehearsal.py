@@ -6,9 +6,9 @@ import breaking_task
 import pytest
 from breaking_task import JOB
 from foedus.client_sdk.cluster.elastic.idle import take_turn
-from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.errors import CannotLearn, TaskFailed
 
 SHARD = {"dp": 2, "shard": True}

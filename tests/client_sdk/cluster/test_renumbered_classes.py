@@ -4,7 +4,7 @@ import class_folders
 import numpy as np
 import pytest
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.class_names import use_labels
 from foedus.core.configuration import validate

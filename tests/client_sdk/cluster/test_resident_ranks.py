@@ -8,14 +8,14 @@ import numpy as np
 import psutil
 import pytest
 from cluster_resident_task import read_notes
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.client_sdk.supervision import process_tree
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
+from foedus.client_sdk.training.algorithm.runner import train_model
+from foedus.core.supervision import process_tree
 from foedus.plan import Cohort, ExamplePrivacy, LocalTraining, Plan
 from foedus.simulations.local import LocalFederation
 

@@ -3,7 +3,7 @@
 import pytest
 from foedus.client_sdk.cluster import torch_versions
 from foedus.client_sdk.cluster.mesh import make_mesh
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.dpsgd.checks.doubts import collect_doubts
 from foedus.errors import ConfigError
 

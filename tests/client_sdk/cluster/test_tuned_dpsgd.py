@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from cluster_launching import launch
 from cluster_tuning_cases import Case, make_job, make_task, train_and_measure
-from foedus.client_sdk.cluster_settings import ClusterSettings
-from foedus.client_sdk.cluster_settings import ParallelLayout as L
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings
+from foedus.client_sdk.config.cluster import ParallelLayout as L
+from foedus.client_sdk.rounds.loading import load_tasks
 
 pytestmark = [pytest.mark.parity, pytest.mark.slow]
 

@@ -7,11 +7,11 @@ import tomllib
 import click
 import pytest
 from click.testing import CliRunner
-from foedus.client_sdk.approval import list_changed_tasks, load_policy
 from foedus.client_sdk.commands.site import site
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.source.pin import set_pin, write_pin
-from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.policy.code_approval import list_changed_tasks, load_policy
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.storage.source.pin import set_pin, write_pin
+from foedus.client_sdk.tasks.entry import code_sha256
 
 SOURCE = "import network\nraise SystemExit('the review ran the code')\n"
 OLD, NEW = "a" * 64, "b" * 64

@@ -9,21 +9,21 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.analytics.records import read_table_records
-from foedus.client_sdk.analytics.responder import choose_source
-from foedus.client_sdk.approval import load_policy
 from foedus.client_sdk.config import LedgerSettings, RecordsEntry, format_site_toml
 from foedus.client_sdk.diagnostics.doctor import check_tables
-from foedus.client_sdk.diagnostics.preview_query import preview_query
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_toml
+from foedus.client_sdk.policy.code_approval import load_policy
+from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import open_ledger
-from foedus.client_sdk.tabular.rows import RegisteredRows
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.configuration import load
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
-from foedus.privacy.analytics.query import Query
-from foedus.privacy.analytics.sessions import build_reserve_event
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.analytics.sessions import build_reserve_event
+from foedus.extensions.analytics.site.preview_query import preview_query
+from foedus.extensions.analytics.site.records import read_table_records
+from foedus.extensions.analytics.site.responder import choose_source
+from foedus.extensions.tabular.site.rows import RegisteredRows
 
 TABLE = "Export\n\nID;Name;Age;Sex\n" + "".join(f"0{row};Miller;{50 + row},5;{'FM'[row % 2]}\n" for row in range(8))
 COLUMNS = ("--columns", "age,sex")

@@ -4,10 +4,10 @@ import io
 
 import pytest
 from click.testing import CliRunner
-from foedus.client_sdk.analytics.consent import set_budget
 from foedus.client_sdk.commands.site import site as command
-from foedus.client_sdk.data_rules import DataNotes
+from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.policy import Policy, format_policy_toml
+from foedus.client_sdk.policy.consent import set_budget
 from foedus.core.configuration import load
 from foedus.errors import ConfigError
 from studied_site import NOISY, POLICY, StudiedSite

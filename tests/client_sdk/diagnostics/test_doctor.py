@@ -5,11 +5,11 @@ from click.testing import CliRunner
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.cli import root
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.connection.enrolment import join
 from foedus.client_sdk.diagnostics import doctor
 from foedus.client_sdk.diagnostics.doctor import examine
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import Credentials, SiteHome
 from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.storage.home import Credentials, SiteHome
 from foedus.core.clock import ManualClock, SystemClock
 from foedus.privacy.secagg.crypto.signing import site_id
 

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.diagnostics import doctor_service
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.status_file import write_status
 from foedus.core.files import keep_owner, private_folder, write_private
 from foedus.errors import ConfigError
@@ -78,7 +78,7 @@ async def test_the_doctor_gives_way_to_a_review(tmp_path, monkeypatch):
         busy.append(is_busy())
         raise ConfigError("refused")
 
-    monkeypatch.setattr("foedus.client_sdk.review.assessment.Assessor.review_proposal", review)
+    monkeypatch.setattr("foedus.client_sdk.connection.reviewer.assessment.Assessor.review_proposal", review)
     async with loopback(tmp_path) as local, serving(local, await enrolled(local, "north")):
         await local.submit()
         await until(lambda: busy)

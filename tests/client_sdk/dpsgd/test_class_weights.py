@@ -11,12 +11,12 @@ from foedus import TorchTask
 from foedus.algorithms.tuning.recipe import Body, choose_settings
 from foedus.algorithms.tuning.statistics import RecordGradient, encode_record, estimate_scales
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.dpsgd.class_weights import WEIGHTING
-from foedus.client_sdk.dpsgd.clipper import GhostClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound
-from foedus.client_sdk.dpsgd.per_sample_gradients import DenseGradient
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import DenseGradient
+from foedus.client_sdk.dpsgd.loss.class_weights import WEIGHTING
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
 from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.configuration import load
 from foedus.errors import CannotLearn

@@ -9,10 +9,10 @@ from functools import partial
 import private_models as models
 import pytest
 import torch
-from foedus.client_sdk.dpsgd import clipping
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, trainable_parameters
-from foedus.client_sdk.dpsgd.clipping import ClipBound, ClippedSums
-from foedus.client_sdk.dpsgd.hooks import UnbatchableError, capture_gradients
+from foedus.client_sdk.dpsgd.paths import clipping
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, trainable_parameters
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, ClippedSums
+from foedus.client_sdk.dpsgd.paths.hooks import UnbatchableError, capture_gradients
 from foedus.errors import ConfigError
 from private_models import IDS, IMAGES, built, error, one_at_a_time, summed_loss
 from torch import Tensor, nn

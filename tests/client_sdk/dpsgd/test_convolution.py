@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.convolution import ConvGradient, Convolution
+from foedus.client_sdk.dpsgd.gradients.convolution import ConvGradient, Convolution
 from torch import nn
 
 

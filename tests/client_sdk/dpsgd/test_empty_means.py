@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound
-from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
 from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint

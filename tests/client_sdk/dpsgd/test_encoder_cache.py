@@ -11,16 +11,16 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.dpsgd.encoder_cache.runner import open_cache
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
+from foedus.client_sdk.dpsgd.examples.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
-from foedus.client_sdk.dpsgd.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from torch import nn

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
 from private_models import error
 from torch import nn
 from torch.autograd import forward_ad

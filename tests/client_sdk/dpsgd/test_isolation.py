@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound
-from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
+from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
 from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
-from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches

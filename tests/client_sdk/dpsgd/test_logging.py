@@ -4,7 +4,7 @@ import pytest
 import torch
 from foedus import TorchTask
 from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
-from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator

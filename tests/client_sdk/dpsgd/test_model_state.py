@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import safetensors.torch
 import torch
-from foedus.client_sdk.dpsgd.model_state import ModelState
+from foedus.client_sdk.dpsgd.gradients.model_state import ModelState
 from foedus.core.file_views import find_file_views
 from foedus.errors import ConfigError
 from linux import needs_linux

@@ -12,16 +12,16 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.isolation.call import NO_CONTROL
-from foedus.client_sdk.isolation.site_tasks import call_task
-from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.rounds.evaluation import find_private_obstacle
+from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.isolation.site_tasks import call_task
+from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.rounds.task_calls import JobSettings, PlanDpSgd, RequirePerExample
-from foedus.client_sdk.surveys import SurveyStore, read_site_rules
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.studies.surveys import SurveyStore, read_site_rules
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.errors import ConfigError
@@ -45,7 +45,10 @@ FAST_PATH = re.compile(
     r"|hooks|layer_rules|convolution|fallback|provenance|frozen_linear|stacking))"
 )
 MAX_LINES = 5_600
-IMPORT_HOOK = ("client_sdk/held_out/imports.py", "_ImportWatcher.find_spec")  # PyTorch imports some modules late
+IMPORT_HOOK = (
+    "client_sdk/storage/source/import_watch.py",
+    "_ImportWatcher.find_spec",
+)  # PyTorch imports some modules late
 
 
 def classify(model, batch):
@@ -120,7 +123,7 @@ def test_only_the_audited_code_handles_records(name):
         with trace_calls() as calls:
             task.train_privately(initial, JOB)
             assert all(metrics["loss"] > 0 for metrics in task.evaluate_examples(initial))
-    assert ("client_sdk/dpsgd/clipper.py", "SingleExampleClipper._differentiate") in calls.step
+    assert ("client_sdk/dpsgd/paths/clipper.py", "SingleExampleClipper._differentiate") in calls.step
     outside = {call for call in calls.step if call[0] not in files}
     assert outside - {IMPORT_HOOK} <= functions
     assert {call for call in whole.all | calls.all if FAST_PATH.match(call[0])} <= functions

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.vmap.allow_list import ACTIVATIONS, ELEMENTWISE, LISTED, LOSSES
 from foedus.client_sdk.dpsgd.vmap.group import divide_group, open_group, unobserved
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
-from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
 from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 

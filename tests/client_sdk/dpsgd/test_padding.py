@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 import torch
 from foedus import Standardize, TorchTask
-from foedus.client_sdk.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.diagnostics.task_check import check_task
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
-from foedus.client_sdk.people.identifiers import group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU, Batches

@@ -10,9 +10,9 @@ import torch
 from breaking_task import JOB
 from foedus import TorchTask
 from foedus.algorithms.private_training import automatic
-from foedus.client_sdk.dpsgd import physical_batch
-from foedus.client_sdk.dpsgd.per_sample_gradients import LinearGradient
-from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
+from foedus.client_sdk.dpsgd.batching import physical_batch
+from foedus.client_sdk.dpsgd.batching.physical_batch import MemoryMeter
+from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
 from foedus.client_sdk.training.loading import CPU
 from foedus.errors import CannotLearn, TaskFailed
 from foedus.plan import ExamplePrivacy, LocalTraining

@@ -7,8 +7,8 @@ from dataclasses import replace
 import bad_values
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound, disable_tf32, full_precision
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, disable_tf32, full_precision
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from torch import backends, nn
 from torch.utils._python_dispatch import TorchDispatchMode

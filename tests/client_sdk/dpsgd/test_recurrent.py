@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.dpsgd.fallback import watch_loops
+from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
+from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.training.loading import CPU, Batches

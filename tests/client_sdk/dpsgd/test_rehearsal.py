@@ -14,9 +14,9 @@ from click.testing import CliRunner
 from foedus import TorchTask
 from foedus.client_sdk.commands.task import check
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.devices.visibility import avoid_missing_compiler
+from foedus.client_sdk.config.devices.visibility import avoid_missing_compiler
 from foedus.client_sdk.diagnostics.doctor import check_tasks
-from foedus.client_sdk.dpsgd.per_sample_gradients import LinearGradient
+from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
 from foedus.client_sdk.dpsgd.tuning import measurement
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.errors import CannotLearn, TaskFailed

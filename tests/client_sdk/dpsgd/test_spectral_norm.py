@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.errors import CannotLearn, ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining

@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.dpsgd.sampling import PoissonSampler
+from foedus.client_sdk.dpsgd.examples.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.losses import RegressionLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.privacy.accounting.accountant import epsilon

@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
+from foedus.client_sdk.data.people.identifiers import group_by_person
+from foedus.client_sdk.dpsgd.batching.physical_batch import MemoryMeter
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
-from foedus.client_sdk.dpsgd.clipper import SingleExampleClipper
-from foedus.client_sdk.dpsgd.fallback import watch_loops
-from foedus.client_sdk.dpsgd.losses import Losses
-from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
-from foedus.client_sdk.dpsgd.sampling import micro_batches
+from foedus.client_sdk.dpsgd.examples.sampling import micro_batches
+from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
+from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.randomness import ExampleRandomness
-from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
-from foedus.client_sdk.people.identifiers import group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator, SeparateEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches

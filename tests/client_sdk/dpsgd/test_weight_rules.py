@@ -8,11 +8,11 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.data_rules import DataNotes, DataRules, use_data_rules
-from foedus.client_sdk.dpsgd.written_weights import read_written_weights
+from foedus.client_sdk.config.data_rules import DataNotes, DataRules, use_data_rules
+from foedus.client_sdk.dpsgd.loss.written_weights import read_written_weights
 from foedus.client_sdk.losses import BinaryLoss
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.core.parameters import use_parameters
 from foedus.errors import CannotLearn
 from foedus.plan import ExamplePrivacy, LocalTraining

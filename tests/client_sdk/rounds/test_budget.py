@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.split_mode import declare_mode
-from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.policy.ledger.split_mode import declare_mode
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.rounds.loading import InstalledTask
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.task import TrainingJob
 from foedus.errors import BudgetExhausted, SiteVeto, StoreError
 from foedus.plan import ExamplePrivacy, LocalTraining

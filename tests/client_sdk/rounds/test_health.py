@@ -11,17 +11,17 @@ import pytest
 from click.testing import CliRunner
 from faulty_study_task import write_patients
 from foedus.cli import root
-from foedus.client_sdk.analytics.responder import QueryResponder
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.isolation.call import NO_CONTROL
-from foedus.client_sdk.ledger.entries import Use
-from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.connection.responder import QueryResponder
+from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.health import draw_noise, has_shrunk, is_fault, is_mostly_unreadable
 from foedus.client_sdk.rounds.health_calls import read_sample
+from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.data_samples import DataSample, SampleStore
 from foedus.client_sdk.storage.evaluations import EvaluationStore, StoredEvaluation
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.errors import BudgetExhausted, TaskFailed
 from foedus.plan import LocalTraining
 from foedus.privacy.events import Gaussian

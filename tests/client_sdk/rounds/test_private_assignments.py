@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.rounds import download as fetching
 from foedus.client_sdk.rounds.job import Job, build_training_job
 from foedus.client_sdk.storage.local_buffers import save_local_buffers
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.array_task import ArrayTask
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, ProtocolError
 from foedus.models.layout import Role, infer_layout

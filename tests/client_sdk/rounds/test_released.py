@@ -6,14 +6,14 @@ import logging
 
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.gossip.model_store import GossipStore
-from foedus.client_sdk.gossip.peer import Peer
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.connection.worker import SiteWorker
 from foedus.client_sdk.protection.session.client import SecAggClient
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.rounds.gossip.model_store import GossipStore
+from foedus.client_sdk.rounds.gossip.peer import Peer
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.outbox import Outbox, UpdateMetadata
 from foedus.client_sdk.storage.secagg_store import SecAggStore
-from foedus.client_sdk.worker import SiteWorker
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Outcome, Phase, Receipt, Release, Work
 from foedus.simulations.virtual.peer_transport import PeerNetwork

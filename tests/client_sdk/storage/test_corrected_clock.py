@@ -5,9 +5,9 @@ import time
 
 import pytest
 from foedus.client_sdk.cluster.elastic import job_folder
-from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.storage.bases import BaseStore
 from foedus.client_sdk.storage.evaluations import MAX_KEPT, EvaluationStore, StoredEvaluation
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.tasks.personal.store import PersonalRun, PersonalStore
 
 

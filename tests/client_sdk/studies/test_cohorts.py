@@ -11,7 +11,7 @@ from foedus.client_sdk.studies.decisions import approve_study, decline_study, wi
 from foedus.client_sdk.studies.overview import find_study, list_studies
 from foedus.client_sdk.studies.scopes import list_scopes, select_cohorts
 from foedus.errors import ConfigError
-from foedus.privacy.analytics.differencing import find_scoped_risk
+from foedus.privacy.queries.differencing import find_scoped_risk
 from foedus.protos.messages import StudyProposal
 
 FOUR, FIVE, OTHER_FIVE = (frozenset(bytes([n]) * 16 for n in ids) for ids in (range(4), range(5), range(1, 6)))

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.ledger.entries import Use
-from foedus.client_sdk.ledger.forecast import find_overrun, read_budget
-from foedus.client_sdk.ledger.reservations import PlannedUse
-from foedus.client_sdk.ledger.settings import DatasetSettings
-from foedus.client_sdk.pages.rendering import render_report
-from foedus.client_sdk.pages.snapshot import read_snapshot
+from foedus.client_sdk.diagnostics.pages.rendering import render_report
+from foedus.client_sdk.diagnostics.pages.snapshot import read_snapshot
+from foedus.client_sdk.policy.ledger.entries import Use
+from foedus.client_sdk.policy.ledger.forecast import find_overrun, read_budget
+from foedus.client_sdk.policy.ledger.reservations import PlannedUse
+from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.job import build_refusal
 from foedus.client_sdk.studies.exit import SessionExit

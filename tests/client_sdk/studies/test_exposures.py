@@ -10,10 +10,10 @@ import pytest
 from analysis_site import AnalysisSite
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.analytics.consent import select_profile
-from foedus.client_sdk.pages.app import DecisionForm
-from foedus.client_sdk.peers.trust import PeerVerifier
+from foedus.client_sdk.diagnostics.pages.app import DecisionForm
 from foedus.client_sdk.policy import Policy, review_plan
+from foedus.client_sdk.policy.consent import select_profile
+from foedus.client_sdk.rounds.peers.trust import PeerVerifier
 from foedus.client_sdk.rounds.policy_check import check_assignment
 from foedus.client_sdk.studies.decisions import approve_study, withdraw_study
 from foedus.client_sdk.studies.entries import Decision, format_entry

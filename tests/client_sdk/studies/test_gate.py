@@ -11,23 +11,23 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.entries import Use
+from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.job import build_refusal
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
 from foedus.client_sdk.studies.entries import parse_entry
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
 from foedus.core.configuration import validate
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt, SiteVeto
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.analytics.steps import add_units_step
+from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.tabular.statistics import gather_statistics
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, Gossip, LocalTraining, Plan
 from foedus.planning.outline import NOMINAL_LAYOUT, outline_round
 from foedus.planning.resolver import resolve
-from foedus.planning.tabular.plan import TabularPlan
-from foedus.planning.tabular.statistics import gather_statistics
 from foedus.privacy import epsilon
-from foedus.privacy.analytics.query import Query
-from foedus.privacy.analytics.steps import add_units_step
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity

@@ -4,16 +4,16 @@ import dataclasses
 
 import pytest
 from foedus.aggregators.gossip.state import GossipMessage
-from foedus.client_sdk.gossip.merge_rules import FullModel
-from foedus.client_sdk.split_learning.messages import Header
+from foedus.client_sdk.rounds.gossip.merge_rules import FullModel
 from foedus.client_sdk.studies.description import list_outputs
 from foedus.client_sdk.studies.outgoing import FIELDS, TOPICS
 from foedus.client_sdk.studies.terms import Terms
+from foedus.extensions.analytics.misfits import add_misfit_counts
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.split_learning.messages import Header
 from foedus.models.interchange.schema import ModelSchema, TensorRule
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
-from foedus.privacy.analytics.misfits import add_misfit_counts
-from foedus.privacy.analytics.query import Query
 from foedus.privacy.committee.protocol.header import ContributionHeader
 from foedus.privacy.committee.protocol.report import MemberReport
 from foedus.privacy.merges.entries import Seal

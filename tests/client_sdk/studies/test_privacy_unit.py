@@ -7,7 +7,7 @@ from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.entries import Ending, Proposal
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.privacy_unit import save_unit
-from foedus.planning.tabular import TASK_NAME
+from foedus.core.extensions import TABULAR_TASK
 from query_federation import asked, query_trial
 from real_sites import serving
 from studied_site import NOISY, POLICY, StudiedSite
@@ -27,7 +27,7 @@ def site(tmp_path):
 def ask(site, query=NOISY_QUERY, tabular=None):
     fields = {"request_json": query.model_dump_json()}
     if tabular:
-        fields |= {"tabular_json": json.dumps(tabular), "task": TASK_NAME}
+        fields |= {"tabular_json": json.dumps(tabular), "task": TABULAR_TASK}
     site.append(Proposal(study="q", run="q", kind="query", name="q", unix_seconds=1, num_sites=5, **fields))
     return site.find("q")
 

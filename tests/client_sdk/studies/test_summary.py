@@ -11,15 +11,15 @@ import torch
 from click.testing import CliRunner
 from foedus import Standardize, TorchTask
 from foedus.cli import root
-from foedus.client_sdk.pages.snapshot import read_snapshot
+from foedus.client_sdk.diagnostics.pages.snapshot import read_snapshot
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.entries import Deviation, Proposal
 from foedus.client_sdk.studies.outgoing import Status, select_items
-from foedus.client_sdk.surveys import SurveyStore
+from foedus.client_sdk.studies.surveys import SurveyStore
 from foedus.client_sdk.tasks.survey import survey_task
-from foedus.planning.tabular import TASK_NAME
-from foedus.privacy.analytics.query import Query
+from foedus.core.extensions import TABULAR_TASK
+from foedus.extensions.analytics.query import Query
 from scipy.stats import norm
 from studied_site import POLICY, StudiedSite
 from torch.utils.data import TensorDataset
@@ -244,7 +244,7 @@ def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tab
     fields = {"request_json": query.model_dump_json(), "dataset": "tables"}
     if is_tabular:
         tabular = {"name": "q", "tabular": {"target": "ill", "model": "linear", "features": ["age"]}}
-        fields |= {"tabular_json": json.dumps(tabular), "task": TASK_NAME}
+        fields |= {"tabular_json": json.dumps(tabular), "task": TABULAR_TASK}
     site.append(Proposal(study="r", run="r", kind="query", name="q", unix_seconds=1, num_sites=5, **fields))
     assert "cannot be counted" in summarise(site)
     (tmp_path / "t.csv").write_text("id,age,ill\n1,50,0\n1,51,0\n2,60,1\n")

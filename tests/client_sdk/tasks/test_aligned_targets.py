@@ -8,11 +8,17 @@ import numpy as np
 import pytest
 import torch
 from class_folders import NAMES, Folders, ImageFolder, build_task
-from foedus.client_sdk.class_numbering import DeclaredNames, StoredNames, TaskClasses, compare_classes, read_classes
-from foedus.client_sdk.data_rules import DataNotes, DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataNotes, DataRules, use_data_rules
 from foedus.client_sdk.losses import BinaryLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.class_notes import describe_numbering
+from foedus.client_sdk.training.class_numbering import (
+    DeclaredNames,
+    StoredNames,
+    TaskClasses,
+    compare_classes,
+    read_classes,
+)
 from foedus.core.class_names import use_labels
 from foedus.errors import ConfigError
 from foedus.plan import LocalTraining

@@ -11,8 +11,8 @@ import torch
 from class_folders import NAMES, Folders, build_task, task_for
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.class_numbering import compare_classes
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.class_numbering import compare_classes
 from foedus.client_sdk.training.class_numbers import renumber_batch
 from foedus.core.class_names import use_labels
 from foedus.errors import ConfigError

@@ -13,12 +13,12 @@ from foedus.algorithms.extras import encode_extras
 from foedus.algorithms.scaling.comparison import compare_columns
 from foedus.algorithms.scaling.histograms import encode_rows
 from foedus.algorithms.scaling.measuring_round import choose_scale
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.isolation.call import NO_CONTROL
-from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.rounds.columns import ColumnCheck, compare_exactly
 from foedus.client_sdk.rounds.health import is_fault
+from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.columns import ColumnStore
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.tasks.column_check import describe_mismatches, describe_padding
 from foedus.errors import ConfigError, TaskFailed
 from laboratory_task import COLUMNS, build, draw, to_micromoles

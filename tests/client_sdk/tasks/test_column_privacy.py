@@ -10,7 +10,7 @@ import torch
 from foedus.algorithms.private_training.selection import select_private_training
 from foedus.algorithms.scaling.budget import NOISE_WITHOUT_DP
 from foedus.algorithms.scaling.measuring_round import HISTOGRAMS
-from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError, TaskFailed
 from foedus.examples.heart.data import FEATURES, HOSPITALS, flamby_split
 from foedus.plan import Plan

@@ -8,7 +8,7 @@ import foedus
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.data_rules import DataNotes, DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataNotes, DataRules, use_data_rules
 from foedus.client_sdk.rounds.evaluation import evaluate_task, find_private_obstacle
 from foedus.client_sdk.tasks.survey import describe_metrics
 from foedus.errors import ConfigError, FoedusError

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 from class_folders import NAMES, Folders, ImageFolder, build_task
-from foedus.client_sdk.class_numbering import compare_classes
-from foedus.client_sdk.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
+from foedus.client_sdk.training.class_numbering import compare_classes
 from foedus.core.class_names import use_labels
 from torch.utils.data import ConcatDataset
 

@@ -10,10 +10,10 @@ import pytest
 import safetensors.torch
 import torch
 from foedus.client_sdk.cluster.model.meta_init import build_on_meta
-from foedus.client_sdk.frozen import list_seed_independent
 from foedus.client_sdk.tasks.adapters.copies import copy_module
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.client_sdk.training.frozen import view_bytes
+from foedus.client_sdk.training.frozen_source import list_seed_independent
 from foedus.core.file_views import find_file_views
 from foedus.errors import BaseUnavailable
 from foedus.models.frozen_base import hash_tensor

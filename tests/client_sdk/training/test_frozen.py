@@ -12,11 +12,11 @@ import pytest
 import release_frozen_task
 import safetensors.torch
 import torch
-from foedus.client_sdk.frozen import build_frozen, guard_base
-from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.task_calls import ListMissingTensors
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.conversion import load_model, module_to_layout, module_to_model
+from foedus.client_sdk.training.frozen_source import build_frozen, guard_base
 from foedus.core import digest_cache
 from foedus.errors import BaseUnavailable
 from foedus.models.frozen_base import FrozenBase

@@ -13,9 +13,9 @@ import pytest
 from committee_members import committee
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus import __version__
-from foedus.client_sdk.approval import load_policy
 from foedus.client_sdk.config import PeerSettings
 from foedus.client_sdk.diagnostics.doctor_peers import examine_peers
+from foedus.client_sdk.policy.code_approval import load_policy
 from foedus.client_sdk.protection.committee import links as site_links
 from foedus.client_sdk.protection.committee import member as site_member
 from foedus.client_sdk.protection.committee.attendance import ATTEND, Attendance

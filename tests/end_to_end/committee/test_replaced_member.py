@@ -11,7 +11,7 @@ from committee_federation import Consortium, make_plan
 from committee_task import assert_close, follow, trimmed_mean
 from foedus.cli import root
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.display import list_facts

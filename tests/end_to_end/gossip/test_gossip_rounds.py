@@ -6,7 +6,7 @@ import asyncio
 
 import numpy as np
 import pytest
-from foedus.client_sdk.gossip.model_store import GossipStore
+from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.client_sdk.site import Site, serve_and_drain
 from foedus.errors import TooFewSites
 from foedus.models.modelfile import ModelFile

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
+from foedus.client_sdk.rounds.transport.rpc import translate_rpc_errors
 from foedus.client_sdk.site import Site
-from foedus.client_sdk.transport.rpc import translate_rpc_errors
 from foedus.errors import ConfigError
 from foedus.protos import wire
 from foedus.server.commands.report import render

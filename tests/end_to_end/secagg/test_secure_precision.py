@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.client_sdk import session
+from foedus.client_sdk.connection import session
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model
 from foedus.planning.notices.secagg import check_plan_precision

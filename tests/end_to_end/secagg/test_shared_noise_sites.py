@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from foedus.client_sdk.config import LedgerSettings, TaskEntry
 from foedus.client_sdk.diagnostics.preview import preview
-from foedus.client_sdk.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.errors import SiteVeto
 from foedus.models.layout import infer_layout

@@ -6,7 +6,7 @@ import subprocess
 
 import numpy as np
 import pytest
-from foedus.client_sdk.task_source import code_sha256, load_task
+from foedus.client_sdk.tasks.entry import code_sha256, load_task
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.simulations.local import FOEDUS, LocalFederation

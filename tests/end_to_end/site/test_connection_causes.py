@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 from expiry import WEEK, expire
-from foedus.client_sdk import renewal
+from foedus.client_sdk.connection import renewal
+from foedus.client_sdk.connection.enrolment import join
 from foedus.client_sdk.diagnostics.doctor import PROXIES, examine
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.rounds.transport.endpoint import probe
 from foedus.client_sdk.site import Site
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.status_file import read_status
-from foedus.client_sdk.transport.endpoint import probe
 from foedus.core.clock import ManualClock, SystemClock
 from foedus.errors import ConnectionFailed
 from foedus.privacy.pki import certificates as c

@@ -7,10 +7,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.ledger.entries import Charge
-from foedus.client_sdk.ledger.ledger import open_ledger
+from foedus.client_sdk.connection.worker import SiteWorker
+from foedus.client_sdk.policy.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.ledger import open_ledger
 from foedus.client_sdk.site import Site
-from foedus.client_sdk.worker import SiteWorker
 from foedus.plan import Plan
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run

@@ -6,8 +6,8 @@ import time
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.analytics.consent import select_profile
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.policy.consent import select_profile
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
 from reviewed_sites import README_PLAN, approve, find_study, list_charges
 

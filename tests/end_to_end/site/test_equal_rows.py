@@ -6,10 +6,10 @@ import sys
 
 import pytest
 import torch
-from foedus.client_sdk.analytics.consent import select_profile
-from foedus.client_sdk.cluster_settings import ParallelLayout
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.policy.consent import select_profile
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
 from reviewed_sites import README_PLAN, approve, find_study, list_charges, settle
 from safetensors.torch import load_file

@@ -1,7 +1,7 @@
 """A real site tells the operator that it evaluates on training records, unless its policy forbids that."""
 
 import pytest
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from loopback import loopback, plan
 from real_sites import enrolled, serving
 

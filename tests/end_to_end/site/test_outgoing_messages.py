@@ -4,7 +4,7 @@ from collections import defaultdict
 
 import foedus
 import pytest
-from foedus.client_sdk import session
+from foedus.client_sdk.connection import session
 from foedus.client_sdk.rounds.budget import PrivacyBudgets
 from foedus.client_sdk.studies.description import list_properties
 from foedus.client_sdk.studies.outgoing import KEYS, LEDGER_STATE, TOPICS, Status, select_items

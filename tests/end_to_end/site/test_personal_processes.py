@@ -9,7 +9,7 @@ import personal_task
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.storage.state_store import StateStore
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from foedus.client_sdk.task_source import code_sha256, load_task
+from foedus.client_sdk.tasks.entry import code_sha256, load_task
 from foedus.plan import Plan
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run

@@ -11,11 +11,11 @@ from dataclasses import replace
 
 import pytest
 from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.connection.ledger_keeper import LedgerKeeper, open_recovery
 from foedus.client_sdk.diagnostics.doctor import check_ledger
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.ledger.entries import Charge
-from foedus.client_sdk.ledger.ledger import open_ledger
-from foedus.client_sdk.ledger_keeper import LedgerKeeper, open_recovery
+from foedus.client_sdk.policy.ledger.entries import Charge
+from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.errors import ProtocolError
 from foedus.protos.messages import LEDGER_STATES, Hello, PrivacyReport, Welcome
 from foedus.server.services import copies
@@ -179,7 +179,7 @@ async def test_a_reported_epsilon_never_falls(tmp_path, monkeypatch):
     async with LoopbackFederation(tmp_path) as federation:
         fed, id = federation.fed, await federation.local.submit(plan(privacy=DP_SGD))
         monkeypatch.setattr(type(fed.participations), "has_participated", lambda *_: True)
-        handler, session = SessionHandler(fed, None, None), LiveSession("anna", Hello("0.3.0", (), 0.0), 0.0, 0.0)
+        handler, session = SessionHandler(fed, None), LiveSession("anna", Hello("0.3.0", (), 0.0), 0.0, 0.0)
         handler.handle(session, PrivacyReport(id, 15, 3.3, 1.0, 1e-5, True, colluders=1, unmasked_epsilon=9.0))
         assert not fed.runs.list_notices(id)
         handler.handle(session, PrivacyReport(id, 16, 0.8, None, 1e-5, True))

@@ -7,11 +7,11 @@ import logging
 
 import numpy as np
 import pytest
-from foedus.client_sdk import session as session_module
-from foedus.client_sdk.renewal import CertificateKeeper
+from foedus.client_sdk.connection import session as session_module
+from foedus.client_sdk.connection.renewal import CertificateKeeper
+from foedus.client_sdk.connection.worker import SiteWorker
 from foedus.client_sdk.site import Site
 from foedus.client_sdk.storage.outbox import Outbox
-from foedus.client_sdk.worker import SiteWorker
 from foedus.errors import DiskFull
 from foedus.protos.v1 import operations_pb2
 from loopback import loopback, plan

@@ -1,7 +1,7 @@
 """A real site refuses a task that DP-SGD cannot learn without charging its ledger, and hides faulty records."""
 
 import pytest
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from loopback import loopback, plan
 from real_sites import enrolled, serving
 

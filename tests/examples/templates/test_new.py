@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.errors import ConfigError, StoreError
 from foedus.examples.templates.cli import TEMPLATES, create_project, derive_name, new
-from foedus.planning.tabular.plan import TabularPlan
+from foedus.extensions.tabular.plan import TabularPlan
 from readme_commands import run_readme
 
 

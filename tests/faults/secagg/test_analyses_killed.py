@@ -6,7 +6,7 @@ import json
 
 import pytest
 from analysis_federation import LINEAR, LOGISTIC, add_table, assert_pooled, make_query
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 

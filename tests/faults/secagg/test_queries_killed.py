@@ -6,7 +6,7 @@ import json
 
 import numpy as np
 import pytest
-from foedus.privacy.analytics.answer import Answers
+from foedus.extensions.analytics.answer import Answers
 from foedus.server.api.operator import ask, show_query
 from kill_sweep import (
     MASKING_KINDS,

@@ -6,15 +6,16 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.core.clock import SystemClock
 from foedus.errors import ConfigError
+from foedus.extensions.homomorphic.submitter import create_run_key, share_run_key
 from foedus.plan import Cohort
-from foedus.privacy.homomorphic.sealing import open_key
 from foedus.privacy.pki.certificates import key_sha256, read_identity
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.submitters.members import MemberRoster, Role, RosterMember, create_member_roster
 from foedus.privacy.submitters.roster import create_submitter_roster
+from foedus.privacy.submitters.sealed_keys import open_key
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
-from foedus.server.api.run_keys import create_run_key, has_run_key, share_run_key
+from foedus.server.api.signing import has_run_key
 from foedus.server.commands.init import initialise
 from foedus.server.commands.roster_signing import draft
 

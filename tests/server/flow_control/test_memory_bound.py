@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from foedus.client_sdk.transport.payload import UploadPayload
-from foedus.client_sdk.transport.transfer import upload
+from foedus.client_sdk.rounds.transport.transfer import upload
+from foedus.client_sdk.storage.payload import UploadPayload
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.protos.wire import upload_header_from_pb

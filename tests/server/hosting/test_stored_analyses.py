@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from analysis_federation import LINEAR, make_query
 from foedus.core.clock import SystemClock
-from foedus.privacy.analytics.analyses.results import Result, Results
-from foedus.privacy.analytics.sessions import Total
+from foedus.extensions.analytics.analyses.results import Result, Results
+from foedus.extensions.analytics.sessions import Total
 from foedus.privacy.events import NoiselessRelease
 from foedus.server.app import open_server
 from foedus.server.config import ServerHome
-from foedus.server.coordinators.analytics.assignments import RECENT_QUERIES
+from foedus.server.protection.session.queries import RECENT_QUERIES
 from foedus.server.storage.database import Store, migrations, open_store
 from foedus.server.storage.database.postgres import PostgresBackend
 from foedus.server.storage.queries import QueryRecords

@@ -61,7 +61,8 @@ class Server:
             metrics=SimpleNamespace(count_bytes=lambda *_: None),
             hold=lambda run, _: self.held.append(run),
         )
-        fed.protection = build_protections(fed).get
+        modes = build_protections(fed)
+        fed.protection = lambda name: modes[name]()
         self.intake = UploadReceiver(fed)  # type: ignore[arg-type]
 
     async def begin(self, site: str, data: bytes, masked: bytes = b"") -> IncomingUpdate | Receipt:

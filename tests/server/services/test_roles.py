@@ -11,16 +11,16 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.core.clock import SystemClock
 from foedus.errors import AccessDenied, ConfigError, NotApproved, RunStateError, TokenRefused
+from foedus.extensions.analytics.query import Query
+from foedus.extensions.tabular.submission import find_same_query
 from foedus.models.frozen_base import Manifest
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model, partial_header, write_model
-from foedus.privacy.analytics.query import Query
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.anonymous import anonymous_certificate
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.api import operator
-from foedus.server.api.tabular import find_same_query
 from foedus.server.commands.init import reissue_operator
 from foedus.server.storage.audit_log import verify_audit_log
 from loopback import Credentials, RawSite, loopback, plan, toy_model, typed, update_bytes

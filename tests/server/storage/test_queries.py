@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 from foedus.core.clock import ManualClock
 from foedus.errors import NotFound, RunStateError
-from foedus.privacy.analytics.answer import Answer, Answers, Estimate
-from foedus.privacy.analytics.query import Query
+from foedus.extensions.analytics.answer import Answer, Answers, Estimate
+from foedus.extensions.analytics.query import Query
 from foedus.server.storage.database import Store
 from foedus.server.storage.queries import QueryRecords, QueryState
 from foedus.server.storage.records import Verdict

@@ -16,9 +16,9 @@ import torch
 from flwr.serverapp.strategy import FedProx
 from foedus import ArrayTask, TorchTask, TrainingJob, current_parameters
 from foedus.aggregators import rule
-from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import job_seed
 from foedus.errors import ConfigError
 from foedus.examples.heart.task import task_for

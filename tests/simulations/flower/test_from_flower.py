@@ -19,7 +19,7 @@ from flwr.client import NumPyClient
 from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
-from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.errors import ConfigError, LayoutMismatch
 from foedus.models.layout import Role, names
 from foedus.plan import LocalTraining

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import LocalResult, TrainingJob, as_private, job_seed
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError
 from foedus.models.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, ExamplePrivacy, LocalTraining

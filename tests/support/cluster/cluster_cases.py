@@ -19,7 +19,7 @@ from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.tensor_check import find_tp_config
 from foedus.client_sdk.cluster.training.step import copy_weights
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.schedule import batches

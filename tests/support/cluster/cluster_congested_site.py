@@ -16,12 +16,12 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from foedus.client_sdk.algorithm.runner import train_model
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.utils.data import TensorDataset

@@ -21,7 +21,7 @@ from foedus.client_sdk.cluster.parallel.tensor import apply_tensor_parallel
 from foedus.client_sdk.cluster.parallel.tensor_plan import infer_tp_plans
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import NullSaver, train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout, PipelineSchedule
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout, PipelineSchedule
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.client_sdk.training.loss_scale import LossScale

@@ -9,7 +9,7 @@ from foedus import PooledMetrics
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.training.evaluation import evaluate
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.task import unpadded_evaluation
 from torch.utils.data import default_collate
 

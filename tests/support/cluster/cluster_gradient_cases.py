@@ -25,7 +25,7 @@ from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.state import checkpoint
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster.training.trainer import NullSaver, train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training import loss_scale
 from foedus.client_sdk.training.checkpoint import Progress

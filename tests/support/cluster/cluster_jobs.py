@@ -15,8 +15,8 @@ import psutil
 from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, JobResult, LocalJob, job_folder
 from foedus.client_sdk.cluster.elastic.launch import launch
 from foedus.client_sdk.cluster.elastic.pool import RankPool
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.task import never_stop, no_report
 
 TOY = (sys.executable, "-P", cluster_toy_rank.__file__)

@@ -188,7 +188,7 @@ def _started(address: bytes, environment: dict[str, str]) -> int:
 
 def _be_keeper(address: bytes, environment: dict[str, str], parent: int) -> NoReturn:
     try:
-        from foedus.client_sdk.supervision import keeper
+        from foedus.core.supervision import keeper
 
         while os.getppid() == parent:
             time.sleep(0.001)

@@ -6,7 +6,7 @@ from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model.parallel_dropout import TensorParallelDropout
 from foedus.client_sdk.cluster.parallel.tensor import apply_tensor_parallel
 from foedus.client_sdk.cluster.parallel.tensor_check import find_tp_config
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from torch import nn
 from torch.distributed.tensor import DTensor

@@ -19,7 +19,7 @@ from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.step import copy_weights
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.errors import ConfigError
 from foedus.models.modelfile import write_model

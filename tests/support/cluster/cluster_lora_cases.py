@@ -15,7 +15,7 @@ from foedus.client_sdk.cluster.state.model_io import load_into_shards, write_tra
 from foedus.client_sdk.cluster.state.result_file import read_trained
 from foedus.client_sdk.cluster.state.shard_map import build_shard_map
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.training.trainer import Batches
 from foedus.models.modelfile import ModelFile, write_model
 

@@ -21,7 +21,7 @@ from foedus.client_sdk.cluster.parallel.optimizers import load_weights
 from foedus.client_sdk.cluster.parallel.sharded import LoadedMicroBatch
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.training.conversion import load_model
 from foedus.client_sdk.training.trainer import Batches
 from foedus.errors import ConfigError

@@ -21,12 +21,12 @@ from foedus.client_sdk.cluster.state.shards import to_shard
 from foedus.client_sdk.cluster.training import dpsgd as private
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.data.people.identifiers import People, group_by_person
 from foedus.client_sdk.dpsgd import units
-from foedus.client_sdk.dpsgd.clipper import trainable_parameters
 from foedus.client_sdk.dpsgd.noise import buckets
+from foedus.client_sdk.dpsgd.paths.clipper import trainable_parameters
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.people.identifiers import People, group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches

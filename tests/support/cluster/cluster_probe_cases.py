@@ -16,7 +16,7 @@ from foedus.client_sdk.cluster.jobs.probe_overheads import time_dtensor_overhead
 from foedus.client_sdk.cluster.model import meta_init
 from foedus.client_sdk.cluster.model.partial_forward import PartialForward
 from foedus.client_sdk.cluster.model.split import split_model
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.errors import ConfigError
 from torch import nn
 

@@ -9,11 +9,11 @@ import torch
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.training.dpsgd import RankRunner, build_rank_dp_sgd
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.learnability import require_learnable
 from foedus.client_sdk.dpsgd.checks.passes import open_passes, trial_mode
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
-from foedus.client_sdk.dpsgd.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU

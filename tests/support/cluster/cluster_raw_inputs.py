@@ -6,7 +6,7 @@ from cluster_engine_cases import one_of
 from foedus import Standardize
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.fsdp import apply_fsdp
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.training.precision import AUTOCAST_DTYPES
 from torch import nn
 

@@ -17,7 +17,7 @@ from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.optimizers import load_weights
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.training.trainer import Batches
 from foedus.models.modelfile import write_model
 from foedus.plan import LocalTraining

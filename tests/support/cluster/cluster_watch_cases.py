@@ -22,7 +22,7 @@ from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.tensor_check import probe_tp_degrees
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.cluster_settings import ClusterSettings, ObserveSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ObserveSettings, ParallelLayout
 from foedus.client_sdk.training.trainer import Batches
 from torch.utils.data import Subset
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.connection.session import ServerConnection
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
-from foedus.client_sdk.session import ServerConnection
+from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.core.clock import SystemClock

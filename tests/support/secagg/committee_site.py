@@ -15,14 +15,14 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.connection.worker import SiteWorker
 from foedus.client_sdk.protection.session.client import SecAggClient
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.rounds.loading import InstalledTask
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.client_sdk.task import LocalResult
-from foedus.client_sdk.worker import SiteWorker
 from foedus.core.clock import SystemClock
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model, write_model

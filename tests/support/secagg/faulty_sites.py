@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.protection.session import steps as sum_steps
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.privacy.secagg.client.masking import encode_input, hash_input
 from foedus.privacy.secagg.client.state import SiteState, Stage
 from foedus.privacy.secagg.crypto.keys import generate_secret

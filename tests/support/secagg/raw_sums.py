@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.models.layout import Layout
 from foedus.privacy.secagg.client.member import LocalContext, Member
 from foedus.privacy.secagg.client.policy import SumPolicy

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model

@@ -14,9 +14,9 @@ from .....privacy.secagg.client.state import Step
 from .....privacy.secagg.crypto.signing import SignedMessage
 from .....privacy.secagg.frozen.protocol.share_messages import SumDigest
 from .....protos.messages import SecureMessage, UploadHeader, Work
-from ....transport.backoff import Backoff
-from ....transport.payload import UploadPayload
-from ....transport.transfer import Connect, is_retryable, upload
+from ....rounds.transport.backoff import Backoff
+from ....rounds.transport.transfer import Connect, is_retryable, upload
+from ....storage.payload import UploadPayload
 
 log = logging.getLogger(__name__)
 

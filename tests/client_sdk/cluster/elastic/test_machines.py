@@ -9,7 +9,7 @@ import numpy.typing as npt
 import pytest
 from cluster_client import Round
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.core.configuration import load
 from services import reserve_port
 

@@ -2,7 +2,7 @@
 
 import pytest
 from foedus.client_sdk.cluster.elastic.membership import Generation, Machine, MachineRanks, fit_layout
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from hypothesis import given
 from hypothesis import strategies as st
 

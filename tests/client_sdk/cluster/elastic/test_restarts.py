@@ -12,7 +12,7 @@ from foedus.client_sdk.cluster.elastic.restarts import (
     classify_failure,
     find_root_cause,
 )
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.errors import InvalidUpdate, StoreError, TaskFailed
 
 GENERATION = Generation(

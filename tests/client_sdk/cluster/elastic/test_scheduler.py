@@ -7,7 +7,7 @@ from foedus.client_sdk.cluster.elastic.scheduler import (
     detect_allocation,
     parse_first_host,
 )
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.errors import ConfigError
 
 SLURM = {

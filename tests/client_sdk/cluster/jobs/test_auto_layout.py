@@ -16,11 +16,11 @@ from foedus.client_sdk.cluster.jobs.auto_layout import estimate_layout, plan_lay
 from foedus.client_sdk.cluster.jobs.probe_result import ProbedBlock, ProbedSite, read_probe, write_probe
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.jobs.timeline import merge_traces
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.commands.cluster import format_layout
 from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.tasks.entry import code_sha256
 from foedus.errors import ConfigError
 from foedus.plan import LocalTraining
 

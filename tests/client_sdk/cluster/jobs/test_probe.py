@@ -10,8 +10,8 @@ from cluster_launching import launch
 from cluster_probe_cases import NAMES, called_off, half_speedups, in_little_room, overheads
 from foedus.client_sdk.cluster.jobs.probe_blocks import ModelProfile
 from foedus.client_sdk.config import SiteConfig
-from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.rounds.job import Interrupted
+from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.configuration import load
 from foedus.plan import LocalTraining

@@ -7,7 +7,7 @@ from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob
 from foedus.client_sdk.cluster.jobs.resume import MAX_FAILED_SAVES, JobCheckpointer, hash_job
 from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
 from foedus.client_sdk.cluster.state.train_state import TrainState
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.errors import StoreError
 from foedus.plan import LocalTraining

@@ -11,7 +11,7 @@ import torch
 from foedus.client_sdk.cluster.elastic.rank import RankContext
 from foedus.client_sdk.cluster.jobs.site_task import load_rank_task, load_sample_batch
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.tasks.entry import code_sha256
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.errors import ConfigError
 from torch import nn

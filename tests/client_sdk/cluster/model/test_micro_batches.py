@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from foedus.client_sdk.cluster.model.micro_batches import apportion, assign_micro_batches, micro_batch_size, split_batch
 from foedus.client_sdk.cluster.parallel.pipeline import assign_stages, num_stages, plan_passes
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -14,7 +14,7 @@ from foedus.client_sdk.cluster.monitor.comparison import (
     imbalance,
     waiting_share,
 )
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 IDLE = RankStep(
     own_seconds=1.0,

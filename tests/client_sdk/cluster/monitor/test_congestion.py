@@ -7,7 +7,7 @@ from foedus.client_sdk.cluster.communication import Communication
 from foedus.client_sdk.cluster.monitor.adapt import MeasuredStep
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
 from foedus.client_sdk.cluster.monitor.congestion import Footprint, propose_change
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout, adapt_for_dpsgd
 
 REPLICATED, SHARDED = ParallelLayout(dp=2), ParallelLayout(dp=2, shard=True)
 MODEL = Footprint(weight_bytes=1e9, gradient_bytes=1e9)

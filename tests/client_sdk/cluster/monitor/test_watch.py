@@ -11,7 +11,7 @@ import pytest
 from cluster_launching import launch
 from cluster_watch_cases import CLOSELY, SLOW_SECONDS, late_for_a_collective, watched
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
-from foedus.client_sdk.cluster_settings import ObserveSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ObserveSettings, ParallelLayout
 
 pytestmark = pytest.mark.slow
 

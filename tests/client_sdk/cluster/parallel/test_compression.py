@@ -5,7 +5,7 @@ import pytest
 from cluster_cases import TRAINING, Case, trained_in_float32
 from cluster_launching import launch
 from foedus.client_sdk.cluster.communication import Communication
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 
 pytestmark = pytest.mark.slow
 L = ParallelLayout

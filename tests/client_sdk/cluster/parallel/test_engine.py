@@ -11,7 +11,7 @@ import pytest
 from cluster_engine_cases import LAYOUTS, engine_facts, engine_refusals, layer_shapes, place, stage_shapes
 from cluster_launching import launch
 from cluster_models import task
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from cluster_gradient_cases import SAVED_AT, low_rank_facts, not_finite, sided
 from cluster_launching import launch
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 L = ParallelLayout
 

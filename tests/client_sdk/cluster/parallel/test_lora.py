@@ -11,7 +11,7 @@ import pytest
 from cluster_launching import launch
 from cluster_lora_cases import handed_over
 from cluster_models import ADAPTED, LAYERS
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 L = ParallelLayout
 

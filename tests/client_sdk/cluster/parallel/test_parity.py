@@ -11,7 +11,7 @@ from cluster_cases import TRAINING, Case, Trained, all_trained, by_hand, count_g
 from cluster_glue_models import train_glued
 from cluster_launching import launch
 from foedus.client_sdk.cluster.communication import Communication
-from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.plan import LocalTraining
 
 pytestmark = [pytest.mark.parity, pytest.mark.slow]

@@ -3,7 +3,7 @@
 import pytest
 from cluster_launching import launch
 from cluster_release_cases import count_survivors
-from foedus.client_sdk.cluster_settings import ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 DP, SHARD, TP, PP = ParallelLayout(dp=2), ParallelLayout(dp=2, shard=True), ParallelLayout(tp=2), ParallelLayout(pp=2)
 CASES = {

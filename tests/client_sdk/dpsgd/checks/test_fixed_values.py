@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.nn import functional

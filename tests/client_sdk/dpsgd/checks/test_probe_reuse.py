@@ -3,7 +3,7 @@
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
-from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.core.parameters import current_parameters, use_parameters
 from torch import nn

@@ -6,8 +6,8 @@ import foedus
 import pytest
 import torch
 from foedus.algorithms.tuning.run_structure import choose_structure
-from foedus.client_sdk.algorithm.structure import read_structure
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.structure import read_structure
 from foedus.errors import ConfigError
 from foedus.models.structure import UNCLEAR, count_group_values, find_structure
 from foedus.plan import Plan

@@ -9,9 +9,9 @@ import pytest
 import torch
 from foedus.algorithms.tuning.recipe import Body, choose_settings, divide_sensitivity
 from foedus.algorithms.tuning.run_structure import with_structure
-from foedus.client_sdk.algorithm.structure import read_structure
 from foedus.client_sdk.dpsgd.tuning.centring import centre_layers
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.structure import read_structure
 from foedus.models.structure import DEBIASED, Layer, find_structure
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve

@@ -10,11 +10,11 @@ from foedus import TorchTask
 from foedus.algorithms.private_training.fixed import calibrate_dp_sgd
 from foedus.algorithms.tuning.algorithm import GAIN, NOISE, SETTINGS, STATISTICS
 from foedus.algorithms.tuning.statistics import estimate_scales
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
-from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
-from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, ClipGroup
 from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss, RegressionLoss
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters
 from foedus.client_sdk.training.conversion import load_model
 from foedus.errors import ConfigError, TaskFailed
 from foedus.models.structure import find_structure
@@ -304,7 +304,7 @@ def test_the_run_warns_of_drowned_gradients_and_of_a_learning_rate_from_plain_tr
 
 
 def test_a_long_step_reports_while_it_runs(monkeypatch):
-    monkeypatch.setattr("foedus.client_sdk.dpsgd.feed.CHECK_SECONDS", 0.0)
+    monkeypatch.setattr("foedus.client_sdk.dpsgd.batching.feed.CHECK_SECONDS", 0.0)
     labels, reports = torch.arange(40) % 2, []
     task = make_task(lambda: nn.Linear(2, 2), ClassificationLoss(), torch.randn(40, 2), labels, examples_at_once=4)
     task.private_terms(make_job(1))

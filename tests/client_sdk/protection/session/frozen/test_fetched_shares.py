@@ -10,12 +10,12 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 import pytest
-from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.protection.session.client import SecAggClient
 from foedus.client_sdk.protection.session.frozen.files import SecAggFiles
 from foedus.client_sdk.protection.session.steps import SecAggSteps
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.storage.payload import UploadPayload
 from foedus.client_sdk.storage.secagg_store import SecAggStore
-from foedus.client_sdk.transport.payload import UploadPayload
 from foedus.privacy.secagg.client.state import SiteState, Stage, Step
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.frozen.client.share_files import OWN, list_expected_shares

@@ -1,0 +1,191 @@
+"""Calls into task code for the review of a run. Only a probe and those that plan DP-SGD read records."""
+
+from __future__ import annotations
+
+import hmac
+import math
+from dataclasses import dataclass, replace
+
+from ....algorithms.personalised import find_personal
+from ....algorithms.private_training.selection import select_private_training
+from ....errors import ConfigError
+from ....plan import Plan
+from ....planning.outline import outline_round
+from ....privacy.events import Event, event_from_json
+from ....privacy.guarantee import Coverage
+from ....privacy.secagg.client.dp_events import make_example_event
+from ....protos.messages import LayerReport
+from ...policy.ledger.record_key import derive_secret
+from ...policy.ledger.reservations import PlannedUse
+from ...rounds.evaluation import SplitTask
+from ...rounds.health import draw_noise
+from ...rounds.isolation.call import Call, Control, Interrupted
+from ...rounds.isolation.site_tasks import SiteTask, call_task, read_layout
+from ...rounds.private_metrics import find_default_obstacle
+from ...rounds.task_calls import DescribeEvaluation, JobSettings, ListDoubts, PlanDpSgd
+from ...storage.home import SiteHome
+from ...studies.cost import RunWork, plan_rounds
+from ...studies.review import RunRequest, TaskTraits
+from ...task import Task, job_seed
+from ...tasks.duration import estimate_seconds
+from ...tasks.layer_report import report_layers
+from ...training.algorithm.structure import read_structure
+
+_FEWEST_DOUBLINGS, _MOST_DOUBLINGS = 4, 31  # of the seconds that a review states
+
+
+@dataclass(frozen=True, slots=True)
+class ChecksSplit(Call[bool]):
+    """Return whether the task can compare its training and held-out records."""
+
+    def perform(self, task: Task, _control: Control) -> bool:
+        return isinstance(task, SplitTask)
+
+
+@dataclass(frozen=True, slots=True)
+class ReadStructure(Call[str]):
+    """Return the result of ``read_structure``."""
+
+    job: JobSettings
+
+    def perform(self, task: Task, control: Control) -> str:
+        return read_structure(task, self.job.to_job(control))
+
+
+@dataclass(frozen=True, slots=True)
+class ReportLayers(Call[LayerReport]):
+    """Return the result of ``report_layers``."""
+
+    plan_json: str
+    job: JobSettings
+    num_sites: int
+
+    def perform(self, task: Task, control: Control) -> LayerReport:
+        return report_layers(task, Plan.model_validate_json(self.plan_json), self.job.to_job(control), self.num_sites)
+
+
+def read_layers(task: SiteTask, request: RunRequest, site: str, control: Control) -> LayerReport:
+    """Return the site's part in the choice of what trains, if the run has yet to make it."""
+    plan = request.plan
+    if not plan.is_tuned or request.rounds_done or request.rounds_trained:
+        return LayerReport()
+    job = _describe_job(plan, request.run, plan.rounds, site, 1)
+    return call_task(task, ReportLayers(plan.model_dump_json(), job, request.num_sites), control)
+
+
+@dataclass(frozen=True, slots=True)
+class EstimateSeconds(Call[float]):
+    """Return the result of ``estimate_seconds``."""
+
+    job: JobSettings
+    noise: float
+
+    def perform(self, task: Task, control: Control) -> float:
+        return estimate_seconds(task, self.job.to_job(control), self.noise)
+
+
+def time_training(home: SiteHome, task: SiteTask, request: RunRequest, site: str, control: Control) -> int:
+    """Return the seconds for the training of a new run, as a power of two because they grow with the site's size.
+
+    They also grow with the shapes that are timed, so they are 0 unless most examples share those. That test has noise,
+    which follows from the site's key and so stays the same however often it is asked.
+    """
+    plan = request.plan
+    if plan.example_privacy is None or not plan.trains or request.rounds_done or request.rounds_trained:
+        return 0
+    noise = draw_noise(int.from_bytes(hmac.digest(derive_secret(home.key), b"foedus/shape-check", "sha256")))
+    job = _describe_job(plan, request.run, plan.rounds, site, 1)
+    seconds = call_task(task, EstimateSeconds(job, noise), control)
+    if not seconds:
+        return 0
+    return 1 << min(max(round(math.log2(seconds)), _FEWEST_DOUBLINGS), _MOST_DOUBLINGS)
+
+
+def observe_model(task: SiteTask, request: RunRequest, site: str, control: Control) -> str:
+    """Return the model's encoded structure if the run has yet to settle it, and otherwise ""."""
+    plan = request.plan
+    if not plan.is_tuned or request.rounds_done or request.rounds_trained:
+        return ""
+    job = _describe_job(plan, request.run, request.calibrated_rounds or plan.rounds, site, 1)
+    return call_task(task, ReadStructure(job), control)
+
+
+def read_traits(task: SiteTask, plan: Plan, control: Control, *, probe: bool = False) -> TaskTraits:
+    """Return what the task says about itself under a plan. With ``probe``, also test its metrics."""
+    described = call_task(task, DescribeEvaluation(plan.training, plan.evaluation, probe), control)
+    obstacle = described.obstacle
+    if plan.evaluation.privacy is None:
+        obstacle = find_default_obstacle(plan) or obstacle
+    return TaskTraits(
+        evaluates=described.has_held_out or plan.evaluation.privacy is not None,
+        private_obstacle=obstacle,
+        unit=described.unit,
+        checks_split=call_task(task, ChecksSplit(), control),
+    )
+
+
+def plan_training(task: SiteTask, work: RunWork, site: str, control: Control) -> RunWork:
+    """Return the work with the events that the site's own data give its rounds of DP-SGD.
+
+    Raises:
+        ConfigError: The task, its data or the target ε do not support DP-SGD.
+    """
+    method = select_private_training(work.plan, work.calibrated_rounds)
+    by_kind: dict[tuple[bool, bool], tuple[Event, ...]] = {}
+    training: list[PlannedUse] = []
+    for rounds in method.group_rounds(work.trained + 1, work.plan.rounds):
+        kind = (method.measures(rounds[0]), method.trains(rounds[0]))
+        if kind not in by_kind:
+            by_kind[kind], unit = _plan_round(task, work, site, rounds[0], control)
+            work = replace(work, use=replace(work.use, unit=unit))
+        training += plan_rounds(work, by_kind[kind], rounds[0], rounds[-1])
+    return replace(work, training=training)
+
+
+def read_doubts(task: SiteTask, request: RunRequest, site: str, control: Control) -> tuple[str, ...]:
+    """Return the warnings of the rehearsal of DP-SGD, which depend on no value of a record."""
+    plan = request.plan
+    if plan.example_privacy is None or not plan.trains or request.rounds_trained:
+        return ()
+    try:
+        return call_task(task, ListDoubts(_describe_job(plan, request.run, plan.rounds, site, 1)), control)
+    except Interrupted:
+        raise
+    except Exception:  # noqa: BLE001  (the first job reports it before any charge)
+        return ()
+
+
+def plan_noised_sums(task: SiteTask, work: RunWork, num_sites: int, control: Control) -> RunWork:
+    """Return the work with the cost of distributed DP, which depends on the model's size and the number of sites."""
+    plan = work.plan
+    if plan.secure.noise == "none" or not plan.mode.uses_session or find_personal(plan.algorithm):
+        return work
+    try:
+        session = outline_round(plan, num_sites, read_layout(task, control, plan.training)).session
+    except ConfigError:  # the run waits for more sites, and is then reviewed again
+        return work
+    assert session is not None  # noqa: S101  (the mode uses one)
+    sums = replace(work, use=replace(work.use, purpose="sum", split="", unit="example"))
+    return replace(work, training=plan_rounds(sums, (make_example_event(session),), 1, plan.rounds))
+
+
+def _plan_round(
+    task: SiteTask, work: RunWork, site: str, number: int, control: Control
+) -> tuple[tuple[Event, ...], Coverage]:
+    job = _describe_job(work.plan, work.use.run, work.calibrated_rounds, site, number)
+    events, unit = call_task(task, PlanDpSgd(job), control)
+    return tuple(map(event_from_json, events)), unit
+
+
+def _describe_job(plan: Plan, run: str, rounds: int, site: str, number: int) -> JobSettings:
+    return JobSettings(
+        run=run,
+        round=number,
+        site=site,
+        training=plan.training,
+        seed=job_seed(plan.seed, number, site),
+        privacy=plan.example_privacy,
+        rounds=rounds,
+        checkpoints=None,
+        algorithm=plan.algorithm,
+    )

@@ -1,0 +1,118 @@
+"""The site's dashboard: views of its studies that a static shell polls, and the administrator's decisions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Literal
+
+from pydantic import Field
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, PlainTextResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp
+
+from ....core.configuration import Settings, validate_json
+from ....errors import ConfigError, FoedusError, NotFound
+from ....web.assets import route_assets
+from ....web.guard import Guard
+from ....web.serving import serve_app
+from ...adaptation.report import read_comparison
+from ...connection.reviewer.data_survey import compare_again
+from ...storage.columns import ColumnStore
+from ...storage.home import SiteHome
+from ...studies.decisions import approve_study, decline_study, withdraw_study
+from ...studies.display import format_decision
+from ...studies.entries import Decision
+from ...studies.overview import find_study, list_studies
+from .rendering import load_templates
+from .snapshot import Snapshot, read_revision, read_snapshot
+
+DECIDE = "/decide"
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+
+
+class DecisionForm(Settings):
+    """A decision as the page sends it. ``sha256`` names the version of the study that the administrator has seen."""
+
+    study: str
+    action: Literal["approve", "decline", "withdraw"]
+    sha256: str = ""
+    epsilon: float | None = None
+    accept_exposure: Literal["yes"] | None = None
+    accept_columns: Literal["yes"] | None = None
+    reason: str = Field(default="", max_length=500)
+
+    def record(self, home: SiteHome) -> Decision:
+        """Write the decision to the site's record."""
+        if self.action == "approve":
+            if ColumnStore(home, self.study).read().scale:
+                compare_again(home, self.study, find_study(list_studies(home), self.study).task)
+            exposure, columns = bool(self.accept_exposure), bool(self.accept_columns)
+            return approve_study(
+                home, self.study, self.sha256, self.epsilon, accept_exposure=exposure, accept_columns=columns
+            )
+        return (decline_study if self.action == "decline" else withdraw_study)(home, self.study, self.reason)
+
+
+class _Views:
+    def __init__(self, home: SiteHome) -> None:
+        self.templates = load_templates()
+        self._home = home
+        self._snapshot: Snapshot | None = None
+        self._lock = asyncio.Lock()  # polls that arrive during the accounting wait for its result
+
+    async def show_studies(self, _request: Request) -> Response:
+        return HTMLResponse(self.templates.get_template("studies.html").render(site=await self._read()))
+
+    async def show_study(self, request: Request) -> Response:
+        site, id = await self._read(), request.path_params["id"]
+        study = next((one for one in site.studies if one.id == id), None)
+        if study is None:
+            raise NotFound("this site has no such study")
+        seen = request.query_params.get("seen", "")
+        comparison = await asyncio.to_thread(read_comparison, self._home, study.runs)
+        template = self.templates.get_template("study.html")
+        return HTMLResponse(template.render(site=site, study=study, seen=seen, comparison=comparison))
+
+    async def decide(self, request: Request) -> Response:
+        form = validate_json(DecisionForm, (await request.body()).decode(errors="replace"), "the decision")
+        return PlainTextResponse(format_decision(await asyncio.to_thread(form.record, self._home)))
+
+    async def _read(self) -> Snapshot:
+        async with self._lock:
+            if self._snapshot is None or self._snapshot.revision != await asyncio.to_thread(read_revision, self._home):
+                self._snapshot = await asyncio.to_thread(read_snapshot, self._home)
+            return self._snapshot
+
+
+def make_app(home: SiteHome, token: str) -> ASGIApp:
+    """Return the guarded application. Only the shell and its assets, which hold no data, are served without a token."""
+    views = _Views(home)
+    assets = route_assets(__package__, views.templates.get_template("shell.html").render())
+    routes = [
+        Route("/views/studies", _explain_errors(views.show_studies)),
+        Route("/views/studies/{id}", _explain_errors(views.show_study)),
+        Route(DECIDE, _explain_errors(views.decide), methods=["POST"]),
+    ]
+    return Guard(Starlette(routes=[*assets, *routes]), token, {asset.path for asset in assets}, actions={DECIDE})
+
+
+def serve_site_dashboard(home: SiteHome, port: int = 0) -> AbstractAsyncContextManager[str]:
+    """Serve until the block exits, and yield the link. Raise ConfigError if the port cannot be bound."""
+    return serve_app(partial(make_app, home), port, "/studies")
+
+
+def _explain_errors(endpoint: Endpoint) -> Endpoint:
+    async def respond(request: Request) -> Response:
+        try:
+            return await endpoint(request)
+        except FoedusError as error:
+            status = 404 if isinstance(error, NotFound) else 400 if isinstance(error, ConfigError) else 503
+            return PlainTextResponse("; ".join(filter(None, (str(error), error.hint))), status)
+
+    return respond

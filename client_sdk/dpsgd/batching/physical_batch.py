@@ -1,0 +1,322 @@
+"""Find the physical batch size that fits the device, on copies of a synthetic example.
+
+Linux kills a process that exhausts the host's memory. The search therefore counts the bytes of each pass, and tries a
+larger one only if that would fit even if all of its memory grew with the number of examples.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+import sys
+import weakref
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import psutil
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from ....algorithms.private_training.automatic import MAX_BATCH_SIZE
+from ....core.logs import log_event
+from ....core.memory import is_out_of_memory, trim_heap
+from ....errors import CannotLearn, ConfigError
+from ...config.data_rules import get_data_rules
+from ...config.devices.memory import free_bytes
+from ...task import TrainingJob
+from ...training.batch_types import batch_leaves, map_batch, to_device
+from ...training.loading import CPU, Batches
+from ...training.rng import seed_everything
+from ..checks.faults import explain_machine_fault, find_working_example
+from ..checks.logging_watch import find_logging
+from ..checks.passes import open_passes
+from ..checks.probe import Runner, spread_indices
+from ..checks.synthetic import stack_singles
+from ..encoder_cache.encoders import can_cache
+from ..examples.sampling import micro_batches
+from ..gradients.model_state import ModelState, local_values
+from ..loss.losses import Losses
+from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
+from ..paths.clipping import ClipBound
+from ..paths.vmap_clipper import VmapClipper
+from ..paths.vmap_forward import forward_apart
+from ..vmap.group import open_group
+from ..vmap.stacks import stack
+
+log = logging.getLogger(__name__)
+
+CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
+_GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement
+_HOST_SHARE = 0.25  # a fragmented heap can be more than twice as large as its tensors
+_SMALL_TRIAL = 4  # enough to show whether the clipper supports a batch
+_NUM_READ = 16  # the examples that the clipping probe runs in a round
+
+
+def choose_limit(at_once: int | None, device: torch.device) -> int:
+    """Return the largest physical batch size, if memory allows it."""
+    if at_once:
+        return at_once
+    return CPU_BATCH_SIZE if device.type == "cpu" else sys.maxsize
+
+
+def stack_copies(singles: list[Any]) -> Any:
+    """Concatenate batches of one into a new batch, which a pass may change."""
+    return map_batch(copy.deepcopy, stack_singles(singles))
+
+
+@dataclass(slots=True)
+class BatchSearch:
+    """The search for one model. On a cluster it is collective, and all ranks get the same size.
+
+    Attributes:
+        at_once: The site's upper bound on the size, if any.
+        cache_bytes: The capacity of this process's encoder cache.
+        local_ranks: The number of processes that share the host's memory.
+        optimizer_bytes: The size of the optimizer's state in the latest round, if it is known.
+        size: The result of ``run``, or None unless memory is what limits the size.
+    """
+
+    runner: Runner
+    losses: Losses
+    data: Batches
+    job: TrainingJob
+    at_once: int | None
+    cache_bytes: int
+    local_ranks: int = 1
+    optimizer_bytes: int = 0
+    size: int | None = None
+    _clipper: Clipper = field(init=False)
+    _may_be_killed: bool = field(init=False, default=False)
+
+    def run(self, single: Any) -> None:
+        """Set ``size``, given a synthetic batch of one. Raise CannotLearn if that one does not fit.
+
+        The size suits the largest of a few examples that fits. One that does not is kept from the server, unless it
+        would fail a charged round: ranks cannot skip it together, and a process that Linux kills cannot skip it at all.
+        """
+        for index in self._list_larger(single):
+            try:
+                return self._fit(self._imitate(index, single))
+            except CannotLearn:
+                if self.runner.is_sharded or self._may_be_killed:
+                    raise
+                reason = f"the training example at index {index} does not fit into memory"
+                hint = "shorten it: it counts as zero"
+                log_event(log, "dp_sgd_example_too_large", logging.WARNING, reason=reason, hint=hint)
+        return self._fit(single)
+
+    def _fit(self, single: Any) -> None:
+        self.size = None
+        limit = choose_limit(self.at_once, self.data.device)
+        for clipper, largest in self._list_clippers(single, limit):
+            self._clipper = clipper
+            if self._search(single, largest):
+                return
+
+    def _list_clippers(self, single: Any, limit: int) -> Iterator[tuple[Clipper, int]]:
+        """Yield the clippers with their largest sizes, in the order in which training prefers them."""
+        runner, model = self.runner, self.runner.model
+        may_group = not get_data_rules().one_example_at_a_time
+        if may_group and self.losses.example_losses is not None:
+            yield runner.build_clipper(model), limit
+        if may_group and limit > 1 and not self._is_logging(single):
+            yield runner.build_vmap_clipper(model), limit
+        if runner.is_sharded:
+            yield runner.build_clipper(model), 1
+        else:
+            yield SingleExampleClipper(model), 1
+
+    def _is_logging(self, single: Any) -> bool:
+        state = ModelState(self.runner.model, self.losses.loss, self.losses.example_losses)
+        return find_logging(self.runner, self.losses, single, self.data.device, state) is not None
+
+    def _search(self, single: Any, limit: int) -> bool:
+        """Set ``size`` for the current clipper, and return whether that clipper supports the task."""
+        free = self._find_free_bytes()
+        first = self._measure(single, 1)
+        if first is None:
+            return False
+        spare = free - self._count_state_bytes() - first
+        if self.runner.any(spare < 0 and spare + self._find_swap_bytes() < 0):
+            if isinstance(self._clipper, VmapClipper):  # plain autograd may need less
+                self.size = 1
+                return False
+            self._may_be_killed = self.data.device.type == "cpu" and first < math.inf  # no allocation has failed
+            raise explain_machine_fault(MemoryError(f"{free / 1e6:.0f} MB are free"))
+        spare -= min(self._count_optional_bytes(), spare / 2)
+        share = _GPU_SHARE if self.data.device.type == "cuda" else _HOST_SHARE
+        size, is_supported = self._grow(single, limit, first, first + share * max(0, spare), free)
+        if limit > 1:
+            self.size = size if size < limit else None
+        return is_supported
+
+    def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> tuple[int, bool]:
+        """Return the largest size found whose pass stays within ``budget``, and False if a batch raised.
+
+        One example takes ``peak`` bytes.
+        """
+        size = 1
+        per_example = 0.0
+        largest_sample = self._estimate_largest_sample()
+        while True:
+            predicted = self._agree(size * budget / peak, limit)
+            goal = min(limit, largest_sample)
+            if predicted >= goal and self._has_cached_encoder_on_host():
+                goal = min(goal, _SMALL_TRIAL)  # a full trial would take as long as the study's one pass of the encoder
+            if size >= goal:
+                return max(size, predicted), True
+            # The prediction is too low if much of the memory does not grow with the batch, as the gradient's does not.
+            larger = min(max(predicted, math.ceil(1.5 * size)), goal)
+            if self.runner.any(peak + per_example * (larger - size) > budget or peak * larger / size > free):
+                return max(size, predicted), True
+            measured = self._measure(single, larger)
+            if measured is None:
+                return max(size, predicted), False
+            if measured == math.inf:
+                limit = larger // 2
+            elif self.runner.any(measured > budget):
+                return size, True
+            else:
+                per_example = (measured - peak) / (larger - size)
+                size = larger
+                peak = measured
+
+    def _has_cached_encoder_on_host(self) -> bool:
+        return self.data.device.type == "cpu" and self.cache_bytes > 0 and can_cache(self.runner.model)
+
+    def _measure(self, single: Any, size: int) -> float | None:
+        """Return the peak bytes of a pass, infinity if it runs out of memory, or None if it fails otherwise."""
+        self.data.check()
+        runner, losses, device = self.runner, self.losses, self.data.device
+        state = ModelState(runner.model, losses.loss, losses.example_losses)
+        peak: float | None = None
+        try:
+            _reserved = torch.empty(self._count_state_bytes(), dtype=torch.uint8, device=device)
+            with runner.context(0, device), torch.enable_grad(), MemoryMeter(device) as meter:
+                self._clip(single, size)
+            peak = max(1, meter.peak_bytes)
+        except Exception as error:  # the clipping probe diagnoses tasks that cannot be batched
+            if is_out_of_memory(error):
+                if runner.is_sharded:  # the other ranks wait in a collective
+                    raise
+                peak = math.inf
+        state.restore()
+        if runner.any(peak == math.inf):
+            return math.inf
+        return None if runner.any(peak is None) else peak
+
+    def _clip(self, single: Any, size: int) -> None:
+        runner, losses, device = self.runner, self.losses, self.data.device
+        if isinstance(self._clipper, VmapClipper):
+            batch = stack([single] * size) if size > 1 else single
+            with open_group(size):
+                self._clipper(lambda: forward_apart(runner, losses, batch, [0] * size, device), size, ClipBound(1.0))
+        else:
+            batch = to_device(stack_copies([single] * size), device)
+            self._clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
+
+    def _list_larger(self, single: Any) -> list[int]:
+        """Return the indices of those of a few examples that are larger than ``single``, the largest first."""
+        indices = np.array(list(islice(spread_indices(len(self.data.examples), _NUM_READ), _NUM_READ)))
+        sizes = torch.tensor([count_bytes(part.batch) for part in micro_batches(self.data, indices, 1, b"", 0)])
+        excess = self.runner.sum(sizes - count_bytes(single))
+        return [int(indices[place]) for place in excess.argsort(descending=True, stable=True) if excess[place] > 0]
+
+    def _imitate(self, index: int, single: Any) -> Any:
+        """Return a synthetic batch of one with the shapes of an example, or ``single`` if those fail."""
+        examples: Any = self.data.examples
+        largest = torch.utils.data.Subset(examples, [index])
+        try:
+            load = find_working_example(open_passes(self.runner, self.losses, replace(self.data, examples=largest)))
+        except ConfigError as error:
+            if self.runner.any(is_out_of_memory(error.__cause__ or error)):
+                raise
+            return single  # a malformed record counts as zero
+        seed_everything(0, CPU)  # as in the trial
+        return load() if load else single
+
+    def _estimate_largest_sample(self) -> int:
+        """Return the largest size worth a trial: four standard deviations above the expected Poisson sample."""
+        expected = self.job.training.batch_size
+        if self.job.privacy is not None and self.job.privacy.tunes("batch_size"):
+            expected = MAX_BATCH_SIZE
+        return min(len(self.data.examples), math.ceil(expected + 4 * math.sqrt(expected)))
+
+    def _agree(self, size: float, limit: int) -> int:
+        """Return the smallest size of any rank, rounded down, and at most ``limit``."""
+        return bisect_left(range(limit), True, key=lambda below: self.runner.any(below + 1 > size))
+
+    def _find_free_bytes(self) -> float:
+        if self.data.device.type == "cuda":
+            torch.cuda.empty_cache()
+            return free_bytes(self.data.device)
+        trim_heap()
+        return free_bytes(self.data.device) / self.local_ranks
+
+    def _find_swap_bytes(self) -> int:
+        return 0 if self.data.device.type == "cuda" else int(psutil.swap_memory().free)
+
+    def _count_gradient_bytes(self) -> int:
+        shards = map(local_values, trainable_parameters(self.runner.model).values())
+        return sum(shard.numel() * max(4, shard.itemsize) for shard in shards)
+
+    def _count_state_bytes(self) -> int:
+        """Return the bytes that training holds beside a pass: the step's sums, and the optimizer's state."""
+        copies = 1
+        if self.job.training.optimizer != "sgd":
+            copies = 3
+        elif self.job.training.momentum:
+            copies = 2
+        gradient_bytes = self._count_gradient_bytes()
+        return max(copies * gradient_bytes, gradient_bytes + self.optimizer_bytes)
+
+    def _count_optional_bytes(self) -> int:
+        """Return the bytes that it may also hold: a custom optimizer's state, a person's gradient, and the cache."""
+        total = 3 * self._count_gradient_bytes()
+        if self.data.device.type == "cpu" and not all(one.requires_grad for one in self.runner.model.parameters()):
+            total += self.cache_bytes
+        return total
+
+
+class MemoryMeter(TorchDispatchMode):
+    """Tracks the bytes of the tensors that operations allocate on a device. Other threads do not count."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._device = device
+        self.live_bytes = 0
+        self.peak_bytes = 0
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # clippers run eagerly anyway, and importing Dynamo takes a second
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
+            return NotImplemented  # a DTensor comes back as operations on its local shard
+        result = func(*args, **(kwargs or {}))
+        for storage in self._find_storages(result) - self._find_storages((args, kwargs)):
+            self._add(storage.nbytes())
+            weakref.finalize(storage, self._add, -storage.nbytes())
+        return result
+
+    def _add(self, num_bytes: int) -> None:
+        self.live_bytes += num_bytes
+        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
+
+    def _find_storages(self, values: Any) -> set[torch.UntypedStorage]:
+        tensors = (leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor) and leaf.layout == torch.strided)
+        storages = (tensor.untyped_storage() for tensor in tensors)
+        return {storage for storage in storages if storage.device.type == self._device.type}
+
+
+def count_bytes(batch: Any) -> int:
+    """Return the size of the tensors in a batch."""
+    return sum(leaf.numel() * leaf.itemsize for leaf in batch_leaves(batch) if isinstance(leaf, Tensor))

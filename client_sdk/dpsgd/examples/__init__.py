@@ -1,0 +1,1 @@
+"""Load the examples of a Poisson sample so that none depends on another."""

@@ -1,0 +1,1 @@
+"""Per-sample losses, and their class weights."""

@@ -1,0 +1,140 @@
+"""Review changes to a task's code, and keep the pins in ``policy.toml`` and the copies of approved code in step."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from ...core.configuration import load
+from ...core.files import lock_folder, private_folder
+from ...errors import ConfigError, StoreError
+from ..config import SiteConfig, TaskEntry
+from ..storage.home import SiteHome
+from ..storage.source.diff import FileChange, compare_files
+from ..storage.source.pin import write_pin
+from ..storage.source.snapshot import TaskCode, read_code
+from ..storage.source.store import get_copy_path, read_copy, save_copy
+from . import ANY_CODE, Policy
+from .current import open_policy
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """A task's current code, compared with what the policy allows.
+
+    Attributes:
+        task: The task's name.
+        code: The code that was read, and that an approval pins.
+        pin: The task's ``code_sha256`` in the policy; None if the policy does not list it.
+        allowed: Whether there is nothing to approve.
+        compared: Whether a copy of the approved code exists. Without one, all files are shown as added.
+        changes: The files that differ.
+    """
+
+    task: str
+    code: TaskCode
+    pin: str | None
+    allowed: bool
+    compared: bool
+    changes: list[FileChange]
+
+
+def load_policy(home: SiteHome, *, keep_copies: bool = True) -> Policy:
+    """Read the site's policy, with each pin replaced by the digest of all the code that it stands for.
+
+    A pin from release 0.1.0 omits the files that the task imports. It stands for those files as they are when the site
+    first sees it. The copy that records this is also kept for pins that were entered by hand.
+
+    Args:
+        home: the site's home.
+        keep_copies: store missing copies. Commands that only inspect the site pass False.
+
+    Raises:
+        ConfigError: the policy cannot be read or is invalid.
+    """
+    policy = open_policy(home).read()
+    tasks = {
+        name: task.model_copy(update={"code_sha256": _resolve_pin(home, name, task.code_sha256, keep_copies)})
+        for name, task in policy.tasks.items()
+    }
+    return policy.model_copy(update={"tasks": tasks})
+
+
+def _resolve_pin(home: SiteHome, task: str, pin: str, keep_copy: bool) -> str:
+    if pin == ANY_CODE:
+        return pin
+    path = get_copy_path(home.path, task, pin)
+    if os.path.lexists(path):
+        return copy.sha256 if (copy := read_copy(path)) else pin
+    try:
+        code = read_code(load(SiteConfig, home.config).tasks[task].entry, home.path)
+    except (ConfigError, KeyError):  # the task is missing, or was passed to Site as an object
+        return pin
+    if pin not in (code.sha256, code.entry_sha256):
+        return pin
+    if keep_copy:
+        try:
+            save_copy(path, code, reviewed=False)
+        except StoreError as error:
+            log.warning("no copy of the code of task %s was kept: %s", task, error)
+    return code.sha256
+
+
+def keep_joined_code(home: SiteHome, codes: Mapping[str, TaskCode]) -> None:
+    """Store copies of the code that ``site join`` has pinned, by task."""
+    for task, code in codes.items():
+        save_copy(get_copy_path(home.path, task, code.sha256), code, reviewed=True)
+
+
+def list_changed_tasks(home: SiteHome) -> list[str]:
+    """Return the tasks whose work is refused because their code has changed, ignoring files that cannot be read."""
+    changed = []
+    with suppress(ConfigError):
+        allowed = load_policy(home, keep_copies=False).tasks
+        for name, task in load(SiteConfig, home.config).tasks.items():
+            with suppress(ConfigError):
+                if name in allowed and not allowed[name].allows(read_code(task.entry, home.path).sha256):
+                    changed.append(name)
+    return changed
+
+
+def review_tasks(home: SiteHome, entries: Mapping[str, TaskEntry], task: str | None = None) -> list[Review]:
+    """Compare the code of ``task``, or of each task that the policy lists, with its approved version. Runs no code.
+
+    Raises:
+        ConfigError: the policy or the code cannot be read.
+    """
+    policy = open_policy(home).read()
+    if task is None:
+        return [_review_task(home, policy, name, entries[name].entry) for name in entries if name in policy.tasks]
+    return [_review_task(home, policy, task, entries[task].entry)]
+
+
+def _review_task(home: SiteHome, policy: Policy, task: str, entry: str) -> Review:
+    listed, code = policy.tasks.get(task), read_code(entry, home.path)
+    copy = read_copy(get_copy_path(home.path, task, listed.code_sha256)) if listed else None
+    allowed = copy.sha256 == code.sha256 if copy else listed is not None and listed.allows(code.sha256)
+    files = {file.name: file for file in code.files.values()}
+    changes = [] if allowed else compare_files(copy.files if copy else {}, files)
+    return Review(task, code, listed.code_sha256 if listed else None, allowed, copy is not None, changes)
+
+
+def approve_review(home: SiteHome, review: Review) -> None:
+    """Pin the code in ``review``, whatever the files hold by now, and keep a copy of it.
+
+    Raises:
+        ConfigError: the policy cannot be edited.
+        StoreError: a file cannot be written, or another approval is being written.
+    """
+    path = get_copy_path(home.path, review.task, review.code.sha256)
+    lock = lock_folder(private_folder(path.parent), hint="run the command again")
+    try:
+        save_copy(path, review.code, reviewed=True)
+        write_pin(home.policy, review.task, review.code.sha256)
+    finally:
+        os.close(lock)

@@ -1,0 +1,439 @@
+"""Record a site owner's consent to the use of a table in ``policy.toml``, and describe what it allows."""
+
+from __future__ import annotations
+
+import math
+import os
+import shlex
+import tomllib
+from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
+from ...core.configuration import load, validate
+from ...core.extensions import TABULAR_TASK
+from ...core.files import lock_folder, private_folder
+from ...core.inputs import read_text
+from ...core.toml_parser import parse_toml
+from ...errors import ConfigError
+from ...privacy.queries.policy import METHODS, NOISY_METHODS, PERMISSIONS
+from ..config import SiteConfig, format_toml_value
+from ..storage.home import SiteHome
+from ..storage.mounts import MountRecord
+from ..storage.source.pin import rewrite_policy, set_pin
+from ..storage.source.store import FOLDER
+from . import ANY_CODE, Policy
+from .ledger.balance import list_uses
+from .ledger.ledger import open_ledger
+from .ledger.settings import DatasetSettings
+from .profiles import apply_profile, find_profile
+from .schema import DECLARES_SPLIT
+from .tables.registered import TableEntry
+
+DEFAULT_MAX_EPSILON = 8.0
+SITE_DATASET = "site"  # of a site that joins with a budget and no task
+_LOOSEN = "add --loosen if that is intended"
+
+Document = MutableMapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Consent:
+    """The limits given with a table. None keeps the present one, or chooses the default for the first table.
+
+    Attributes:
+        max_epsilon: The budget of all tables; infinite for none.
+        training: Whether the built-in tabular task is allowed.
+        allow_exact: Whether exact analyses are allowed. Without it, giving up the budget allows them, and setting one
+            again denies them.
+        loosen: Whether a present limit may be weakened.
+        profile: A named profile for the whole site.
+    """
+
+    max_epsilon: float | None = None
+    min_sites: int | None = None
+    training: bool | None = None
+    allow_exact: bool | None = None
+    loosen: bool = False
+    profile: str | None = None
+
+
+def register_table(
+    home: SiteHome, name: str, entry: TableEntry, consent: Consent, replaces: Collection[str] = ()
+) -> tuple[Policy, list[str]]:
+    """Add a table to the policy. Return the new policy, and the tables that this one has replaced.
+
+    It replaces those in ``replaces`` and any earlier registration of the same name or worksheet.
+
+    Raises:
+        ConfigError: a limit would be weakened, or requests could not tell the table from another.
+        StoreError: the policy cannot be written.
+    """
+    own_task = TABULAR_TASK in load(SiteConfig, home.config).tasks
+    replaced: list[str] = []
+
+    def edit(document: Document, policy: Policy) -> None:
+        replaced[:] = _list_replaced(policy, name, entry, replaces)
+        for old in replaced:
+            if (person := policy.data.tables[old].person) and entry.person is None and not consent.loosen:
+                raise ConfigError(
+                    f"the table {old!r} is protected per person, but this one would be protected per row",
+                    hint=f"add --person {shlex.quote(person)}, or {_LOOSEN}",
+                )
+        _set_limits(document, policy, consent)
+        _set_exact(document, policy, consent)
+        if consent.profile is not None:
+            _set_profile(document, policy, consent.profile)
+        if not own_task:  # the code of the site's own task of this name needs its own approval
+            _set_training(document, policy, consent.training)
+        tables = _get_table(document, "data", "tables")
+        for old in replaced:
+            del tables[old]
+        tables[name] = entry.model_dump(mode="json", exclude_defaults=True)
+
+    MountRecord(home.path, entry.path).add(home.path / entry.path)
+    return _edit_policy(home, edit), replaced
+
+
+def select_profile(home: SiteHome, profile: str) -> Policy:
+    """Tighten the policy to a named profile, or raise ``ConfigError`` if it is stricter or has conflicting keys."""
+    return _edit_policy(home, lambda document, policy: _set_profile(document, policy, profile))
+
+
+def require_approval(home: SiteHome) -> Policy:
+    """Make every study wait for the administrator's approval."""
+    return _edit_policy(home, lambda document, _: document.update(approve_studies=True))
+
+
+def declare_equal_rows(home: SiteHome, task: str, answer: str) -> Policy:
+    """Record whether the equal rows of an allowed task are "copies" or "patients"."""
+    return _edit_policy(home, lambda document, _: _get_table(document, "tasks", task).update(equal_rows=answer))
+
+
+def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]:
+    """Limit the dataset of each allowed task, and return the limits by dataset. Later tasks share the first.
+
+    Raises:
+        ConfigError: a lower budget is set.
+    """
+
+    def edit(document: Document, policy: Policy) -> None:
+        datasets = [policy.dataset_of(task) for task in policy.tasks]
+        default = policy.default_dataset or next(iter(datasets), SITE_DATASET)
+        document["default_dataset"] = default
+        for dataset in (default, *datasets):
+            present = policy.limits_of(dataset).max_epsilon or math.inf
+            if max_epsilon > present:
+                raise ConfigError(
+                    f"this would raise the privacy budget of ε = {present:g} that is set for {dataset}",
+                    hint="if that is intended, edit max_epsilon in policy.toml",
+                )
+            _get_table(document, "datasets", dataset)["max_epsilon"] = max_epsilon
+
+    edited = _edit_policy(home, edit)
+    limited = {edited.default_dataset, *map(edited.dataset_of, edited.tasks)}
+    return {dataset: limits for dataset, limits in edited.datasets.items() if dataset in limited}
+
+
+def list_limited(policy: Policy) -> list[str]:
+    """Return the datasets that have a privacy budget."""
+    return [dataset for dataset, limits in policy.datasets.items() if limits.limited]
+
+
+def find_shared_dataset(home: SiteHome, policy: Policy, name: str) -> str:
+    """Return the dataset whose budget a new task shares. Raise ``ConfigError`` if the administrator has to choose."""
+    limited = list_limited(policy)
+    if policy.default_dataset in limited:
+        limited = [policy.default_dataset]
+    if len(limited) > 1:
+        reason = f"the site has several privacy budgets ({', '.join(limited)})"
+    elif policy.limits_of(limited[0]).split == "disjoint":
+        reason = f"{limited[0]} {DECLARES_SPLIT}"
+    elif name not in limited and list_uses(
+        open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries(), name
+    ):
+        reason = f"the ledger has earlier charges to the dataset {name}, which {limited[0]} would not count"
+    else:
+        return limited[0]
+    raise ConfigError(f"choose a dataset for {name}: {reason}", hint="name the one with the same people with --dataset")
+
+
+def allow_task(home: SiteHome, task: str, code_sha256: str, dataset: str) -> Policy:
+    """Add a task together with its dataset. A new dataset gets the limits of the site's lowest budget."""
+
+    def edit(document: Document, policy: Policy) -> None:
+        _get_table(document, "tasks", task).update(code_sha256=code_sha256, dataset=dataset)
+        budgets = [policy.limits_of(name) for name in list_limited(policy)]
+        known = {*policy.datasets, *map(policy.dataset_of, policy.tasks), policy.analytics.dataset}
+        if policy.data.tables:
+            known.add(policy.data.dataset)
+        if budgets and dataset not in known:
+            lowest = min(budgets, key=lambda limits: limits.max_epsilon or math.inf)
+            copied = lowest.model_dump(exclude_defaults=True, exclude={"split", "metrics"})
+            _get_table(document, "datasets", dataset).update(copied)
+
+    return _edit_policy(home, edit, pin=(task, code_sha256))
+
+
+def move_tasks(home: SiteHome, tasks: Sequence[str], dataset: str) -> Policy:
+    """Move tasks of one dataset, and the default for later ones, to another. A new one gets the same limits."""
+
+    def edit(document: Document, policy: Policy) -> None:
+        current = policy.dataset_of(tasks[0])
+        if dataset not in policy.datasets:
+            limits = policy.limits_of(current).model_dump(exclude_defaults=True)
+            _get_table(document, "datasets", dataset).update(limits)
+        datasets = {task: dataset if task in tasks else policy.dataset_of(task) for task in policy.tasks}
+        for task in policy.tasks:
+            if policy.dataset_of(task) == current and not policy.trains_on_tables(task):
+                _get_table(document, "tasks", task).update(dataset=datasets[task])
+        if policy.default_dataset == current:
+            document["default_dataset"] = dataset
+        used = {policy.analytics.dataset, *datasets.values()}
+        if "data" in policy.model_fields_set:
+            used.add(policy.data.dataset)
+        if current not in used:  # a policy may not list a dataset that is unused
+            del _get_table(document, "datasets")[current]
+
+    return _edit_policy(home, edit)
+
+
+def allow_exact(
+    home: SiteHome, methods: Collection[str], limits: Mapping[str, float], *, loosen: bool = False
+) -> Policy:
+    """Allow exact analyses by these methods too, and set ``min_cell_size`` or ``max_parameter_ratio`` to ``limits``.
+
+    Raises:
+        ConfigError: no table is registered, or a limit would be weakened.
+    """
+
+    def edit(document: Document, policy: Policy) -> None:
+        if not policy.data.tables:
+            raise ConfigError(
+                "no table is registered", hint="run 'foedus site data add FILE --columns … --allow-exact'"
+            )
+        present = policy.analytics
+        size, ratio = present.min_cell_size, present.max_parameter_ratio or math.inf
+        is_weaker = limits.get("min_cell_size", size) < size or limits.get("max_parameter_ratio", ratio) > ratio
+        if is_weaker and not loosen:
+            raise ConfigError("this would weaken a limit on exact analyses that is set", hint=_LOOSEN)
+        _write_methods(document, {*present.exact_methods, *methods})
+        document["analytics"].update(limits)
+
+    return _edit_policy(home, edit)
+
+
+def deny_exact(home: SiteHome, methods: Collection[str]) -> Policy:
+    """Stop allowing exact analyses by these methods."""
+    return _edit_policy(
+        home, lambda document, policy: _write_methods(document, {*policy.analytics.exact_methods} - {*methods})
+    )
+
+
+def describe_exact(policy: Policy) -> str:
+    """Describe in one line which exact analyses the policy allows."""
+    methods = ", ".join(name for name in policy.analytics.exact_methods if name in METHODS)
+    if not methods:
+        return "no exact analyses, such as regressions; 'foedus site data allow-exact' allows them"
+    for table in ("analytics", "secure"):
+        if getattr(policy, table).min_noise_multiplier:
+            return f"no exact analyses, because {table}.min_noise_multiplier in policy.toml requires noise"
+    line = f"EXACT analyses by {methods}: no ε covers their results, which can reveal single records"
+    if "expressions" not in policy.analytics.exact_methods:
+        return line
+    line += "; with subgroups and derived columns, an analyst can read a chosen person's values"
+    if not policy.approve_studies:
+        line += ", and you review no query unless you set approve_studies = true in policy.toml"
+    return line
+
+
+def unregister_table(home: SiteHome, name: str) -> Policy:
+    """Remove a table from the policy. The budget and what has been spent of it remain."""
+
+    def edit(document: Document, policy: Policy) -> None:
+        get_entry(policy, name)
+        del document["data"]["tables"][name]
+
+    return _edit_policy(home, edit)
+
+
+def get_entry(policy: Policy, name: str) -> TableEntry:
+    """Return a registered table; raise ``ConfigError`` if there is none of this name."""
+    if name not in policy.data.tables:
+        raise ConfigError(
+            f"no table {name!r} is registered", hint=f"registered: {', '.join(policy.data.tables) or 'none'}"
+        )
+    return policy.data.tables[name]
+
+
+def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
+    """Describe, in one line each, what the policy allows on a table and which other limits apply."""
+    budget, task = policy.limits_of(policy.data.dataset), policy.tasks.get(TABULAR_TASK)
+    limits, unit = policy.for_queries(entry.columns), "person" if entry.person else "row"
+    allowed = policy.for_columns(entry.columns).analytics
+    columns = [one for one in entry.columns if allowed.columns == "any" or one in allowed.columns]
+    kind = "statistics with noise" if budget.limited else "exact or noisy statistics"
+    lines = [
+        f"{kind} on {', '.join(columns) or 'no column'}, securely aggregated over {limits.min_sites} or more sites"
+    ]
+    if noisy := [method for method in NOISY_METHODS if method in allowed.kinds]:
+        lines.append(f"analyses with noise by {', '.join(noisy)}")
+    lines.append(describe_exact(policy))
+    if limits.min_sites == 3:
+        lines.append("with exactly 3 sites, the ε of a statistic assumes that no site colludes with the server")
+    elif (fewest := policy.for_queries(entry.columns, noisy=True).count_needed()) < limits.min_sites:
+        lines.append(f"with noise, also over {fewest} or more sites, of which one may collude with the server")
+    if task is None or policy.dataset_of(TABULAR_TASK) != policy.data.dataset:
+        lines.append("no training" if task is None else f"training as [tasks.{TABULAR_TASK}] in policy.toml specifies")
+    else:
+        modes = [mode for mode in task.protections or policy.protections if mode in policy.protections]
+        private = " with differential privacy" if budget.limited else ""
+        lines.append(
+            f"training of the built-in tabular task{private}, under protection {', '.join(modes) or 'of no kind'}"
+        )
+        if policy.relaxed and not policy.for_task(TABULAR_TASK).relaxed:
+            lines[-1] += f", with {policy.for_metrics(TABULAR_TASK).min_sites} or more sites as there is no budget"
+    if budget.max_epsilon is None:
+        lines.append("NO privacy budget: repeated results can reveal individuals")
+    else:
+        lines.append(
+            f"a total of ε = {budget.max_epsilon:g} per {unit} at δ = {budget.delta:g}, for all tables together"
+        )
+    if others := _list_owner_limits(policy):
+        lines.append(f"only within your other limits: {'; '.join(others)}")
+    return lines
+
+
+def _list_owner_limits(policy: Policy) -> list[str]:
+    given = policy.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+    keys = ("hours", "smallest_cohort", "max_rounds", "evaluate", "protections")
+    limits = {key: given[key] for key in keys if key in given}
+    limits |= {
+        f"{table}.{key}": value for table in ("analytics", "secure") for key, value in given.get(table, {}).items()
+    }
+    limits.pop("analytics.exact_methods", None)
+    lines = [f"{key} = {format_toml_value(value)}" for key, value in limits.items()]
+    return lines + ([] if policy.relaxed else ["the strict defaults of [secure]"])
+
+
+def _list_replaced(policy: Policy, name: str, entry: TableEntry, replaces: Collection[str]) -> list[str]:
+    for old in replaces:
+        get_entry(policy, old)
+    replaced = []
+    for old, other in policy.data.tables.items():
+        same_source = (other.path, other.options.sheet) == (entry.path, entry.options.sheet)
+        if old in replaces or old == name or same_source:
+            replaced.append(old)
+        elif other.has_columns(entry.columns) or entry.has_columns(other.columns):
+            raise ConfigError(
+                f"the table {old!r} has the same columns, so a request could mean either",
+                hint=f"add --replaces {old} to use the new file instead",
+            )
+    return replaced
+
+
+def _set_profile(document: Document, policy: Policy, profile: str) -> None:
+    apply_profile(document, policy, profile)
+    edited = document.unwrap() if isinstance(document, tomlkit.TOMLDocument) else document
+    keys = {key: edited[key] for key in ("protections", "secure", "committee", "peers") if key in edited}
+    if find_profile(validate(Policy, keys, "the policy")) != profile:
+        raise ConfigError(
+            f"policy.toml has keys that weaken the profile {profile!r}",
+            hint="remove [peers], committee.allow_exposure and the keys that loosen [secure]",
+        )
+
+
+def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
+    is_first, dataset = "data" not in policy.model_fields_set, policy.data.dataset
+    present, wanted = policy.limits_of(dataset).max_epsilon, consent.max_epsilon
+    if wanted is None and present is None and is_first:
+        wanted = DEFAULT_MAX_EPSILON
+    if wanted is not None and present is not None and wanted > present and not consent.loosen:
+        raise ConfigError(f"this would raise the privacy budget of ε = {present:g} that is set", hint=_LOOSEN)
+    if consent.min_sites is not None and consent.min_sites < policy.data.min_sites and not consent.loosen:
+        raise ConfigError(f"this would lower the minimum of {policy.data.min_sites} sites that is set", hint=_LOOSEN)
+    data = _get_table(document, "data")
+    data["dataset"], data["min_sites"] = dataset, consent.min_sites or policy.data.min_sites
+    if wanted is not None and math.isfinite(wanted):
+        _get_table(document, "datasets", dataset)["max_epsilon"] = wanted
+    elif wanted is not None and present is not None:
+        del document["datasets"][dataset]["max_epsilon"]
+        modes = task.protections if (task := policy.tasks.get(TABULAR_TASK)) else None
+        if modes in (("masks", "committee"), ("masks", "committee", "homomorphic")):  # see ``_set_training``
+            document["tasks"][TABULAR_TASK]["protections"] = [mode for mode in modes if mode != "committee"]
+
+
+def _set_exact(document: Document, policy: Policy, consent: Consent) -> None:
+    allowed, is_set = consent.allow_exact, "exact_methods" in policy.analytics.model_fields_set
+    had_no_budget = "data" in policy.model_fields_set and policy.limits_of(policy.data.dataset).max_epsilon is None
+    if allowed:
+        _write_methods(document, {*METHODS, *policy.analytics.exact_methods})
+    elif allowed is not None:
+        _write_methods(document, ())
+    elif consent.max_epsilon == math.inf and not is_set:
+        _write_methods(document, METHODS)
+    elif consent.max_epsilon not in (None, math.inf) and had_no_budget and is_set:
+        del document["analytics"]["exact_methods"]
+
+
+def _write_methods(document: Document, methods: Collection[str]) -> None:
+    """Name each method, so that one that a later release adds is not allowed."""
+    _get_table(document, "analytics")["exact_methods"] = [method for method in PERMISSIONS if method in methods]
+
+
+def _set_training(document: Document, policy: Policy, training: bool | None) -> None:
+    listed = TABULAR_TASK in policy.tasks
+    if training is False and listed:
+        del document["tasks"][TABULAR_TASK]
+    elif training or (training is None and "data" not in policy.model_fields_set):
+        task = _get_table(document, "tasks", TABULAR_TASK)
+        # Two committee candidates can read an update, which is acceptable only if it has DP-SGD noise.
+        has_budget = "max_epsilon" in document.get("datasets", {}).get(policy.data.dataset, {})
+        modes = ["masks", "committee"] if has_budget else ["masks"]
+        if "homomorphic" in policy.protections:  # the owner has opted in
+            modes.append("homomorphic")
+        for key, value in (("code_sha256", ANY_CODE), ("dataset", policy.data.dataset), ("protections", modes)):
+            if key not in task:
+                task[key] = value
+
+
+def _get_table(document: Document, *keys: str) -> Document:
+    if not keys:
+        return document
+    if keys[-1] not in (parent := _get_table(document, *keys[:-1])):
+        parent[keys[-1]] = {}
+    table: Document = _get_table(document, *keys[:-1])[keys[-1]]  # tomlkit's view of a scattered table is now stale
+    return table
+
+
+def _edit_policy(
+    home: SiteHome, edit: Callable[[Document, Policy], None], pin: tuple[str, str] | None = None
+) -> Policy:
+    """Apply an edit, keeping the owner's comments. The new text is parsed to verify that nothing else has changed."""
+    lock = lock_folder(
+        private_folder(home.path / FOLDER), hint="run the command again"
+    )  # also held by ``site approve``
+    try:
+        text, source = read_text(home.policy), str(home.policy)
+        expected = parse_toml(text, source)
+        before = validate(Policy, expected, source)
+        edit(expected, before)
+        after = validate(Policy, expected, source)
+        if pin is not None:  # tomlkit cannot add a task's table among dotted keys
+            text = set_pin(text, *pin, source)
+        with suppress(ConfigError, TOMLKitError, tomllib.TOMLDecodeError, ValueError):
+            document = tomlkit.parse(text)
+            edit(document, before)
+            if validate(Policy, tomllib.loads(edited := tomlkit.dumps(document)), source) == after:
+                rewrite_policy(home.policy, edited)
+                return after
+        raise ConfigError(
+            f"{source} cannot be edited safely",
+            hint="write tasks, datasets, analytics and data as [tables], not in braces",
+        )
+    finally:
+        os.close(lock)

@@ -1,0 +1,139 @@
+"""Check the cost of a whole run against a budget before the run starts, without I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from ....core.rounding import round_up
+from ....errors import BudgetExhausted, Objection, PolicyRefused
+from ....plan import ExamplePrivacy
+from ....privacy.accounting.accountant import epsilon
+from ....privacy.accounting.remainder import MIN_EPSILON as MIN_EPSILON
+from ....privacy.accounting.remainder import find_remainder
+from ....privacy.events import NoiselessRelease
+from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_uses, name_holders
+from .entries import Entry, Use
+from .reservations import PlannedUse, Reservation, list_reserved, merge_planned
+from .settings import DatasetSettings
+
+DEFAULT_METRICS_EPSILON = 2.0  # for a plan that states no ε of its own
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetState:
+    """A dataset's budget as one study finds it.
+
+    Attributes:
+        spent: All charged uses of the dataset.
+        reserved: The uses that other runs have reserved.
+        share: The limit on the study as a whole, if there is one.
+    """
+
+    limits: DatasetSettings
+    spent: Sequence[Use] = ()
+    reserved: Sequence[Use] = ()
+    share: Share | None = None
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the study's cost can be too high."""
+        return self.limits.limited or self.share is not None
+
+    def add(self, planned: Sequence[PlannedUse]) -> BudgetState:
+        """Return the state after these uses."""
+        return replace(self, spent=[*self.spent, *merge_planned(planned)])
+
+
+def read_budget(
+    entries: Sequence[Entry],
+    reservations: Sequence[Reservation],
+    use: Use,
+    limits: DatasetSettings,
+    share: Share | None,
+) -> BudgetState:
+    """Return the budget of a use's dataset as the use's run finds it."""
+    return BudgetState(limits, list_uses(entries, use.dataset), list_reserved(reservations, entries, use), share)
+
+
+def choose_metrics_epsilon(privacy: ExamplePrivacy | None, limits: DatasetSettings) -> float:
+    """Return the ε of a run's metrics if its plan states none: held-out records are protected like training ones."""
+    wanted = DEFAULT_METRICS_EPSILON
+    if privacy is not None and privacy.target_epsilon is not None:
+        wanted = privacy.target_epsilon
+    return min(filter(None, (wanted, limits.max_epsilon, limits.max_epsilon_per_study)))
+
+
+def list_round_objections(budget: BudgetState, planned: Sequence[PlannedUse], *, is_exact: bool) -> list[Objection]:
+    """Check what each single round must meet. Unless the events are exact, they only add up to the right total."""
+    limits, objections = budget.limits, []
+    for use in dict.fromkeys(replace(one.use, round=0) for one in planned):
+        unit = find_budget_unit([*budget.spent, use], limits)
+        try:
+            limits.require_unit(use, unit)
+        except PolicyRefused as error:
+            objections.append(_convert(error, "budget/unit", f"datasets.{use.dataset}.unit"))
+        if not limits.counts(use):
+            continue
+        try:
+            if NoiselessRelease() in use.events:
+                limits.require(use, alone=math.inf, before=0, after=0)
+            elif is_exact and limits.max_epsilon_per_round is not None:
+                _, events, _ = compose_use(budget.spent, use, limits)
+                limits.require(use, alone=epsilon(events, limits.delta), before=0, after=0, unit=unit)
+        except PolicyRefused as error:
+            key = "max_epsilon" if NoiselessRelease() in use.events else "max_epsilon_per_round"
+            objections.append(_convert(error, f"budget/{key}", f"datasets.{use.dataset}.{key}"))
+    return list({one.rule: one for one in objections}.values())
+
+
+def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: str = "") -> Objection | None:
+    """Check the total of all rounds against what is left. The fix suggests a value for the plan's ``setting``."""
+    limits, uses = budget.limits, merge_planned(planned)
+    if not uses or not limits.counts(uses[-1]) or not uses[-1].events:
+        return None
+    *earlier, use = uses
+    if budget.share is not None:
+        try:
+            budget.share.require(compute_share_spent([*budget.spent, *uses], limits, budget.share))
+        except BudgetExhausted as error:
+            return object_to_share(error, budget.share, use.dataset)
+    if limits.max_epsilon is None:
+        return None
+    before, events, after = compose_use([*budget.spent, *budget.reserved, *earlier], use, limits)
+    if after.epsilon <= limits.max_epsilon:
+        return None
+    taken = epsilon(before, limits.delta)
+    holders = ", ".join(name_holders(budget.reserved, use))
+    state = f"up to ε = {round_up(taken):g} of {limits.max_epsilon:g} is spent"
+    if holders:
+        state += f" or reserved for {holders}"
+    if math.isinf(taken):
+        state = "a past release had no noise"
+    what = "evaluation" if use.purpose == "evaluation" else "training"
+    reason = (
+        f"the privacy budget of dataset {use.dataset} does not allow this: {state}, and the run's {what} costs "
+        f"up to {round_up(epsilon(events, limits.delta)):g} (at δ = {limits.delta:g})"
+    )
+    fixes = [f"stop {holders}"] * bool(holders) + ["for new patients, the site runs 'foedus ledger new-dataset'"]
+    if not taken:
+        fixes = ["the site raises max_epsilon in its policy.toml"]
+    room = find_remainder(before, limits.max_epsilon, limits.delta) if setting else 0.0
+    if room >= MIN_EPSILON:
+        fixes.insert(0, f"set {setting} = {room:g} or less in the plan")
+    key = f"datasets.{use.dataset}.max_epsilon"
+    return Objection("budget/total", reason, key, ", or ".join(fixes), code=BudgetExhausted.__name__)
+
+
+def object_to_share(error: BudgetExhausted, share: Share, dataset: str) -> Objection:
+    """Return the objection to a study that costs more than its share."""
+    if share.source == "max_epsilon_per_study":
+        key = f"datasets.{dataset}.{share.source}"
+        return Objection("budget/share", str(error), key, "lower the plan's ε", code=error.code)
+    fix = "lower the plan's ε, or the site approves the study again with a larger --epsilon"
+    return Objection("budget/share", str(error), fix=fix, remedy="approval", code=error.code)
+
+
+def _convert(error: PolicyRefused, rule: str, key: str) -> Objection:
+    return Objection(rule, str(error), key, error.hint, code=error.code)

@@ -1,0 +1,332 @@
+"""The privacy ledger: privacy loss is recorded (charged) before data are read; only charged updates are sent."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+
+from ....core.clock import Clock, SystemClock
+from ....core.files import storage_errors, write_private
+from ....errors import SiteVeto
+from ....privacy.accounting.accountant import PrivacyLoss
+from ....privacy.events import NoiselessRelease
+from ...config import LedgerSettings
+from ...storage.home import SiteHome
+from ...storage.mounts import MountRecord
+from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
+from .chain import Chain
+from .entries import Charge, Entry, Recovered, Released, Use
+from .record_key import read_record_key
+from .reservations import Reservation, list_reserved, read_reservations, write_reservations
+from .settings import DatasetSettings
+from .split_mode import resolve_key, settle_mode, uses_split
+from .summary import LedgerSummary, summarise
+from .witness import Witness
+
+# Timing is outside ε, and a server that cancels at will could choose among the samples by their timing.
+MAX_REPEATS = 3
+MAX_OPEN_CHARGES = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Ledger:
+    """A site's privacy ledger. Methods are safe across threads and processes, and durable on return.
+
+    Privacy accounting can take a second, and a running site waits for its ``witness``, so do not call them on the
+    event loop.
+    """
+
+    chain: Chain
+    clock: Clock
+    witness: Witness = field(default_factory=Witness, compare=False)
+
+    def require(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> PrivacyLoss:
+        """Return the dataset's privacy loss including ``use``, without charging it.
+
+        Raises:
+            BudgetExhausted: the loss exceeds the limits, or the study's ``share``.
+            ConfigError: the events cannot be composed with the earlier ones.
+            Corrupt, StoreError: the ledger is damaged or unreadable.
+        """
+        if _needs_history(use, limits):
+            self.witness.require_no_gap()
+        entries = self.chain.entries()
+        if (index := self.find_open_charge(entries, use)) is not None:
+            return _require_again(entries, index, limits, share)
+        use = forecast_use(entries, use)
+        after = require_budget(entries, use, limits)
+        require_share(entries, use, limits, share)
+        self._require_unreserved(entries, use, limits)
+        return after
+
+    def charge(
+        self, use: Use, limits: DatasetSettings, share: Share | None = None, *, repeatable: bool = False
+    ) -> None:
+        """Charge a use irrevocably, before the data are read. A session or an exact analysis is charged only once.
+
+        Args:
+            repeatable: for a training or an evaluation that has no effect until it ends. Its charge stays open until
+                ``close_charge``, and covers up to ``MAX_REPEATS`` further starts of the same job.
+
+        Raises:
+            BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
+        """
+        uses = [use, *list_uses(self.chain.entries(), use.dataset)]
+        repeat = None
+        if not any(_has_noise(one) for one in uses if one.run == use.run):
+            repeat = replace(use, round=0, session="")
+        self.witness.admit(repeat)
+        if _needs_history(use, limits):
+            self.witness.require_no_gap()
+        while True:
+            start = self._append_charge(use, limits, share, repeatable=repeatable)
+            self.witness.confirm(repeat, tolerates_gap=not _needs_history(use, limits))
+            if _find_start(self.chain.entries()) == start:  # otherwise the budget was checked without recovered charges
+                return
+
+    def _append_charge(self, use: Use, limits: DatasetSettings, share: Share | None, *, repeatable: bool) -> int:
+        """Charge a use unless an earlier charge covers it. Return the result of ``_find_start``."""
+        with self.chain.held() as entries:
+            start, is_unique = _find_start(entries), use.session or use.exact_method
+            if is_unique and any(_get_use(entry) == use for entry in entries[start:]):
+                return start
+            index = self.find_open_charge(entries, use) if repeatable else None
+            if index is not None and _get_use(entries[index]) == use:
+                _require_again(entries, index, limits, share)
+                repeats = self._read_repeats()
+                self._write_repeats(repeats | {index: repeats[index] + 1})
+                return start
+            index = len(entries)
+            after = require_budget(entries, use, limits)
+            require_share(entries, use, limits, share)
+            self._require_unreserved(entries, use, limits)
+            unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
+            if uses_split([use]):
+                settle_mode(self.chain.path.parent, entries)
+            self._mark_next_charge(index, repeatable=repeatable)
+            self.chain.append(
+                Charge(
+                    use=use,
+                    delta=after.delta,
+                    epsilon=after.epsilon if math.isfinite(after.epsilon) else None,
+                    accountant=after.accountant,
+                    software=describe_software(),
+                    unix_seconds=self.clock.now(),
+                    unit=unit,
+                )
+            )
+            return start
+
+    def find_open_charge(self, entries: Sequence[Entry], use: Use) -> int | None:
+        """Return the position of the charge that covers another start of this job, if there is one.
+
+        The split is not compared, because a planned use has none yet.
+        """
+        if use.purpose not in ("training", "evaluation"):
+            return None
+        index = _find_last_entry(entries, use)
+        if index is None:
+            return None
+        charged = _get_use(entries[index])
+        if charged is None:  # an update has left the site under the charge
+            return None
+        if replace(charged, split=use.split) != use:  # the charge was for other noise, data or code
+            return None
+        if self._read_repeats().get(index, MAX_REPEATS) >= MAX_REPEATS:  # the job has ended, or started too often
+            return None
+        return index
+
+    def is_open(self, use: Use) -> bool:
+        """Return whether the latest charge with a use's purpose and round covers another start."""
+        index = _find_last_entry(self.chain.entries(), use)
+        return index is not None and self._read_repeats().get(index, MAX_REPEATS) < MAX_REPEATS
+
+    def close_charge(self, use: Use) -> None:
+        """Record that a job has finished or failed, so that another one is charged again.
+
+        Call this before the result has any effect, or the failure is reported. Both depend on the data.
+        """
+        with self.chain.held() as entries:
+            index, repeats = _find_last_entry(entries, use), self._read_repeats()
+            if index is not None and index in repeats:
+                del repeats[index]
+                self._write_repeats(repeats)
+        self.witness.publish()
+
+    def limit_repeats(self, open_charges: Mapping[int, int], num_entries: int) -> None:
+        """Apply what the server's state knows about the first ``num_entries``. Call this while holding the ledger."""
+        repeats = self._read_repeats()
+        limited = {
+            index: max(count, open_charges.get(index, MAX_REPEATS))
+            for index, count in repeats.items()
+            if index < num_entries
+        }
+        if repeats | limited != repeats:
+            self._write_repeats(repeats | limited)
+
+    def summarise(self) -> LedgerSummary:
+        """Return what the server is to keep."""
+        with self.chain.held() as entries:
+            hashes, repeats = self.chain.hashes, self._read_repeats()
+            key = resolve_key(read_record_key(self.chain.path.parent), entries)
+        return replace(summarise(entries, hashes, repeats), record_key=key)
+
+    def release(self, federation: str, run: str, round: int, sha256: str) -> None:
+        """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.
+
+        Raises:
+            SiteVeto: the round has no charge, or another update has used it.
+            Corrupt, StoreError: the ledger is damaged or unwritable; the update must not be sent.
+        """
+        work = federation, run, round
+        unaccounted = SiteVeto(
+            f"the site's privacy ledger has not accounted for this update of round {round} of run {run}, "
+            "so it is not sent"
+        )
+        with self.chain.held() as entries:
+            start = _find_start(entries)
+            round_entries = [entry for entry in entries[start:] if _is_training_entry(entry, work)]
+            if not any(isinstance(entry, Released) and entry.sha256 == sha256 for entry in round_entries):
+                if not round_entries or isinstance(round_entries[-1], Released):
+                    raise unaccounted
+                self.chain.append(
+                    Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())
+                )
+        # Once the server knows that the charge is used, no snapshot or copy of the site can use it for another update.
+        if any(isinstance(entry, Charge) and _has_noise(entry.use) for entry in round_entries):
+            self.witness.confirm()
+            if _find_start(self.chain.entries()) != start:
+                raise unaccounted
+
+    def list_reservations(self) -> list[Reservation]:
+        """Return the reservations of all federations that share the ledger."""
+        return read_reservations(self.reservations)
+
+    def find_reservation(self, federation: str, run: str) -> Reservation | None:
+        """Return a run's reservation, if it has one."""
+        return next((one for one in self.list_reservations() if (one.federation, one.run) == (federation, run)), None)
+
+    def reserve(self, federation: str, run: str, decide: Callable[[Sequence[Entry]], Reservation | None]) -> None:
+        """Replace a run's reservation with the result of ``decide``, during which nothing is charged or reserved."""
+        with self.chain.held() as entries:
+            before = self.list_reservations()
+            after = [one for one in before if (one.federation, one.run) != (federation, run)]
+            after += filter(None, [decide(entries)])
+            if set(after) != set(before):  # a change of the file makes the site review its refused runs again
+                write_reservations(self.reservations, after)
+
+    def unreserve(self, federation: str, run: str, *, unless_charged: bool = False) -> None:
+        """Free what is left of a run's reservation."""
+
+        def decide(entries: Sequence[Entry]) -> Reservation | None:
+            charged = ((use.federation, use.run) for use in filter(None, map(_get_use, entries)))
+            if unless_charged and (federation, run) in charged:
+                return self.find_reservation(federation, run)
+            return None
+
+        if self.find_reservation(federation, run) is not None:
+            self.reserve(federation, run, decide)
+
+    @property
+    def reservations(self) -> Path:
+        """The file with the reservations."""
+        return self.chain.path.with_name("reservations.json")
+
+    def _read_repeats(self) -> dict[int, int]:
+        """Return how often each open charge has been reused, by position. If the file is lost, none is open."""
+        path = self.chain.path.with_name("open-charges.json")
+        with storage_errors(f"reading {path}"):
+            content = path.read_bytes() if path.exists() else b"[]"
+        try:
+            return {int(index): int(count) for index, count in json.loads(content)}
+        except (ValueError, TypeError, OverflowError):
+            return {}
+
+    def _write_repeats(self, repeats: dict[int, int]) -> None:
+        latest = list(repeats.items())[-MAX_OPEN_CHARGES:]
+        write_private(self.chain.path.with_name("open-charges.json"), json.dumps(latest))
+
+    def _mark_next_charge(self, index: int, *, repeatable: bool) -> None:
+        """Open a charge before it is appended, so that a crash between the two cannot cost a second one."""
+        repeats = self._read_repeats()
+        if repeatable:
+            self._write_repeats(repeats | {index: 0})
+        elif index in repeats:  # such a crash has left a mark that belongs to no charge
+            del repeats[index]
+            self._write_repeats(repeats)
+
+    def _require_unreserved(self, entries: Sequence[Entry], use: Use, limits: DatasetSettings) -> None:
+        if limits.max_epsilon is None:
+            return
+        reservations = self.list_reservations()
+        own = (one for one in reservations if (one.federation, one.run) == (use.federation, use.run))
+        if not any(one.covers(entries, use) for one in own):
+            require_unreserved(entries, use, limits, list_reserved(reservations, entries, use))
+
+
+def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
+    """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
+    for path in (f"{place.folder}/records.key", place.counter):  # an empty mount point is not an unused budget
+        MountRecord(home.path, path).require()
+    return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
+
+
+def _require_again(entries: Sequence[Entry], index: int, limits: DatasetSettings, share: Share | None) -> PrivacyLoss:
+    """Check a charge as if it were new, so that a limit that was lowered since also stops a repeated training."""
+    use, others = _get_use(entries[index]), [*entries[:index], *entries[index + 1 :]]
+    assert use is not None  # noqa: S101  (the position of a charge)
+    after = require_budget(others, use, limits)
+    require_share(others, use, limits, share)
+    return after
+
+
+def _get_use(entry: Entry) -> Use | None:
+    return entry.use if isinstance(entry, Charge) else None
+
+
+def _has_noise(use: Use) -> bool:
+    return any(event != NoiselessRelease() for event in use.events)
+
+
+def _needs_history(use: Use, limits: DatasetSettings) -> bool:
+    """Return whether a budget or a stated ε depends on the charges before a use."""
+    return limits.limited or _has_noise(use)
+
+
+def _find_start(entries: Sequence[Entry]) -> int:
+    """Return the position after the last recovery. A result may have left under any earlier charge."""
+    return max((number for number, entry in enumerate(entries, 1) if isinstance(entry, Recovered)), default=0)
+
+
+def _find_last_entry(entries: Sequence[Entry], use: Use) -> int | None:
+    """Return the position of the latest entry about the same training or evaluation."""
+    for index in reversed(range(_find_start(entries), len(entries))):
+        entry = entries[index]
+        if isinstance(entry, Charge) and (entry.use.purpose, entry.use.work) == (use.purpose, use.work):
+            return index
+        if use.purpose == "training" and _is_training_entry(entry, use.work):
+            return index
+    return None
+
+
+def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:
+    if isinstance(entry, Charge):
+        return entry.use.purpose == "training" and entry.use.work == work
+    return isinstance(entry, Released) and entry.work == work
+
+
+@cache
+def describe_software() -> str:
+    """Name the packages and versions that compute ε."""
+    versions = []
+    for package in ("foedus", "dp-accounting"):
+        try:
+            versions.append(f"{package} {version(package)}")
+        except PackageNotFoundError:
+            continue
+    return ", ".join(versions)

@@ -1,0 +1,1 @@
+"""Optional features. The core loads them only through ``foedus.core.extensions``."""

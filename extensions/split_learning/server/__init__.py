@@ -1,0 +1,1 @@
+"""The server's relay between the data sites and the split worker."""

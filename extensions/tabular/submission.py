@@ -1,0 +1,280 @@
+"""Submission of a tabular plan: federated statistics, then an ordinary run. This is the operator's code.
+
+A submission keeps no state. Repeating it finds its queries and its run on the server, and so spends nothing twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from itertools import product
+from pathlib import Path
+
+from ...core.configuration import validate
+from ...core.extensions import TABULAR_TASK
+from ...core.parameters import STATISTICS
+from ...core.site_names import require_known_sites
+from ...errors import ConfigError, TooFewSites
+from ...models.modelfile import write_model
+from ...plan import MIN_MASKED_SITES, Cohort, Plan
+from ...planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
+from ...planning.check.verdict import resolve_or_suggest
+from ...planning.resolver import resolve
+from ...protos.levels import SERVER, Level
+from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ...server.api import operator
+from ...server.api.initial_model import CONNECT_SECONDS, POLL_SECONDS
+from ...server.compat.older_servers import read_levels
+from ..analytics.query import Query
+from .conventions import Conventions, compare_conventions
+from .plan import TabularPlan
+from .recipe import TABULAR_LEVELS, build_run, describe_privacy, draft_plan
+from .statistics import (
+    Statistics,
+    build_budget_check,
+    build_convention_checks,
+    describe_flow,
+    draft_queries,
+    gather_statistics,
+)
+
+log = logging.getLogger(__name__)
+
+Stub = operations_pb2_grpc.OperationsStub
+Report = Callable[[str], None]
+
+
+def check_tabular_plan(plan: TabularPlan, num_sites: int) -> None:
+    """Raise ConfigError if the server would refuse the plan's run, whatever the statistics are."""
+    if num_sites < MIN_MASKED_SITES:
+        raise ConfigError(
+            f"a tabular plan needs {MIN_MASKED_SITES} or more sites for its securely aggregated statistics, "
+            f"but has {num_sites}"
+        )
+    draft = validate(Plan, draft_plan(plan, num_sites), f"the plan {plan.name!r}")
+    trial = resolve_or_suggest(draft, num_sites).plan
+    if trial.cohort.sites_needed > num_sites:
+        raise ConfigError(f"the plan needs {trial.cohort.sites_needed} sites, but {num_sites} have a table")
+
+
+async def submit_tabular(
+    stub: Stub,
+    plan: TabularPlan,
+    *,
+    wait_seconds: float = CONNECT_SECONDS,
+    warn: Report = log.warning,
+    note: Report = log.info,
+    review: Callable[[Stub, TabularPlan, list[str]], Awaitable[None]] | None = None,
+) -> operations_pb2.Run:
+    """Gather the plan's statistics from all sites with a registered table, then start its run and return it.
+
+    If the same private run is unfinished, return that one instead, and resume it if it has failed.
+
+    Args:
+        stub: A connection from ``operations``.
+        plan: The plan.
+        wait_seconds: Longest wait for sites that are not connected.
+        warn: Receives findings about the columns and the sites.
+        note: Receives a line about each query and about the privacy loss.
+        review: Checks the plan among its sites before the first statistics are charged.
+
+    Raises:
+        ConfigError: The plan is invalid or does not suit the sites' columns.
+        PolicyRefused: A site refuses a column, or its budget does not cover the whole plan. Nothing was spent.
+        RoundFailed, TooFewSites: Sites are missing.
+    """
+    sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
+    level = await find_tabular_level(stub, sites)
+    reusable = await _list_reusable(stub, plan)
+    if review and await find_same_query(stub, next(gather_statistics(plan, sites)), reusable) is None:
+        await review(stub, plan, sites)
+    conventions, check_ids = await _compare_sites(stub, plan, sites, reusable, note)
+    for warning in conventions.warnings:
+        warn(warning)
+    statistics, query_ids, reused = await _gather(stub, plan, sites, conventions, reusable, note)
+    note(describe_flow(statistics, conventions))
+    for warning in statistics.warnings:
+        warn(warning)
+    training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids, level)
+    if plan.privacy is not None:
+        note(describe_privacy(training, statistics))
+        derived = await asyncio.to_thread(derive_plans, plan, statistics, query_ids)
+        if earlier := await find_unfinished(stub, *derived):
+            warn(f"run {earlier.id} has the same plan and is {earlier.state}, so it continues in place of a new run")
+            if earlier.state in ("failed", "paused"):
+                earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
+            return earlier
+        if reused:  # no query has asked whether the sites' budgets still cover the training
+            check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
+            operator.read_answers(check)
+            check_ids.append(check.id)
+    training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids], level)
+    with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+        initial = write_model(Path(scratch) / "initial", model, durable=False).path
+        return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
+
+
+async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
+    """Return the sites that take part in a tabular plan, or raise ConfigError or TooFewSites if it cannot run."""
+    sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
+    await asyncio.to_thread(check_tabular_plan, plan, len(sites))
+    return sites
+
+
+async def find_tabular_level(stub: Stub, sites: list[str]) -> Level:
+    """Return the lowest level among the server and these sites."""
+    listed = await stub.ListSites(operations_pb2.ListSitesRequest())
+    return min(read_levels(listed.level, [site for site in listed.sites if site.name in sites]).values())
+
+
+def derive_plans(plan: TabularPlan, statistics: Statistics, query_ids: list[str]) -> list[Plan]:
+    """Return every plan that an earlier submission may have stored. Parties may have upgraded since."""
+    variants = product(TABULAR_LEVELS, (False, True))
+    built = [build_run(plan, statistics, query_ids, level, as_released=old)[0] for level, old in variants]
+    pairs = product(built, TABULAR_LEVELS)  # a committee candidate can lower the level of the rule alone
+    return [resolve(one, statistics.num_sites, levels={SERVER: level}).plan for one, level in pairs]
+
+
+async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[Query]:
+    """Return what a submission would ask the sites, as far as that is known without asking them."""
+    earlier = [one for one in await _list_reusable(stub, plan) if one.state == "answered"]
+    if await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is None:
+        return await asyncio.to_thread(draft_queries, plan, sites)
+    conventions, _ = await _compare_sites(stub, plan, sites, earlier, log.info)  # it only reads earlier answers
+    survey = gather_statistics(plan, sites, conventions.text)
+    try:
+        query = next(survey)
+        while id := await find_same_query(stub, query, earlier):
+            query = survey.send(operator.read_answers(await operator.show_query(stub, id)))
+    except StopIteration as finished:
+        return [build_budget_check(plan, sites, finished.value)] if plan.privacy else []
+    return [query]
+
+
+async def _list_reusable(stub: Stub, plan: TabularPlan) -> list[operations_pb2.Query]:
+    listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
+    return [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
+
+
+def _read_names(plan: TabularPlan) -> Cohort:
+    """Return cohort settings with only the plan's ``sites`` and ``exclude``."""
+    names = {key: value for key, value in plan.cohort.items() if key in ("sites", "exclude")}
+    return validate(Cohort, names, f"[cohort] of the plan {plan.name!r}")
+
+
+async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Report) -> list[str]:
+    """Return the plan's connected sites that offer the task, once all are connected or the time is up."""
+    deadline = time.monotonic() + seconds
+    while True:
+        members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+        known = {member.name: member for member in members if member.role == "site"}
+        require_known_sites("cohort.sites", cohort.sites, known)  # before any statistic spends privacy budget
+        require_known_sites("cohort.exclude", cohort.exclude, known)
+        sites = [site for name, site in known.items() if site.state == "active" and cohort.admits(name)]
+        if not (offline := [site.name for site in sites if not site.connected]) or time.monotonic() >= deadline:
+            break
+        await asyncio.sleep(POLL_SECONDS)
+    ready = sorted(site.name for site in sites if site.connected and TABULAR_TASK in site.tasks)
+    lacking = [site.name for site in sites if site.connected and site.name not in ready]
+    refused = [name for name in offline if known[name].attestation == "refused"]
+    reasons = {
+        "not connected": [name for name in offline if name not in refused],
+        "attestation refused": refused,
+        "no table": lacking,
+    }
+    absent = [f"{', '.join(names)}: {why}" for why, names in reasons.items() if names]
+    if len(ready) < MIN_MASKED_SITES:
+        raise TooFewSites(
+            "; ".join([f"{len(ready)} connected sites have a table, expected {MIN_MASKED_SITES} or more", *absent]),
+            hint="each site runs 'foedus site data add FILE' and 'foedus site up'",
+        )
+    if absent:
+        warn(f"continuing with {len(ready)} sites; {'; '.join(absent)}")
+    return ready
+
+
+async def _compare_sites(
+    stub: Stub, plan: TabularPlan, sites: list[str], earlier: list[operations_pb2.Query], note: Report
+) -> tuple[Conventions, list[str]]:
+    """Return the sites' conventions and the IDs of their queries. Reused statistics keep their earlier comparison."""
+    is_repeated = await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is not None
+    answered, ids = [], []
+    for query in build_convention_checks(plan, sites):
+        earlier_id = None
+        if is_repeated:  # a new query would reserve the whole ε again
+            earlier_id = await find_same_query(stub, query, earlier)
+            if earlier_id is None:
+                return Conventions(), []
+        shown = await _ask(stub, plan, query, earlier_id, note)
+        answered.append((query, operator.read_answers(shown)))
+        ids.append(shown.id)
+    return compare_conventions(plan, answered), ids
+
+
+async def _gather(
+    stub: Stub,
+    plan: TabularPlan,
+    sites: list[str],
+    conventions: Conventions,
+    earlier: list[operations_pb2.Query],
+    note: Report,
+) -> tuple[Statistics, list[str], bool]:
+    """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
+    survey, ids = gather_statistics(plan, sites, conventions.text), []
+    try:
+        query = next(survey)
+        while True:
+            earlier_id = await find_same_query(stub, query, earlier)
+            shown = await _ask(stub, plan, query, earlier_id, note)
+            answers = operator.read_answers(shown)
+            reused = " (reused at no cost)" if earlier_id else ""
+            num_columns = len({question.column for question in query.questions})
+            note(f"statistics of {num_columns} columns at {answers.num_sites} sites: query {shown.id}{reused}")
+            ids.append(shown.id)
+            query = survey.send(answers)
+    except StopIteration as finished:
+        return finished.value, ids, set(ids) <= {one.id for one in earlier}
+
+
+async def find_same_query(stub: Stub, query: Query, earlier: list[operations_pb2.Query]) -> str | None:
+    """Return the ID of the first of ``earlier`` that asks the same. Any researcher can give a query any name."""
+    for id in (one.id for one in earlier if one.name == query.name):
+        stored = Query.model_validate_json((await operator.show_query(stub, id)).query_json)
+        if stored.model_copy(update={"reserve": query.reserve}).digest == query.digest:
+            return id
+    return None
+
+
+async def _ask(
+    stub: Stub, plan: TabularPlan, query: Query, earlier_id: str | None, note: Report
+) -> operations_pb2.Query:
+    if earlier_id is None:
+        return await operator.run_query(stub, query, tabular_json=_dump(plan), note=note)
+    return await operator.wait_for_query(stub, await operator.show_query(stub, earlier_id, 0.0), note)
+
+
+def _dump(plan: TabularPlan) -> str:
+    """Return the text by which the sites recognise a plan's queries and its run as one study."""
+    return plan.model_dump_json(exclude_defaults=True)
+
+
+async def find_unfinished(stub: Stub, plan: Plan, *others: Plan) -> operations_pb2.Run | None:
+    """Return a run that was submitted with one of these plans and has neither finished nor been stopped, if any."""
+    for run in reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs):
+        if run.state not in ("finished", "stopped") and run.name == plan.name:
+            shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run.id))
+            if any(_has_plan(shown, one) for one in (plan, *others)):
+                return shown
+    return None
+
+
+def _has_plan(run: operations_pb2.Run, plan: Plan) -> bool:
+    # An amended run is still the same run, and starting another would spend the privacy budget twice.
+    amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in run.notices)
+    ignored = set(AMENDED_TABLES) if amended else None
+    stored, wanted = (one.model_dump(exclude=ignored) for one in (Plan.model_validate_json(run.plan_json), plan))
+    asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
+    return stored == wanted and asked >= needed  # the run may also list checks

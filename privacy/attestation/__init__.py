@@ -1,1 +1,0 @@
-"""Remote attestation with a TPM 2.0: the evidence that a site sends, and its verification."""
