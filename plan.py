@@ -222,7 +222,7 @@ class Buffer(Settings):
 
 
 class Gossip(Settings):
-    """Topology and mixing method of decentralised training. See docs/guides/gossip.md.
+    """Topology and mixing method of decentralised training. See docs/guides/modes.md.
 
     Attributes:
         topology: Graph along which sites send their models.
@@ -321,7 +321,7 @@ class LocalTraining(Settings):
         proximal_mu: FedProx's μ, which adds μ/2·‖w − w_received‖² to the loss (Li et al. 2020, eq. 2). With
             automatic DP-SGD settings, it is relative to the learning rates. See docs/guides/algorithms.md.
         max_seconds: Time budget of a site's training in one round, after which it sends what it has. Without
-            ``epochs`` and ``steps``, each site trains until the budget ends. See docs/guides/non-iid.md.
+            ``epochs`` and ``steps``, each site trains until the budget ends. See docs/guides/algorithms.md.
         max_gradient_norm: L2 norm to which the batch gradient is clipped, including the proximal term.
         schedule: Learning rate schedule after warm-up. "linear" and "cosine" decay to 0 over ``schedule_span``.
         warmup_steps: Steps of linear warm-up at the start of ``schedule_span``.
@@ -330,7 +330,7 @@ class LocalTraining(Settings):
         parameters: The task's own hyperparameters, which it reads as ``job.training.parameters``: at most 64 booleans,
             numbers, short strings or flat lists of these. A site's policy may restrict them.
         keep_optimizer_state: Continue from the site's optimizer state of its last aggregated update, such as momentum
-            or Adam's moments. The state stays at the site. See docs/guides/training-loop.md.
+            or Adam's moments. The state stays at the site. See docs/guides/porting.md.
         stated_defaults: Filled in by foedus: the keys that the plan sets to their default. Like other values, these
             replace the settings of a task from ``from_trainer`` or ``from_lightning``.
         measured_columns: Filled in by foedus: the number of columns whose scale round 1 measures, without training,
@@ -416,7 +416,7 @@ class AlgorithmPlan(Settings):
 
 
 class SplitLearning(Settings):
-    """Split learning: sites run the first layers, and a split worker the others. See docs/guides/split-learning.md.
+    """Split learning: sites run the first layers, and a split worker the others. See docs/extensions/split-learning.md.
 
     Attributes:
         cut: The first submodule that the worker runs, such as "encoder.layer.1", or "2" in an ``nn.Sequential``.
@@ -437,7 +437,7 @@ class SplitLearning(Settings):
 
 
 class Compression(Settings):
-    """Lossy compression of uploads and downloads. See docs/guides/compression.md.
+    """Lossy compression of uploads and downloads. See docs/guides/failures.md.
 
     Attributes:
         name: Codec for uploads: "bf16", "int8", "int4", "top-k", "random-k" or an installed plugin. Under "masks",
@@ -1088,8 +1088,8 @@ class Plan(_AdaptiveSettings):
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,
             the distances ("committee", beta: two colluding members can read every update). Under "homomorphic" it
             sees neither updates nor trained models, but any site or submitter who colludes with it reads every update.
-            For "groups", "sketch" and "shares", see docs/appendix/frozen-modes.md. A result can still reveal an update:
-            run ``foedus plan check``.
+            For "groups", "sketch" and "shares", see docs/extensions/frozen-modes.md. A result can still reveal an
+            update: run ``foedus plan check``.
         secure: Secure aggregation settings.
         retry_seconds: Time for which a round that misses its quorum is retried, with backoff, before the run fails. The
             default is seven days.

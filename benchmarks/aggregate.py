@@ -1,7 +1,7 @@
 """Benchmark aggregation rules against one read of the updates and against other libraries.
 
     python benchmarks/aggregate.py [--n 20] [--d 1000000] [--threads 1] [--kernel numpy] [--json]
-    python benchmarks/aggregate.py [--out-of-core] --page docs/results/aggregation.md
+    python benchmarks/aggregate.py [--out-of-core] --page docs/results/performance.md
     python benchmarks/aggregate.py --growth FOLDER
 
 Times are median CPU seconds, interleaved in one process. The baseline sums the N x D float32 values once, with torch

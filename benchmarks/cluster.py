@@ -5,7 +5,7 @@
 - hand-over: the extra memory on rank 0 while a model is scattered and gathered, in model copies;
 - planner: the rank correlation between predicted and measured step times of layouts.
 
-    python benchmarks/cluster.py --page docs/results/cluster.md
+    python benchmarks/cluster.py --page docs/results/performance.md
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Benchmark a site's whole private round in one process and on two ranks, beside Opacus.
 
-    python benchmarks/private_rounds.py [--only one dp tp] [--page docs/results/cluster.md]
+    python benchmarks/private_rounds.py [--only one dp tp] [--page docs/results/performance.md]
 
 It needs two idle cores. Each process has one thread. A round has automatic settings, and includes loading the model and
 the data, the checks and writing the result. Opacus takes only the same steps, with ghost clipping. Times are the median

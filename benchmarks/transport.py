@@ -5,7 +5,7 @@ same bytes with the same processes and TLS. If ``flwr`` is installed, Flower's d
 and with in-memory state. The cost of worker processes is measured against sites that run their task in a thread.
 Flower's memory is that of its SuperLink and ServerApp together.
 
-    python benchmarks/transport.py --sites 4 --mb 25 --rounds 5 --page docs/results/transport.md
+    python benchmarks/transport.py --sites 4 --mb 25 --rounds 5 --page docs/results/performance.md
 """
 
 from __future__ import annotations

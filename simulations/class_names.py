@@ -33,7 +33,7 @@ def agree_on_labels(tasks: Mapping[str, Task], labels: Names) -> tuple[Names, li
         raise ConfigError(
             f"the class labels at {', '.join(sites[:10])} cannot be matched with the run's. "
             f"At {sites[0]}: {explain_objection(labels, classes[sites[0]])}",
-            hint="see docs/guides/class-names.md",
+            hint="see docs/guides/records.md",
         )
     reordered = [site for site, own in classes.items() if _is_reordered(labels, own)]
     return labels, [*check_numbering(statuses, has_names=bool(labels)), *report_reordering(reordered)]

@@ -1,4 +1,4 @@
-"""Compression of uploaded updates and downloaded models. See docs/guides/compression.md."""
+"""Compression of uploaded updates and downloaded models. See docs/guides/failures.md."""
 
 from .codec import Block, Codec, LinearCodec, Values
 from .registry import list_codecs, load_codec

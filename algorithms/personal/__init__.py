@@ -1,1 +1,1 @@
-"""The parts that personalised algorithms share. See docs/guides/personalisation.md."""
+"""The parts that personalised algorithms share. See docs/guides/algorithms.md."""

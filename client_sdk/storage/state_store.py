@@ -1,4 +1,4 @@
-"""Site state on disk. See docs/design/site-state.md.
+"""Site state on disk. See docs/design/fault-tolerance.md.
 
 Each training job stages one immutable *version*, a folder that is complete before the job's update can leave the site::
 

@@ -63,7 +63,7 @@ def sklearn_task(
     correction of ``proximal_mu`` or ``[algorithm]`` is applied after each batch.
 
     Scale the features alike at all sites. For ``LogisticRegression``, ``Ridge`` and other estimators without
-    ``partial_fit``, use the tabular task (docs/guides/tabular.md).
+    ``partial_fit``, use the tabular task (docs/extensions/tabular.md).
 
     Classifiers report "loss" (log loss, or the error rate without ``predict_proba``) and the metrics of
     ``PooledMetrics``, with the classes in sorted order. Regressors report "loss" (mean squared error).
@@ -348,11 +348,11 @@ def _suggest_replacement(estimator: Any) -> str:
     """Name the tabular model that is nearest to an estimator, or to the last step of a pipeline."""
     final = estimator[-1] if isinstance(estimator, Pipeline) else estimator
     if not any(kind.__module__.startswith("sklearn.linear_model.") for kind in type(final).__mro__):
-        return 'use the tabular task with model = "mlp" (docs/guides/tabular.md), or write an ArrayTask'
+        return 'use the tabular task with model = "mlp" (docs/extensions/tabular.md), or write an ArrayTask'
     model, sgd = ("logistic", 'SGDClassifier(loss="log_loss")') if is_classifier(final) else ("linear", "SGDRegressor")
     return (
-        f'use the tabular task with model = "{model}", which also standardises the features (docs/guides/tabular.md), '
-        f"or pass {sgd} with features that all sites scale alike"
+        f'use the tabular task with model = "{model}", which also standardises the features '
+        f"(docs/extensions/tabular.md), or pass {sgd} with features that all sites scale alike"
     )
 
 

@@ -146,7 +146,7 @@ class TorchTask:
             is a position in each example. Such a key or position is removed before ``collate``. A function takes an
             example and returns its ID.
         encoder_cache_bytes: Host memory for what the frozen layers compute for each record, and for the model between
-            the rounds of DP-SGD; 0 disables the cache. See docs/guides/frozen-encoders.md.
+            the rounds of DP-SGD; 0 disables the cache. See docs/guides/fine-tuning.md.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
         labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
             ``id2label`` or from the dataset. A site compares them with the run's; ``labels=()`` turns that off.
@@ -154,7 +154,7 @@ class TorchTask:
             different "patients". A site with a budget has a default, which it states. Unused with ``person``.
         renumber_targets: What a site does if its class names have other numbers than the run's. True gives the targets
             the run's numbers. False keeps them, because the task's code aligns them. By default, the site renumbers
-            only if it can prove that this is right, and otherwise objects. See docs/guides/class-names.md.
+            only if it can prove that this is right, and otherwise objects. See docs/guides/records.md.
         mean_metrics: The names of all of the task's own metrics that are means over examples. Private evaluation omits
             the others. By default, foedus tests the metrics on synthetic examples.
         public_class_weights: Declares that the loss's class weights depend on no record. Without it, DP-SGD refuses

@@ -1,4 +1,4 @@
-"""The comparison of a task's class names with a run's. docs/guides/class-names.md states the rules."""
+"""The comparison of a task's class names with a run's. docs/guides/records.md states the rules."""
 
 from __future__ import annotations
 

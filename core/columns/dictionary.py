@@ -25,7 +25,7 @@ _COMBINES = {
 
 
 class Variable(Settings):
-    """The definition of one column. See docs/guides/data-dictionary.md.
+    """The definition of one column. See docs/extensions/data-dictionary.md.
 
     Attributes:
         type: "number", "category" or "boolean".

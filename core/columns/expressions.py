@@ -186,7 +186,7 @@ class Expression:
                 return partial(_choose, self._compile(test), [self._compile(body), self._compile(orelse)])
             case ast.Call(ast.Name(name), arguments, []) if formula := self._compile_call(name, arguments):
                 return formula
-        raise ValueError(f"{ast.unparse(node)!r} is not supported in an expression; see docs/guides/tables.md")
+        raise ValueError(f"{ast.unparse(node)!r} is not supported in an expression; see docs/extensions/tables.md")
 
     def _compile_call(self, name: str, arguments: list[ast.expr]) -> Formula | None:
         formulas = [*map(self._compile, arguments)]
@@ -221,7 +221,7 @@ class Expression:
                 return self._compile_membership(name, [right], negate=isinstance(sign, ast.NotEq | ast.NotIn))
         if type(sign) not in _COMPARISONS:
             shown = ast.unparse(ast.Compare(left, [sign], [right]))
-            raise ValueError(f"{shown!r} is not supported in an expression; see docs/guides/tables.md")
+            raise ValueError(f"{shown!r} is not supported in an expression; see docs/extensions/tables.md")
         sides = [self._compile(left), self._compile(right)]
         if any(isinstance(side, ast.Constant) and isinstance(side.value, str) for side in (left, right)):
             sides = [partial(_drop_time_of_day, side) for side in sides]

@@ -1,4 +1,4 @@
-"""The ROC curve of one class, from a histogram of its scores. See docs/design/final-evaluation.md.
+"""The ROC curve of one class, from a histogram of its scores. See docs/design/evaluation.md.
 
 Scores are log-odds. Shape suffixes: 2 the negative and the positive class, B bins, E their inner edges, G candidates.
 """

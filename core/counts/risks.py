@@ -1,4 +1,4 @@
-"""The calibration of predicted risks, from histograms of the scores. See docs/design/final-evaluation.md.
+"""The calibration of predicted risks, from histograms of the scores. See docs/design/evaluation.md.
 
 Shape suffixes: 2 the negative and the positive class, or an intercept and a slope; B bins, C classes.
 """

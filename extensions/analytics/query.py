@@ -356,7 +356,7 @@ class Query(Settings):
         sites: The names of the sites to ask; all sites on the roster by default.
         dictionary: The definitions of columns, by name. Each site converts its registered table, and combines each
             person's rows into one record. A value that does not fit counts as missing with noise, and otherwise makes
-            the site refuse. See docs/guides/data-dictionary.md.
+            the site refuse. See docs/extensions/data-dictionary.md.
         derive: For analyses, new columns by name, such as ``bmi = "weight / (height / 100) ** 2"``. Each is computed
             per person, from the dictionary's columns and the earlier derived ones.
         purpose: What the study is for. It is shown to the sites.

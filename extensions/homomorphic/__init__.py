@@ -1,6 +1,6 @@
 """Homomorphic encryption of updates, with which the server never sees the trained model.
 
-See docs/design/secagg/homomorphic.md.
+See docs/extensions/homomorphic-design.md.
 """
 
 from typing import TYPE_CHECKING

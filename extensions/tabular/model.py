@@ -48,7 +48,7 @@ class Dimensions(Settings):
         if "widths" not in parameters:
             raise ConfigError(
                 "the tabular task takes its model from a plan with a [tabular] table",
-                hint="see docs/guides/tabular.md; 'foedus new FOLDER --template tabular' writes such a plan",
+                hint="see docs/extensions/tabular.md; 'foedus new FOLDER --template tabular' writes such a plan",
             )
         return validate(Dimensions, parameters, "the parameters of the tabular task")
 

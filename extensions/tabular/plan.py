@@ -134,7 +134,7 @@ class TabularPlan(Settings):
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
         dictionary: The definitions of the columns, by name. Each site converts its table. With ``privacy``, a value
             that does not fit counts as missing, and many of them stop the plan before it trains. See
-            docs/guides/data-dictionary.md.
+            docs/extensions/data-dictionary.md.
     """
 
     name: Name

@@ -1,4 +1,4 @@
-"""Privacy loss of a person who has records at several sites. docs/design/secagg/shared-noise.md has the derivation."""
+"""Privacy loss of a person who has records at several sites. docs/design/secagg/noise.md has the derivation."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Signed studies, by which a site checks who asked without trusting the server. See docs/design/signed-studies.md."""
+"""Signed studies, by which a site checks who asked without trusting the server. See docs/design/studies.md."""

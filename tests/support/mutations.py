@@ -279,6 +279,10 @@ MUTATIONS = {
     "adaptation-skips-match": Mutation(
         "averaging.average", "test_a_network_that_does_not_match_the_regression_is_not_used", "MAX_MISMATCH", "np.inf"
     ),
+    "adaptation-writes-worse-model": Mutation("choice.find_objection", "test_a_clearly_worse_average_is_not_written"),
+    "adaptation-flattens-risks": Mutation(
+        "Regression.average", "test_a_site_with_few_cases_does_not_flatten_true_risks", "min(1,", "max(1,"
+    ),
     "revoked-site-keeps-metrics": Mutation("Metrics.remove_site", "test_a_revoked_site_stays_forgotten"),
     "dpsgd-adapts-to-congestion": Mutation(
         "cluster_settings.adapt_for_dpsgd", "test_dpsgd_neither_compresses_nor_adapts", "'compression': 'none', ", ""

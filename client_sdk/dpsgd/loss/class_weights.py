@@ -2,7 +2,7 @@
 
 A weighted mean over one example cancels its weight, and clipping erases what a weight adds to a gradient's norm. So a
 weighted mean gets a constant divisor, and each example is clipped to a *share* of the clip norm: its weight divided by
-the largest one. ``WeightRules`` says when that is allowed. See docs/design/class-weights.md.
+the largest one. ``WeightRules`` says when that is allowed. See docs/design/dp-sgd.md.
 
 Shape suffixes: B examples, C classes, T targets of one example.
 """

@@ -1,4 +1,4 @@
-"""Which class weights DP-SGD may use, and how. See docs/design/class-weights.md."""
+"""Which class weights DP-SGD may use, and how. See docs/design/dp-sgd.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settle, recover and declare a site's split mode. See ``docs/design/ledger-recovery.md``."""
+"""Settle, recover and declare a site's split mode. See ``docs/design/ledger.md``."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def huggingface_task(
     person: str | Callable[[Mapping[str, Any]], Any] | None = None,
     **options: Any,
 ) -> TorchTask:
-    """Create a task that fine-tunes a Hugging Face model. See docs/guides/huggingface.md.
+    """Create a task that fine-tunes a Hugging Face model. See docs/guides/fine-tuning.md.
 
     ::
 

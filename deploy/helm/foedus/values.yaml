@@ -28,7 +28,7 @@ extraConfig: ""
 # Time that a server waits for transfers in progress when its pod is stopped.
 drainSeconds: 20
 
-# Size limit of each pod's cache of models and updates. See docs/operations/sizing.md.
+# Size limit of each pod's cache of models and updates. See docs/operations/server.md.
 cacheSize: 50Gi
 
 resources:

@@ -1,1 +1,1 @@
-"""Statistical analyses, each computed as a series of masked sums. See docs/design/secagg/analyses.md."""
+"""Statistical analyses, each computed as a series of masked sums. See docs/extensions/analytics-design.md."""

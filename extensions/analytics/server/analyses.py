@@ -1,7 +1,7 @@
 """Execution of a query's analyses as a series of masked sums over the same sites.
 
 Each sum is stored together with the next step, so a restarted server replays the analyses from the stored sums and
-requests the unfinished step with the same text. See docs/design/secagg/analyses.md.
+requests the unfinished step with the same text. See docs/extensions/analytics-design.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 They extend the masking protocol, and the subfolders here mirror those of ``privacy.secagg``. The masking code calls
 them from ``planning`` and from three modules of ``client``: ``join``, ``policy`` and ``state_machine``. Their use and
-limits are in docs/appendix/frozen-modes.md.
+limits are in docs/extensions/frozen-modes.md.
 
 ``groups`` runs one masking session per group (``parameters.groups``). ``sketch`` has these steps:
 

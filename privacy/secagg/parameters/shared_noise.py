@@ -2,7 +2,7 @@
 
 Every site adds the same amount of noise, a constant of the protocol, so no value from the server can reduce another
 site's share. A site instead scales its own sum until the shares of the n_min - c honest survivors give it the noise
-multiplier that its ledger was charged for. docs/design/secagg/shared-noise.md has the analysis.
+multiplier that its ledger was charged for. docs/design/secagg/noise.md has the analysis.
 
 Shape suffixes: D values of one sum, W the words of a masked vector: the gradients, any statistics, the weight of each
 of the two, and the number of examples.
