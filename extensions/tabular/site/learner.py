@@ -101,7 +101,7 @@ class TabularLearner:
         return collector.finish()
 
 
-def _encode(model: Model, inputs_RI: Floats | Inputs) -> Floats:
+def _encode(model: Model, inputs_RI: Inputs) -> Floats:
     return np.clip(inputs_RI / _list_scales(model), -MAX_DEVIATIONS, MAX_DEVIATIONS)
 
 
