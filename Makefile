@@ -55,7 +55,7 @@ help:
 	@echo 'make test-changed  run the tests that detect mutations, and MINUTES=8 of others, chosen by your changes'
 	@echo 'make test-all  run everything that a release needs, for hours; repeat it to continue after an interrupt'
 	@echo '             CONTRIBUTING.md lists the targets for its parts, for GPUs and for deployments'
-	@echo 'make check   check formatting, lint, types, import rules, generated files and the links of the manual'
+	@echo 'make check   check formatting, lint, types, import rules, the size of the core, generated files and the links of the manual'
 	@echo 'make bench   run the benchmarks, which takes hours; BENCHMARKS="aggregate transport" selects some'
 	@echo 'make docs    regenerate the reference pages, and build the manual as a web site'
 	@echo '             docs-serve: also serve it on this machine, so that its search works'
@@ -132,6 +132,7 @@ check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python tests/support/core_size.py
 	$(BIN)/python docs/generate.py --check
 	$(BIN)/python docs/build_site.py
 	PYTHON='$(PYTHON)' protos/check.sh
