@@ -1,11 +1,13 @@
 """The typical study, which must succeed at its first attempt because its budget can be spent only once."""
 
 import logging
+from unittest.mock import Mock
 
 import foedus
 import pytest
 import torch
 from foedus import PooledMetrics
+from foedus.core import extensions
 from reviewed_sites import (
     README_PLAN,
     approve,
@@ -34,7 +36,8 @@ def make_unequal_tasks(num_sites):
 
 
 @pytest.mark.quick
-def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path, caplog):
+def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(extensions, "load_module", load := Mock(wraps=extensions.load_module))
     caplog.set_level(logging.INFO, "foedus")
     sizes = {"anna": 120, "bert": 180, "cleo": 240, "dora": 360}
     metrics = PooledMetrics("binary", predict=lambda model, batch: (model(batch[0]), batch[1]))
@@ -58,6 +61,7 @@ def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path
         until(lambda: not any(map(list_reserving, homes.values())))
 
     assert "work_refused" not in caplog.text
+    assert load.call_args_list == []
     assert list_warnings(run) == []
     model = torch.nn.Linear(8, 2)
     model.load_state_dict(load_file(tmp_path / "model.safetensors"))

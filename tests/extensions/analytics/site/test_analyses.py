@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import re
+import sys
 from dataclasses import replace
 from typing import get_args
 
@@ -97,6 +98,15 @@ async def test_a_series_of_analyses_reads_the_table_once(site, reads):
     np.testing.assert_allclose(sorted(row[1] for row in table.rows), sorted(expected), rtol=1e-9)
     assert not logistic.problem
     assert len(reads) == 1
+
+
+async def test_a_site_that_cannot_load_the_extension_refuses_before_reading(site, reads, monkeypatch):
+    query = at_step(site.propose(make_query(LINEAR)))
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "foedus.extensions.analytics.site.responder", None)
+        assert await site.ask(query) == "the extension for federated analytics cannot be loaded"
+    assert not reads
+    assert isinstance(await site.ask(query), list)
 
 
 @pytest.mark.slow
