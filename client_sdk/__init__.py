@@ -1,1 +1,1 @@
-"""The site: its process, policy and privacy ledger, and the tasks that it trains."""
+"""The site. docs/design/architecture.md maps its folders."""

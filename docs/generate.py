@@ -405,7 +405,7 @@ def render_combinations() -> Iterator[str]:
     yield render_table(("Rule", *(f"`{mode}`" for mode in modes)), fewest)
     yield (
         "Sites have the default policy, and no dropout is allowed for. `groups` has groups of 8, and applies the rule "
-        "to their means. `shares` supports [further rules](../appendix/frozen-modes.md) if every site "
+        "to their means. `shares` supports [further rules](../extensions/frozen-modes.md) if every site "
         "opts in."
     )
     yield from render_capabilities()
@@ -454,7 +454,7 @@ def render_capabilities() -> Iterator[str]:
         "every other unsupported setting is refused."
     )
     yield "## Keys that need other settings"
-    yield "Without them, a key is [refused or gets a warning](../guides/checking-plans.md#keys-without-effect)."
+    yield "Without them, a key is [refused or gets a warning](../guides/tasks.md#checking-a-plan)."
     yield render_table(("Key", "Needs"), [(f"`{key}`", condition.needs) for key, condition in CONDITIONS.items()])
 
 

@@ -105,8 +105,8 @@ def heart(
     Each hospital runs in its own process and connects over mutual TLS. --attack adds a fifth, Byzantine site (see
     docs/guides/simulation.md), and --aggregator selects a robust rule against it. --privacy trains with DP-SGD and
     shows its effect on accuracy. The asynchronous coordinator does not wait for the slowest hospital, and with gossip
-    the hospitals exchange models among themselves. The environment variables ATTACK, AGGREGATOR, PRIVACY=1 and COORDINATOR
-    set the same options.
+    the hospitals exchange models among themselves. The environment variables ATTACK, AGGREGATOR, PRIVACY=1 and
+    COORDINATOR set the same options.
 
     Updates are protected by masks under the mean, and by the committee under the robust rules that it supports.
     """

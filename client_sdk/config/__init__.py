@@ -1,4 +1,4 @@
-"""The schema of ``site.toml``, and functions that generate the file."""
+"""The schema of ``site.toml``, and functions that generate the file. A site's consent is in ``policy`` instead."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Checks and dry runs behind ``foedus site doctor`` and ``foedus site preview``."""
+"""What a site shows its administrator: ``foedus site doctor``, ``preview``, the dashboard and Prometheus metrics."""

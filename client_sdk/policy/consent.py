@@ -1,4 +1,4 @@
-"""Record a site owner's consent to the use of a table in ``policy.toml``, and describe what it allows."""
+"""Edit ``policy.toml``: set a privacy budget, allow a task or a table, and describe what that allows."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A site's durable state: updates awaiting upload (the outbox), local buffers and evaluation results."""
+"""What a site keeps on disk: its home, updates awaiting upload (the outbox), results, and its tasks' source files."""

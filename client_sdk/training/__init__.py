@@ -1,1 +1,1 @@
-"""Local PyTorch training in one process."""
+"""Local training without DP-SGD, and the loading, optimizers and algorithms that DP-SGD shares with it."""

@@ -1,7 +1,7 @@
-"""Make MONAI's random transforms draw from NumPy's global generator, which foedus seeds for each batch.
+"""The global random generators, which foedus seeds for each batch. This module does not import torch.
 
-Each has a ``RandomState`` of its own. Seeded when the dataset is built, it would repeat the same patches in every
-round. Under DP-SGD, adding one example would also shift the patches of all that are read after it.
+Each of MONAI's transforms has its own ``RandomState``. Seeded when the dataset is built, it would repeat the same
+patches in every round. Under DP-SGD, adding one example would also shift the patches of all that are read after it.
 """
 
 from __future__ import annotations

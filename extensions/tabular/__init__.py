@@ -1,4 +1,4 @@
-"""The built-in tabular task: its plan, federated statistics, preprocessing and models. Nothing here does I/O."""
+"""The built-in tabular task: its plan, federated statistics, preprocessing and models."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""The tables that a site has registered under ``[data]`` in ``policy.toml``. Requests read them only through here."""
+"""The tables that a site has registered under ``[data]`` in ``policy.toml``."""
 
 from __future__ import annotations
 
