@@ -32,7 +32,7 @@ NEWEST_TESTS := tests/examples/templates/test_images.py tests/client_sdk/cluster
     tests/client_sdk/cluster/test_torch_versions.py tests/client_sdk/dpsgd/test_encoder_cache.py tests/client_sdk/dpsgd/test_vmap.py \
     tests/client_sdk/dpsgd/test_isolation.py tests/client_sdk/dpsgd/test_operator_sweep.py
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
-NEED_DATA := fine_tuning joining layer_choice modes private_language_model private_robust private_tuning real_tables robust_accuracy robust_few_sites
+NEED_DATA := fine_tuning joining layer_choice modes private_language_model private_robust private_tuning real_series real_tables robust_accuracy robust_few_sites
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
