@@ -13,7 +13,6 @@ import click
 from click.core import ParameterSource
 
 from ...core.output import echo, emit, escape, format_time, json_option, table
-from ..studies.overview import review_studies
 from .approve import divert_output
 from .options import home_option
 
@@ -40,6 +39,7 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
         return
     from ..storage.home import SiteHome
     from ..studies.display import format_state
+    from ..studies.overview import review_studies
 
     found = review_studies(SiteHome(home))
     rows = [
@@ -182,7 +182,7 @@ def _try_examples(home: SiteHome, task: str) -> None:
 
 def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:
     from ..storage.home import SiteHome
-    from ..studies.overview import find_study
+    from ..studies.overview import find_study, review_studies
 
     return SiteHome(home), find_study(review_studies(SiteHome(home)), key, prefer)
 

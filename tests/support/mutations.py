@@ -161,7 +161,7 @@ MUTATIONS = {
     "formula-evades-cell-size": Mutation("derived.list_formulas", "test_min_cell_size_rules_out_a_formula"),
     "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
     "small-subgroup-difference": Mutation(
-        "policy.measure_request", "test_subgroups_that_differ_by_one_person_are_refused", "cells=cells, ", ""
+        "selection.measure_request", "test_subgroups_that_differ_by_one_person_are_refused", "cells=cells, ", ""
     ),
     "unaccounted-flow": Mutation(
         "FlowCounters.extend_shape",
@@ -259,7 +259,7 @@ MUTATIONS = {
         "one.run == run",
     ),
     "run-key-sealed-to-forged-roster": Mutation(
-        "run_keys._fetch_verified_roster",
+        "submitter._fetch_verified_roster",
         "test_a_submitter_seals_no_key_to_a_roster_that_it_cannot_verify",
         "roster.verify(roster_key, federation=federation, at_least=0)",
         "pass",
@@ -285,7 +285,7 @@ MUTATIONS = {
     ),
     "revoked-site-keeps-metrics": Mutation("Metrics.remove_site", "test_a_revoked_site_stays_forgotten"),
     "dpsgd-adapts-to-congestion": Mutation(
-        "cluster_settings.adapt_for_dpsgd", "test_dpsgd_neither_compresses_nor_adapts", "'compression': 'none', ", ""
+        "cluster.adapt_for_dpsgd", "test_dpsgd_neither_compresses_nor_adapts", "'compression': 'none', ", ""
     ),
     "truncated-transport-file": Mutation("StatisticalFile._check_end", "test_a_truncated_file_is_refused"),
     "report-overwrites-foreign-file": Mutation(
@@ -650,7 +650,7 @@ MUTATIONS = {
     ),
     "no-definition-limit": Mutation("_record_definitions", "test_a_server_can_try_only_a_few_definitions"),
     "refusal-names-hidden-column": Mutation(
-        "registered.read_entry",
+        "entries.read_entry",
         "test_refusal_does_not_name_a_column_that_is_not_registered",
         "repr(name) in str(error)",
         "False",
@@ -979,16 +979,16 @@ MUTATIONS = {
         "False",
     ),
     "run-key-sealed-to-relabelled-key": Mutation(
-        "run_keys._list_receivers", "test_the_server_cannot_relabel_a_key", "owner.name != site.name", "False"
+        "submitter._list_receivers", "test_the_server_cannot_relabel_a_key", "owner.name != site.name", "False"
     ),
     "run-key-sealed-to-host": Mutation(
-        "run_keys._list_receivers",
+        "submitter._list_receivers",
         "test_only_the_plans_sites_with_data_can_open_the_key",
         "owner.role is Role.SITE",
         "True",
     ),
     "withheld-member-names": Mutation(
-        "run_keys._fetch_verified_roster",
+        "submitter._fetch_verified_roster",
         "test_the_server_cannot_withhold_or_replace_the_names",
         "not submitters.has_members",
         "not reply.members",
@@ -1223,7 +1223,7 @@ MUTATIONS = {
         "[]",
     ),
     "names-dropped-from-a-later-roster": Mutation(
-        "run_keys._fetch_verified_roster", "test_a_later_roster_cannot_drop_the_names", "known is not None", "False"
+        "submitter._fetch_verified_roster", "test_a_later_roster_cannot_drop_the_names", "known is not None", "False"
     ),
     "roster-signed-without-names": Mutation(
         "roster_signing.draft",
@@ -1255,20 +1255,18 @@ MUTATIONS = {
         "False",
     ),
     "split-by-public-draws": Mutation(
-        "secret_splits._deal",
+        "compat._deal",
         "test_the_split_is_secret_and_the_same_as_the_table_grows",
         "get_split_secret() + state",
         "state",
     ),
     "split-of-fixed-sizes": Mutation(
-        "secret_splits._deal",
+        "compat._deal",
         "test_records_are_assigned_independently",
         "np.searchsorted(draws[order], bounds)",
         "ends",
     ),
-    "shuffle-with-public-seed": Mutation(
-        "secret_splits._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"
-    ),
+    "shuffle-with-public-seed": Mutation("compat._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"),
     "shuffle-not-thinned": Mutation(
         "thin_units", "test_private_releases_use_the_thinned_sets", "not function.is_shuffle.has_found", "True"
     ),
