@@ -20,11 +20,12 @@ from ..errors import ConfigError
 from .extras import diagnose_import
 
 if TYPE_CHECKING:
-    from ..extensions import analytics, attestation, homomorphic, slurm, split_learning, tables, tabular
+    from ..extensions import analytics, attestation, frozen_modes, homomorphic, slurm, split_learning, tables, tabular
 
 EXTENSIONS: Final = {
     "analytics": "federated analytics",
     "attestation": "attestation",
+    "frozen_modes": "the secure aggregation modes groups, sketch and shares",
     "homomorphic": "homomorphic encryption",
     "slurm": "Slurm",
     "split_learning": "split learning",

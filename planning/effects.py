@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 from ..aggregators.registry import aggregator_for
 from ..algorithms.private_training.selection import select_private_training
+from ..core import extensions
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..plan import (
@@ -26,7 +27,6 @@ from ..plan import (
     RecipeKey,
     SecureAggregation,
 )
-from ..privacy.secagg.frozen.protocol.share_sizes import GROUPED_RULES
 from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
 from ..privacy.secagg.planning.session import is_example_weighted
 
@@ -99,7 +99,9 @@ def _regroups(plan: Plan) -> bool:
 
 
 def _reveals_group_sums(plan: Plan) -> bool:
-    return _regroups(plan) or (plan.protection == "shares" and plan.aggregator.name in GROUPED_RULES)
+    return _regroups(plan) or (
+        plan.protection == "shares" and plan.aggregator.name in extensions.frozen_modes.GROUPED_RULES
+    )
 
 
 def _weights_by_examples(plan: Plan) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 
 from ..algorithms.compression.uploads import shrink_layout
 from ..algorithms.extras import build_update_layout
+from ..core import extensions
 from ..errors import ConfigError
 from ..models.layout import Layout, Role, TensorSpec
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
@@ -18,7 +19,6 @@ from ..privacy.mechanisms.central_dp import count_rest_rounds
 from ..privacy.secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
 from ..privacy.secagg.crypto.prg import Suite
 from ..privacy.secagg.crypto.roster import Roster
-from ..privacy.secagg.frozen.planning.validation import count_selected
 from ..privacy.secagg.parameters.colluders import resolve_colluders
 from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, NUM_DEADLINES, Mode, SessionDescriptor
 from ..privacy.secagg.parameters.mode_parameters import ModeParameters
@@ -83,12 +83,14 @@ def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
     if objections := limits.list_objections(session, num_sites):
         text = f"sites with the default policy refuse a round of {num_invited}: {objections[0].reason}"
         raise ConfigError(text, hint=suggest_simpler_mode(plan))
-    if session.mode in (Mode.SKETCH, Mode.SHARES) and count_selected(plan, num_invited) < session.needed_survivors:
-        raise ConfigError(
-            f"{plan.aggregator.name} selects {count_selected(plan, num_invited)} of {num_invited} updates, but sites "
-            f"require {session.needed_survivors} in a sum",
-            hint=suggest_simpler_mode(plan),
-        )
+    if session.mode in (Mode.SKETCH, Mode.SHARES):
+        selected, needed = extensions.frozen_modes.count_selected(plan, num_invited), session.needed_survivors
+        if selected < needed:
+            raise ConfigError(
+                f"{plan.aggregator.name} selects {selected} of {num_invited} updates, but sites require {needed} in a "
+                "sum",
+                hint=suggest_simpler_mode(plan),
+            )
     return replace(outline, session=session)
 
 

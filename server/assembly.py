@@ -11,7 +11,6 @@ from ..core.clock import Clock
 from ..core.files import private_folder
 from ..core.inputs import read_pem
 from ..privacy.pki.certificates import fingerprint
-from ..privacy.secagg.frozen.server.share_verification import Candidates
 from ..privacy.secagg.parameters.descriptor import SessionDescriptor
 from .collection import Collector
 from .config import ServerConfig, ServerHome
@@ -25,7 +24,6 @@ from .protection.committee.identity import ServerIdentity
 from .protection.committee.key_rotation import recover_server_keys
 from .protection.committee.relay import CommitteeRelay
 from .protection.registry import build_protections
-from .protection.session.selection import select_sites
 from .protection.session.sessions import SecAggSessions
 from .run_files import list_live_blobs
 from .runs import verify_inbox
@@ -67,8 +65,8 @@ def build_federation(
     runs = RunRecords(store, clock)
     metrics = new_metrics(__version__)
 
-    def choose(run: str, session: SessionDescriptor, verified: Candidates) -> Collection[bytes]:
-        return select_sites(runs.find(run).plan, session, verified)
+    def choose(run: str, session: SessionDescriptor, verified: extensions.frozen_modes.Candidates) -> Collection[bytes]:
+        return extensions.frozen_modes.select_sites(runs.find(run).plan, session, verified)
 
     fed = Federation(
         config=config,

@@ -10,8 +10,8 @@ import os
 from dataclasses import replace
 
 import numpy as np
-from foedus.privacy.secagg.frozen.parameters.share_thresholds import Tolerances, max_packing
-from foedus.privacy.secagg.frozen.protocol.dealing import (
+from foedus.extensions.frozen_modes.parameters.share_thresholds import Tolerances, max_packing
+from foedus.extensions.frozen_modes.protocol.dealing import (
     SharingScheme,
     build_scheme,
     compute_products,
@@ -20,9 +20,9 @@ from foedus.privacy.secagg.frozen.protocol.dealing import (
     deal_shares,
     extract_vector_share,
 )
-from foedus.privacy.secagg.frozen.protocol.share_sizes import choose_shares_scale
-from foedus.privacy.secagg.frozen.sharing.field import Elements, Integers
-from foedus.privacy.secagg.frozen.sharing.sums import decode_sums, make_column_reader
+from foedus.extensions.frozen_modes.protocol.share_sizes import choose_shares_scale
+from foedus.extensions.frozen_modes.sharing.field import Elements, Integers
+from foedus.extensions.frozen_modes.sharing.sums import decode_sums, make_column_reader
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from support.timing import Workload
 

@@ -76,7 +76,6 @@ from ..config import AttestationEntry, PeerSettings, RecordsEntry
 from ..protection.committee.identity import CandidateIdentity
 from ..protection.committee.member import CommitteeMember
 from ..protection.session.client import SecAggClient, read_update
-from ..protection.session.frozen.transfers import upload_sum_shares
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.download import fetch_share
 from ..rounds.gossip.merge_ledger import MergeLedger, open_merge_ledger
@@ -558,7 +557,7 @@ class ServerConnection:
 
     async def _upload_sums(self, payload: UploadPayload) -> None:
         await asyncio.to_thread(self.accounts.disclose_upload, payload.header, "share message")
-        await upload_sum_shares(lambda: self._channel, payload)
+        await extensions.frozen_modes.upload_sum_shares(lambda: self._channel, payload)
 
     def _add_progress(self, num_bytes: int) -> None:
         self.worker.add_progress(num_bytes)

@@ -7,11 +7,10 @@ from dataclasses import dataclass, replace
 from ...aggregators.aggregator import Aggregator
 from ...aggregators.protocols import replace_f
 from ...aggregators.registry import aggregator_for
+from ...core import extensions
 from ...errors import TooFewUpdates
 from ...privacy.committee.limits import count_replaceable
 from ...privacy.committee.roster import MAX_CANDIDATES, NUM_MEMBERS
-from ...privacy.secagg.frozen.parameters.groups import count_surviving_groups, min_groups
-from ...privacy.secagg.frozen.planning.validation import count_selected
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ..outline import RoundOutline
 
@@ -60,15 +59,15 @@ def _survives(outline: RoundOutline, dropouts: int) -> bool:
     if session is None:
         return True
     if session.mode is Mode.GROUPS:
-        groups = _count_inputs(outline, dropouts)
-        return groups >= min_groups(session.byzantine) and _accepts(aggregator_for(outline.plan.aggregator), groups)
+        groups, needed = _count_inputs(outline, dropouts), extensions.frozen_modes.min_groups(session.byzantine)
+        return groups >= needed and _accepts(aggregator_for(outline.plan.aggregator), groups)
     if session.mode is not Mode.MASKS and not _can_select(outline, session, dropouts):
         return False
     return left >= max(session.needed_survivors, session.needed_acks, session.threshold)
 
 
 def _can_select(outline: RoundOutline, session: SessionDescriptor, dropouts: int) -> bool:
-    selected = count_selected(outline.plan, outline.num_invited - dropouts)
+    selected = extensions.frozen_modes.count_selected(outline.plan, outline.num_invited - dropouts)
     return dropouts <= session.dropouts and selected >= session.needed_survivors
 
 
@@ -77,7 +76,7 @@ def _count_inputs(outline: RoundOutline, dropouts: int) -> int:
     session = outline.session
     if session is None or session.mode is not Mode.GROUPS:
         return outline.num_invited - dropouts
-    return count_surviving_groups(
+    return extensions.frozen_modes.count_surviving_groups(
         session.num_sites, session.group_size, session.colluders, away=dropouts, min_sites=outline.plan.secure.min_sites
     )
 

@@ -17,8 +17,6 @@ from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ...privacy.committee.protocol.descriptor import tensor_sizes
 from ...privacy.committee.protocol.traffic import Traffic, estimate_traffic
 from ...privacy.committee.roster import NUM_MEMBERS
-from ...privacy.secagg.frozen.protocol.share_sizes import max_share_bytes, proof_width, shared_length
-from ...privacy.secagg.frozen.sharing.field import ELEMENT_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ...protos.messages import Phase, Work
 from ..assignments import plan_assignment
@@ -96,10 +94,8 @@ def _estimate_session(session: SessionDescriptor) -> tuple[int, int]:
     masked = 0 if session.mode is Mode.SHARES else session.num_words * session.ring.word_bytes
     if session.mode in (Mode.MASKS, Mode.GROUPS):
         return masked, 0
-    n, columns = session.num_sites, -(-shared_length(session) // session.packing)
-    shares = max_share_bytes(n, columns, proof_width(session)) * (n - 1) // n
-    num_sums = n // session.group_size if session.in_groups else 1
-    return masked + shares + num_sums * ELEMENT_BYTES * columns, shares
+    sent, received = extensions.frozen_modes.estimate_share_traffic(session)
+    return masked + sent, received
 
 
 def _estimate_gossip(gossip: Gossip, num_sites: int, update_bytes: int) -> RoundTraffic:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ...core import extensions
 from ...core.extensions import TABULAR_TASK
 from ...core.notice import Notice
 from ...core.parameters import STATISTICS
 from ...plan import DEFAULT_MIN_SITES, Plan
-from ...privacy.secagg.frozen.protocol.share_sizes import UNEQUAL_RULES
 from ...privacy.secagg.planning.session import is_example_weighted
 from .committee import describe_committee
 
@@ -99,7 +99,7 @@ def _describe_sums(plan: Plan) -> Iterator[Notice]:
 
 def _check_sums(plan: Plan) -> Iterator[Notice]:
     fewest = plan.secure.min_sites
-    if plan.protection == "shares" and plan.aggregator.name in UNEQUAL_RULES:
+    if plan.protection == "shares" and plan.aggregator.name in extensions.frozen_modes.UNEQUAL_RULES:
         text = (
             f"The aggregation rule {plan.aggregator.name} weights updates unequally, which can reveal one site's "
             "exact update to the server."

@@ -6,13 +6,13 @@ import hmac
 import json
 from collections.abc import Mapping
 
+from ...core import extensions
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.accounting.run_account import compose_round, read_account
 from ...privacy.events import Event
 from ...privacy.guarantee import DELTA
 from ...privacy.mechanisms.gaussian import fresh_secret
 from ...privacy.secagg.client.dp_events import make_site_event
-from ...privacy.secagg.frozen.parameters.groups import derive_group_sessions
 from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from ...protos.messages import Phase
 from ..federation import Federation
@@ -63,7 +63,7 @@ def find_secagg_event(session: SessionDescriptor) -> Event | None:
     """Return a session's site-level DP event, or None without noise. With groups, that of the costliest one."""
     if session.noise is Noise.NONE:
         return None
-    sums = derive_group_sessions(session) if session.mode is Mode.GROUPS else (session,)
+    sums = extensions.frozen_modes.derive_group_sessions(session) if session.mode is Mode.GROUPS else (session,)
     return max({make_site_event(one) for one in sums}, key=lambda event: epsilon([event], DELTA))
 
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from eager_sites import hurry, serve
 from foedus.client_sdk.connection.worker import SiteWorker
-from foedus.client_sdk.protection.session.frozen.files import SecAggFiles
 from foedus.client_sdk.storage.outbox import Outbox
+from foedus.client_sdk.storage.secagg_files import SecAggFiles
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.client_sdk.storage.state_store import StateStore
 from foedus.core import logs

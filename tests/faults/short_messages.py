@@ -2,8 +2,8 @@
 
 import os
 
+from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
 from foedus.privacy.secagg.crypto import stream_encryption as sealed
-from foedus.privacy.secagg.frozen.protocol import share_sizes as share_terms
 
 VARIABLE = "FOEDUS_TESTS_SHORT_MESSAGES"
 

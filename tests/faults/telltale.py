@@ -15,9 +15,9 @@ from typing import Any
 from eager_sites import hurry, serve
 from foedus.cli import main
 from foedus.core import logs
+from foedus.extensions.frozen_modes.client import share_update, sketching
+from foedus.extensions.frozen_modes.server import share_verification
 from foedus.privacy.secagg.client import masking
-from foedus.privacy.secagg.frozen.client import share_update, sketching
-from foedus.privacy.secagg.frozen.server import share_verification
 from foedus.privacy.secrets import Secret
 
 SHORTEST_BYTES, LONGEST_TEXT = 16, 100  # what is longer as text is a whole state, of what is noted by itself

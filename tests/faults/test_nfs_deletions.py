@@ -14,8 +14,8 @@ from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.protection.session.dry_run import dry_run_plan
 from foedus.client_sdk.storage.bases import BaseStore
 from foedus.core.files import remove_path
+from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
 from foedus.plan import Plan
-from foedus.privacy.secagg.frozen.protocol import share_sizes as share_terms
 from foedus.privacy.secagg.parameters.descriptor import Mode
 
 

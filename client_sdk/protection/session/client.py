@@ -28,7 +28,6 @@ from ....privacy.secagg.client.member import BufferedUpdate, LocalContext
 from ....privacy.secagg.client.policy import UNEQUAL_WEIGHTS
 from ....privacy.secagg.client.state import SiteState, Stage, Step
 from ....privacy.secagg.crypto.signing import Kind
-from ....privacy.secagg.frozen.client.share_files import get_attachment_name
 from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ....privacy.secagg.protocol.messages import unframe
 from ....protos.config_digest import config_sha256, training_sha256
@@ -36,8 +35,8 @@ from ....protos.messages import Assignment, Question, Refusal, SecureMessage, Si
 from ...storage.home import SiteHome
 from ...storage.payload import UploadPayload
 from ...storage.secagg_store import SecAggStore
-from .frozen.transfers import BackgroundTransfers, build_sum_shares_payload
 from .steps import SecAggSteps, SummedInput, Update
+from .transfers import BackgroundTransfers
 
 log = logging.getLogger(__name__)
 
@@ -229,7 +228,7 @@ class SecAggClient:
 
     def attachment_path(self, state: SiteState, reply: bytes) -> Path:
         """Return the path of the out-of-band file that accompanies a reply."""
-        return self._steps.files.path(state.descriptor.sid, get_attachment_name(state, reply))
+        return self._steps.files.path(state.descriptor.sid, extensions.frozen_modes.get_attachment_name(state, reply))
 
     def _remove_stale_files(self) -> None:
         self._steps.files.keep_sessions(self.store.sessions())
@@ -307,8 +306,10 @@ class SecAggClient:
                 self._current[work] = step.state.descriptor.sid  # with groups, the ID of the group's session
             if kind is Kind.SURVIVORS:
                 step = await asyncio.to_thread(self._steps.sketch, step)
-            if step.reply and get_attachment_name(step.state, step.reply):
-                payload = build_sum_shares_payload(step, self.attachment_path(step.state, step.reply))
+            shares = step.state.descriptor.mode is Mode.SHARES
+            if step.reply and shares and extensions.frozen_modes.get_attachment_name(step.state, step.reply):
+                path = self.attachment_path(step.state, step.reply)
+                payload = extensions.frozen_modes.build_sum_shares_payload(step, path)
                 self._transfers.begin(queued.message, partial(self._run_handler, work, partial(self.upload, payload)))
             elif step.reply:
                 self.send(SecureMessage(work, step.reply))

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ....core import extensions
 from ....errors import PolicyRefused
 from ....plan import Plan
 from ....privacy.secagg.abort import Rejection, abort
@@ -30,19 +31,11 @@ from ....privacy.secagg.client.state_machine import receive
 from ....privacy.secagg.crypto.keys import generate_secret
 from ....privacy.secagg.crypto.prg import Words
 from ....privacy.secagg.crypto.roster import Roster, create_roster
-from ....privacy.secagg.crypto.signing import Kind, SignedMessage
-from ....privacy.secagg.frozen.client.share_files import DEAL, get_attachment_name
-from ....privacy.secagg.frozen.client.share_update import share_update
-from ....privacy.secagg.frozen.client.sketching import share_sketch
-from ....privacy.secagg.frozen.parameters.groups import find_group_session
-from ....privacy.secagg.frozen.protocol.share_messages import SumDigest, detach_shares
-from ....privacy.secagg.frozen.server.share_phases import SharingServer
-from ....privacy.secagg.frozen.sharing.sums import make_column_reader
+from ....privacy.secagg.crypto.signing import Kind
 from ....privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....privacy.secagg.planning.session import build_session
 from ....privacy.secagg.server.state_machine import MaskingServer, encode_offer
-from .frozen.dry_run_files import DryRunFiles
 
 
 def describe_message(kind: Kind, session: SessionDescriptor) -> str:
@@ -158,7 +151,8 @@ def dry_run_plan(
         )
 
     with TemporaryDirectory(dir=scratch) as folder:
-        result = dry_run_session(update_D, weight, policy, num_sites, describe, DryRunFiles(Path(folder)))
+        files = extensions.frozen_modes.DryRunFiles(Path(folder)) if plan.protection == "shares" else None
+        result = dry_run_session(update_D, weight, policy, num_sites, describe, files)
         if isinstance(result.words, np.memmap):  # NFS cannot remove a folder in which a deleted file is still mapped
             Path(str(result.words.filename)).rename(f"{folder}.deal").unlink()
         return result
@@ -170,7 +164,7 @@ def dry_run_session(
     policy: SumPolicy,
     num_sites: int,
     describe: Callable[[Roster], SessionDescriptor],
-    files: DryRunFiles | None = None,
+    files: extensions.frozen_modes.DryRunFiles | None = None,
 ) -> DryRun:
     """Run a session in which the other sites send zeros and the aggregation rule selects every site.
 
@@ -186,7 +180,8 @@ def dry_run_session(
     roster = create_roster(operator, FEDERATION, 1, tuple(key.public_key().public_bytes_raw() for key in keys))
     sites = [Member(key, FEDERATION, operator.public_key().public_bytes_raw(), policy) for key in keys]
     descriptor, me = describe(roster), sites[0].site
-    session = find_group_session(descriptor, me) if descriptor.mode is Mode.GROUPS else descriptor
+    in_groups = descriptor.mode is Mode.GROUPS
+    session = extensions.frozen_modes.find_group_session(descriptor, me) if in_groups else descriptor
     members = {
         member.site: replace(member, files=files.for_site(member.site)) if files else member
         for member in sites
@@ -214,10 +209,10 @@ class _LocalSession:
         masked, words: see ``DryRun``.
     """
 
-    collection: MaskingServer | SharingServer
+    collection: MaskingServer | extensions.frozen_modes.SharingServer
     members: Mapping[bytes, Member]
     me: bytes
-    files: DryRunFiles | None = None
+    files: extensions.frozen_modes.DryRunFiles | None = None
     sent: list[bytes] = field(default_factory=list)
     masked: bytes = b""
     words: Words | None = None
@@ -263,33 +258,15 @@ class _LocalSession:
         self._states[site] = step.state
         if step.reply is None:
             return
-        name = get_attachment_name(step.state, step.reply)
-        if name:
-            self._submit_file(step.reply, name)
-        else:
+        in_file = self.files is not None and self.files.submit(step.state, step.reply, self.collection)
+        if not in_file:
             self._submit(step.reply, step.words)
         if site == self.me:
             self.sent.append(step.reply)
             if step.words is not None:
                 self.masked, self.words = step.reply, step.words
-            elif name == DEAL and self.files is not None:
-                path = self.files.for_site(site).own.path(step.state.descriptor.sid, name)
-                self.masked, self.words = step.reply, np.memmap(str(path), np.uint8, "r")  # it outlives the file
-
-    def _submit_file(self, reply: bytes, name: str) -> None:
-        """Submit an out-of-band file to the server. The sums are never reconstructed."""
-        signed, collection = SignedMessage.from_bytes(reply), self.collection
-        assert isinstance(collection, SharingServer)  # noqa: S101  (only shares use files)
-        assert self.files is not None  # noqa: S101  (the site wrote the file there)
-        if name == DEAL:
-            seen = self.files.publish_deal(signed.sender, collection)
-            refusal = collection.receive(seen.signed, boxes=seen.boxes)
-        else:
-            named = SumDigest.from_bytes(signed.body)
-            none = make_column_reader(np.zeros(0, np.uint64))
-            refusal = collection.receive(reply, words_digest=named.sha256, num_bytes=collection.sum_bytes, sums=none)
-        if refusal is not None:
-            raise abort(refusal.code, refusal.reason, refusal.blamed)
+            elif self.files is not None and in_file and step.reply[0] == Kind.MASKED:
+                self.masked, self.words = step.reply, self.files.map_deal(step.state)
 
     def _submit(self, reply: bytes, words: Words | None) -> None:
         """Submit a message to the server, with its shares or the digest of its masked vector."""
@@ -308,9 +285,9 @@ def _to_error(refusal: Rejection) -> PolicyRefused:
     return PolicyRefused(f"{refusal.code}: {refusal.reason}")
 
 
-def _create_server(session: SessionDescriptor, roster: Roster) -> MaskingServer | SharingServer:
+def _create_server(session: SessionDescriptor, roster: Roster) -> MaskingServer | extensions.frozen_modes.SharingServer:
     if session.mode in (Mode.SKETCH, Mode.SHARES):
-        return SharingServer(session, roster, generate_secret(), lambda candidates: candidates.sites)
+        return extensions.frozen_modes.SharingServer(session, roster, generate_secret(), lambda found: found.sites)
     return MaskingServer(session, roster)
 
 
@@ -323,9 +300,9 @@ def _make_zero(update_D: Update) -> Update:
 def _encode_input(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:
     match state.descriptor.mode, state.stage:
         case Mode.SHARES, Stage.SETTLED if not isinstance(update_D, ClippedSum):  # the set of dealers is fixed
-            return share_update(state, update_D, member)
+            return extensions.frozen_modes.share_update(state, update_D, member)
         case Mode.SKETCH, Stage.SETTLED if not isinstance(update_D, ClippedSum):
-            return share_sketch(state, update_D, member)
+            return extensions.frozen_modes.share_sketch(state, update_D, member)
         case _, Stage.DELIVERED | Stage.RANGED:  # the other sites' mask shares, or the ranges, have arrived
             return mask(state, update_D, member, weight=weight)
         case _:
@@ -333,6 +310,6 @@ def _encode_input(state: SiteState, update_D: Update, member: Member, weight: in
 
 
 def _summarise_message(message: bytes, session: SessionDescriptor) -> dict[str, Any]:
-    kind = detach_shares(message)[0].kind
+    kind = Kind(message[0])
     description = describe_message(kind, session)
     return {"message": kind.label, "holds": description, "num_bytes": len(message), "hex": message.hex()}

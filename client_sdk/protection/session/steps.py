@@ -28,10 +28,6 @@ from ....privacy.secagg.client.member import LocalContext, Member
 from ....privacy.secagg.client.state import SiteState, Stage, Step
 from ....privacy.secagg.client.state_machine import receive
 from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.frozen.client.share_files import list_expected_shares, list_needed_files
-from ....privacy.secagg.frozen.client.share_update import share_update
-from ....privacy.secagg.frozen.client.sketching import share_sketch
-from ....privacy.secagg.frozen.protocol.share_sizes import is_out_of_band
 from ....privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....privacy.secagg.protocol.messages import Offer, unframe
@@ -40,10 +36,10 @@ from ...policy import Policy, check_shared_noise
 from ...policy.current import open_policy
 from ...storage.home import PIN_ROSTER_KEY, SiteHome
 from ...storage.residuals import ResidualStore
+from ...storage.secagg_files import SecAggFiles
 from ...storage.secagg_store import SecAggStore
 from ...studies.gate import StudyGate
 from ...studies.scopes import list_scopes, name_tables, select_cohorts
-from .frozen.files import SecAggFiles
 
 Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64] | ClippedSum
 
@@ -200,9 +196,10 @@ class SecAggSteps:
     def list_shares_to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
         """Return, by sending site, the digest and size of each encrypted share needed to answer a message."""
         state = self.store.find(work.run, work.round)
-        if state is None or not is_out_of_band(state.descriptor) or state.stage is not Stage.CONFIRMED:
+        if state is None or state.stage is not Stage.CONFIRMED or unframe(message)[1] != state.descriptor.sid:
             return {}
-        return list_expected_shares(state) if unframe(message)[1] == state.descriptor.sid else {}
+        out_of_band = extensions.frozen_modes.is_out_of_band(state.descriptor)
+        return extensions.frozen_modes.list_expected_shares(state) if out_of_band else {}
 
     def mask(
         self,
@@ -224,7 +221,7 @@ class SecAggSteps:
         elif session.mode is Mode.SHARES:
             update_D = update(session)
             assert not isinstance(update_D, ClippedSum)  # noqa: S101  (``HeldSums.take`` refuses this mode)
-            step = share_update(state, update_D, self._build_member(policy))
+            step = extensions.frozen_modes.share_update(state, update_D, self._build_member(policy))
         elif self._keeps_residual(policy, session, summed):
             step = self._mask_with_feedback(policy, state, update(session), weight, summed)
         else:
@@ -259,14 +256,17 @@ class SecAggSteps:
         state = step.state
         if state.descriptor.mode is not Mode.SKETCH or state.stage not in (Stage.SETTLED, Stage.DEALT):
             return step
-        return self._save(share_sketch(state, self.kept(state.descriptor), self.load_member()), state)
+        dealt = extensions.frozen_modes.share_sketch(state, self.kept(state.descriptor), self.load_member())
+        return self._save(dealt, state)
 
     def _save(self, step: Step, before: SiteState | None) -> Step:
         if step.state != before:
             self.store.save(step.state, before)
             if before is not None and before.descriptor.sid != step.state.descriptor.sid:
                 self.files.keep_only(before.descriptor.sid, ())
-            self.files.keep_only(step.state.descriptor.sid, list_needed_files(step.state))
+            shares = step.state.descriptor.mode is Mode.SHARES
+            needed = extensions.frozen_modes.list_needed_files(step.state) if shares else ()
+            self.files.keep_only(step.state.descriptor.sid, needed)
         return step
 
     def _record_roster(self, offer: bytes, member: Member) -> None:

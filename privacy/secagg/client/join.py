@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from ....core import extensions
 from ....errors import SecureSumFailed
 from ..abort import AbortCode, Rejection, abort, to_rejection
 from ..crypto.keys import commit_to_seed, generate_secret, public_key
 from ..crypto.roster import Roster
 from ..crypto.signing import Kind, sign
-from ..frozen.parameters.groups import find_group_session
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..protocol.messages import Keys, Offer, unframe
 from .member import LocalContext, Member
@@ -81,7 +81,7 @@ def _accept_offer(message: bytes, member: Member, local: LocalContext, previous:
     member.policy.require_equal_weights(session)  # last, so that the run gives up its weights only if that helps
     asked = session.participants
     if session.mode is Mode.GROUPS:
-        session = find_group_session(session, site)
+        session = extensions.frozen_modes.find_group_session(session, site)
         _require_same_group(session, local)
     return SiteState(
         stage=Stage.KEYS_SENT,

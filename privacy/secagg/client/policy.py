@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Literal
 
+from ....core import extensions
 from ....errors import ConfigError, Objection, SecureSumFailed
 from ....plan import DEFAULT_MIN_SITES
 from ..abort import AbortCode, abort, raise_objections, require_all
-from ..frozen.client.policy import require_frozen_session
 from ..parameters.descriptor import GRADIENT_SUM, INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..parameters.graph import num_holders
 from ..parameters.noise import check_noise
@@ -157,7 +157,7 @@ class SumPolicy:
         raise_objections(objections)
         self.require_mixed(session, session.participants)
         if mode is not Mode.MASKS:
-            require_frozen_session(self, session)
+            extensions.frozen_modes.require_frozen_session(self, session)
             return
         require_all(
             (

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ....core import extensions
 from ....errors import SecureSumFailed
 from ...secrets import Secret
 from ..abort import AbortCode, Rejection, abort, to_rejection
 from ..crypto.keys import agree, decrypt, derive, encrypt, load_private_key
 from ..crypto.shamir import SHARE_BYTES, is_share, share
 from ..crypto.signing import Kind, sign
-from ..frozen.client.share_phases import SHARES_HANDLERS, SKETCH_HANDLERS, STRICT_SKETCH_HANDLERS
-from ..frozen.protocol.share_messages import max_session_message_bytes
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..protocol.checks import require_enough, session_graph
 from ..protocol.messages import (
@@ -26,6 +25,7 @@ from ..protocol.messages import (
     Keys,
     Shares,
     Unmask,
+    max_message_bytes,
     read_signed_list,
     require_sorted,
     unframe,
@@ -77,7 +77,9 @@ def receive(state: SiteState, message: bytes, member: Member) -> Step:
 
 
 def _parse_frame(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
-    limit = max_session_message_bytes(state.descriptor)
+    limit = max_message_bytes(state.descriptor.num_sites)
+    if state.descriptor.mode in (Mode.SKETCH, Mode.SHARES):
+        limit = extensions.frozen_modes.max_session_message_bytes(state.descriptor)
     if len(message) > limit:
         raise abort(
             AbortCode.BAD_MESSAGE, f"the secure aggregation message has {len(message)} bytes, expected at most {limit}"
@@ -186,10 +188,6 @@ _MASKING_HANDLERS: Handlers = {
 
 
 def _get_handlers(session: SessionDescriptor) -> Handlers:
-    match session.mode:
-        case Mode.SKETCH:
-            return _SETUP_HANDLERS | (STRICT_SKETCH_HANDLERS if session.strict else SKETCH_HANDLERS)
-        case Mode.SHARES:
-            return SHARES_HANDLERS
-        case _:
-            return _MASKING_HANDLERS
+    if session.mode in (Mode.SKETCH, Mode.SHARES):
+        return extensions.frozen_modes.get_sharing_handlers(session, _SETUP_HANDLERS)
+    return _MASKING_HANDLERS

@@ -10,15 +10,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 
+from ....core import extensions
 from ....models.layout import Layout, Role
 from ....plan import DEFAULT_MIN_SITES, Plan
 from ..crypto.prg import Ring, Suite
 from ..crypto.quantise import choose_ring, choose_scale
 from ..crypto.roster import Roster
-from ..frozen.parameters.groups import colluders_in_group
-from ..frozen.parameters.sketch import choose_sketch_scale
-from ..frozen.planning.session import choose_frozen_parameters
-from ..frozen.protocol.share_sizes import choose_shares_scale
 from ..parameters.colluders import MIN_HONEST, resolve_colluders
 from ..parameters.descriptor import FIXED_POINT_VERSION, GRADIENT_SUM, NARROW_VERSION, Mode, Noise, SessionDescriptor
 from ..parameters.fixed_point import choose_fixed_point, supports_fixed_point
@@ -162,7 +159,7 @@ def _count_honest(plan: Plan, params: ModeParameters, num_sites: int) -> int:
     """Return the minimum number of non-colluding sites whose noise is in a sum."""
     colluders = resolve_colluders(plan, num_sites)
     if plan.protection == "groups":
-        colluders = colluders_in_group(num_sites, colluders, plan.secure.group_size)
+        colluders = extensions.frozen_modes.colluders_in_group(num_sites, colluders, plan.secure.group_size)
     return max(1, max(plan.secure.min_sites, params.min_sites, params.min_survivors) - colluders)
 
 
@@ -190,9 +187,9 @@ def _select_ring(plan: Plan, params: ModeParameters, num_sites: int, scale: floa
 def _select_scale(plan: Plan, params: ModeParameters, num_sites: int, num_coordinates: int) -> float:
     secure = plan.secure
     if plan.protection == "sketch":
-        return choose_sketch_scale(secure.clip_norm, num_coordinates)
+        return extensions.frozen_modes.choose_sketch_scale(secure.clip_norm, num_coordinates)
     if plan.protection == "shares":
-        return choose_shares_scale(secure.clip_norm, num_coordinates, params.packing)
+        return extensions.frozen_modes.choose_shares_scale(secure.clip_norm, num_coordinates, params.packing)
     if plan.shares_noise:  # each site scales its own sum
         return 1.0
     if secure.noise != "none":
@@ -204,7 +201,7 @@ def _select_scale(plan: Plan, params: ModeParameters, num_sites: int, num_coordi
 
 def _choose_parameters(plan: Plan, n: int, colluders: int, quorum: int) -> ModeParameters:
     if MODES[plan.protection] is not Mode.MASKS:
-        return choose_frozen_parameters(plan, n, colluders)
+        return extensions.frozen_modes.choose_frozen_parameters(plan, n, colluders)
     secure = plan.secure
     minimum = max(secure.min_sites, colluders + MIN_HONEST)
     # Meet the limits of a default SumPolicy where the quorum allows it, which costs no dropout tolerance.

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ....core import extensions
 from ....core.conflict import Conflict, raise_conflicts
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ....plan import Plan
-from ..frozen.parameters.groups import count_surviving_groups
-from ..frozen.planning.validation import (
-    find_frozen_conflicts,
-    validate_frozen_model,
-)
 from ..parameters.colluders import resolve_colluders
 from ..parameters.fixed_point import supports_fixed_point
 from ..parameters.staleness import to_round_plan
@@ -50,7 +46,8 @@ def validate_secagg_model(plan: Plan, layout: Layout) -> None:
             "'masks' and 'groups' without noise can aggregate",
             hint='set aggregator.buffers to "local", so that each site keeps its own',
         )
-    validate_frozen_model(plan, layout)
+    if plan.protection in ("sketch", "shares"):
+        extensions.frozen_modes.validate_frozen_model(plan, layout)
 
 
 def _explain_fallback(plan: Plan, fallback: Plan, cause: str) -> Conflict:
@@ -65,7 +62,7 @@ def min_rule_inputs(plan: Plan) -> int:
     fewest, invited = plan.fewest_updates, plan.cohort.sites_needed
     if plan.protection != "groups":
         return fewest
-    return count_surviving_groups(
+    return extensions.frozen_modes.count_surviving_groups(
         invited,
         plan.secure.group_size,
         resolve_colluders(plan, invited),
@@ -99,7 +96,7 @@ def _common_conflicts(plan: Plan) -> dict[str, tuple[bool, str]]:
 
 def _mode_conflicts(plan: Plan) -> dict[str, tuple[bool, str]]:
     if plan.protection != "masks":
-        return find_frozen_conflicts(plan)
+        return extensions.frozen_modes.find_frozen_conflicts(plan)
     invited = plan.cohort.sites_needed
     colluding = resolve_colluders(plan, invited)
     return {

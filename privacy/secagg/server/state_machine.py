@@ -7,6 +7,7 @@ A dealer sends encrypted (``sealed``) Shamir shares to holders. Survivors are th
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -199,6 +200,12 @@ class MaskingServer:
         if self.revealing:  # in sketch mode, the shares arrive in Sum messages, which bypass this inbox
             return self._expected - self.unmask.keys()
         return self._expected - self._inbox.senders(Kind(self.phase))
+
+    def snapshot(self) -> MaskingServer:
+        """Copy the state so that another thread can unmask while late messages arrive."""
+        snapshot = copy.copy(self)
+        snapshot.unmask = dict(self.unmask)
+        return snapshot
 
     def offer(self) -> bytes:
         """Return the first message for every participant."""

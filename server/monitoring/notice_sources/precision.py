@@ -15,8 +15,7 @@ import numpy as np
 from ....aggregators.registry import aggregator_for
 from ....plan import Plan
 from ....privacy.secagg.crypto.quantise import MAX_WEIGHT
-from ....privacy.secagg.frozen.server.share_phases import SharingServer
-from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.parameters.fixed_point import SMALLEST_NORM, Limit, supports_fixed_point
 from ....privacy.secagg.parameters.narrow_words import EXACT_BITS, MIN_EXPONENT, NarrowWords
 from ....privacy.secagg.planning.session import is_example_weighted
@@ -25,8 +24,6 @@ from ...storage.records import Notice, Participation
 
 TOLERANCE = 0.01  # rounding error, relative to the aggregate's norm, above which the operator is warned
 COMPRESSED_TOLERANCE = 0.7  # the same with 8- or 16-bit words, at which half of the aggregate's energy is error
-# A norm above this fraction of the clip norm counts as clipped. Sketches estimate norms to about 1.6%.
-_CLIPPED_ABOVE = {Mode.SKETCH: 0.92, Mode.SHARES: 0.99}
 
 STALENESS_CAPPED = Notice(
     "secagg_staleness_capped",
@@ -76,25 +73,6 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
         size = f"up to {error:.1%} of" if error < 1 else "as large as"
         yield Notice(
             "secagg_rounding", f"secure aggregation's rounding error may be {size} {name}; {_suggest_precision(plan)}"
-        )
-
-
-def check_norms(state: SharingServer) -> Iterator[Notice]:
-    """Report selected updates that reach the clip norm, in the modes ``sketch`` and ``shares``."""
-    session, candidates = state.descriptor, state.candidates
-    if candidates is None:
-        return
-    # squared_PP holds squared distances among P points. The last is the origin, so its row gives the squared norms.
-    norms = [
-        math.sqrt(max(0.0, squared)) / (session.scale * session.discount(site))
-        for site, squared in zip(candidates.sites, candidates.squared_PP[-1, :-1], strict=True)
-        if site in state.selected
-    ]
-    if max(norms) > _CLIPPED_ABOVE[session.mode] * session.clip_norm:
-        yield Notice(
-            "secagg_clipped",
-            f"at least one selected update reaches the clip norm {session.clip_norm:g} and was probably clipped; "
-            "raise secure.clip_norm",
         )
 
 

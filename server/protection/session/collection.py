@@ -15,7 +15,6 @@ from ....errors import ConfigError, InvalidUpdate, SecureSumFailed, TooFewUpdate
 from ....plan import Compression, Plan
 from ....privacy.secagg.abort import AbortCode, abort
 from ....privacy.secagg.crypto.signing import site_id
-from ....privacy.secagg.frozen.protocol.share_sizes import is_out_of_band
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from ....privacy.secagg.server.state_machine import MaskingServer
@@ -50,7 +49,7 @@ from .site_limits import (
     raise_colluders,
     uses_equal_weights,
 )
-from .state import get_contributors, snapshot_state
+from .state import get_contributors, snapshot_state, uses_files
 from .unmasking import require_unmaskable
 
 # These codes mean that the sum is unusable and may already have been revealed.
@@ -229,9 +228,7 @@ async def _wait_for_phase(
     """
     cohort, required = run.plan.cohort, count_required_sites(session)
     trains = is_upload_phase(session) or session.state.phase is SumPhase.READY
-    extends = trains or (
-        is_out_of_band(session.descriptor) and session.state.phase in (SumPhase.PRODUCTS, SumPhase.SUMS)
-    )
+    extends = trains or (uses_files(session.state) and session.state.phase in (SumPhase.PRODUCTS, SumPhase.SUMS))
     started = find_start(fed, round.started, resumed=trains and bool(session.trained))
     count, lenience = (max(required, round.quorum), choose_lenience(run.plan)) if trains else (required, 1.0)
     decision = await collect_phase(

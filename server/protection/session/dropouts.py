@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from ....privacy.secagg.frozen.parameters.share_thresholds import answers_needed
-from ....privacy.secagg.frozen.server.groups import GroupServer
-from ....privacy.secagg.frozen.server.share_phases import SharingServer
+from ....privacy.secagg.parameters.descriptor import Mode
 from ....privacy.secagg.server.state_machine import MaskingPhase
 from ....protos.messages import Phase, Work
 from ...federation import Federation
@@ -21,7 +19,7 @@ from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import Shortfall, diagnose
 from ...storage.records import Participation, Round, Run, Verdict
 from .sessions import SecAggSession
-from .state import uses_shares
+from .state import is_sharing, uses_shares
 
 _BEFORE_UPLOAD = (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.READY, MaskingPhase.VOTES)
 
@@ -38,13 +36,11 @@ def is_past_upload(session: SecAggSession) -> bool:
 
 def count_required_sites(session: SecAggSession) -> int:
     """Return the number of sites without whose updates the session cannot finish. For groups, it is a lower bound."""
-    descriptor = session.descriptor
-    if isinstance(session.state, GroupServer):
+    descriptor, state = session.descriptor, session.state
+    if descriptor.mode is Mode.GROUPS:
         return descriptor.needed_survivors
     required = max(descriptor.needed_survivors, descriptor.needed_acks)
-    if isinstance(session.state, SharingServer):
-        return max(required, answers_needed(descriptor.privacy_threshold, descriptor.wrong_holders, descriptor.packing))
-    return required
+    return max(required, state.needed_answers) if is_sharing(state) else required
 
 
 def allows_new_attempt(round: Round, session: SecAggSession) -> bool:
@@ -54,9 +50,7 @@ def allows_new_attempt(round: Round, session: SecAggSession) -> bool:
         return False
     if session.masked and session.descriptor.degree:  # a sparse graph allows no attempt after masking
         return False
-    return not (
-        isinstance(state, SharingServer) and (is_past_upload(session) or (session.masked and round.attempt > 1))
-    )
+    return not (is_sharing(state) and (is_past_upload(session) or (session.masked and round.attempt > 1)))
 
 
 async def wait_for_dropouts(

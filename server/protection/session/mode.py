@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from ....core import extensions
 from ....errors import ConfigError, FoedusError, RunStateError, SecureSumFailed
 from ....plan import DEFAULT_MIN_SITES, Cohort, Plan, Protection
 from ....planning.sampling import SampledCohort
@@ -23,7 +24,7 @@ from .evaluation import close_session, pool_metrics
 from .recovery import RESTART_HINT, find_exclusions, select_next_mode
 from .site_limits import map_announced_sizes
 from .step import aggregate_session
-from .uploads import MaskedUpload, SumSharesUpload, is_sum_shares_upload
+from .uploads import MaskedUpload, is_sum_shares_upload
 
 
 class SessionProtection(ServerProtection):
@@ -70,7 +71,7 @@ class SessionProtection(ServerProtection):
         return await collect_masked_updates(self.fed, run, round, on_failure)
 
     def open_upload(self, site: str, header: UploadHeader) -> Upload:
-        kind = SumSharesUpload if is_sum_shares_upload(header) else MaskedUpload
+        kind = extensions.frozen_modes.SumSharesUpload if is_sum_shares_upload(header) else MaskedUpload
         return kind(self.fed, site, header)
 
     async def aggregate(self, round: ClosedRound) -> Aggregate:

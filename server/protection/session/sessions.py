@@ -10,18 +10,13 @@ from functools import partial
 
 import numpy as np
 
+from ....core import extensions
 from ....errors import AccessDenied, SecureSumFailed, StaleRound, StoreError
 from ....privacy.secagg.abort import Rejection, to_rejection
 from ....privacy.secagg.crypto.encoding import Reader
 from ....privacy.secagg.crypto.prg import Words
 from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.crypto.signing import Kind, SignedMessage, site_id
-from ....privacy.secagg.frozen.protocol.share_messages import SumDigest
-from ....privacy.secagg.frozen.protocol.share_sizes import is_out_of_band
-from ....privacy.secagg.frozen.server.share_files import ShareInfo
-from ....privacy.secagg.frozen.server.share_phases import SharingServer
-from ....privacy.secagg.frozen.server.share_verification import Candidates
-from ....privacy.secagg.frozen.sharing.sums import ColumnReader
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from ....privacy.secrets import Secret
@@ -30,8 +25,7 @@ from ...storage.blobs import FileSlice, Inbox
 from ...storage.registry import Registry
 from ...storage.rosters import Rosters
 from ...storage.secagg import SecAggRecords, StoredSession
-from .share_files import open_sum_shares, read_recorded_shares
-from .state import SecAggState, apply_message, compute_upload_size, get_uploaders, new_state
+from .state import SecAggState, apply_message, compute_upload_size, get_uploaders, is_sharing, new_state
 
 SECRET_BYTES = 32  # size of the seed for the server's private randomness in a session
 
@@ -98,7 +92,7 @@ class SecAggSessions:
     records: SecAggRecords
     rosters: Rosters
     registry: Registry
-    choose: Callable[[str, SessionDescriptor, Candidates], Collection[bytes]]  # selects the sites to aggregate
+    choose: Callable[[str, SessionDescriptor, extensions.frozen_modes.Candidates], Collection[bytes]]  # the selection
     inbox: Inbox
     _live: dict[Work, SecAggSession] = field(default_factory=dict)
 
@@ -136,8 +130,8 @@ class SecAggSessions:
         words_digest: bytes | None = None,
         num_bytes: int = 0,
         words: bytes | None = None,
-        boxes: Mapping[bytes, ShareInfo] | None = None,
-        sums: ColumnReader | None = None,
+        boxes: Mapping[bytes, extensions.frozen_modes.ShareInfo] | None = None,
+        sums: extensions.frozen_modes.ColumnReader | None = None,
     ) -> Rejection | None:
         """Apply and store a site's message. Return the rejection if the protocol does not accept it.
 
@@ -243,7 +237,7 @@ class SecAggSessions:
         """Return the result of ``find_share`` with the work that the share belongs to."""
         for work, session in self._live.items():
             id, state = session.id_of(site), session.state
-            if id is None or not isinstance(state, SharingServer):
+            if id is None or not is_sharing(state):
                 continue
             if (place := state.locate_share(id, bytes.fromhex(sha256))) is not None:
                 path = self.inbox.update(work.run, work.round, session.names[place.dealer])
@@ -282,13 +276,9 @@ class SecAggSessions:
 
     def _replay(self, work: Work, session: SecAggSession, message: bytes, signed: SignedMessage) -> Rejection | None:
         """Replay a stored message. Its accompanying file was verified when it first arrived."""
-        state, descriptor = session.state, session.descriptor
-        if isinstance(state, SharingServer) and is_out_of_band(descriptor):
-            if signed.kind is Kind.DEAL:
-                return apply_message(state, message, boxes=read_recorded_shares(state, signed))
-            if signed.kind is Kind.SUM:
-                path = self.inbox.sums(work.run, work.round, session.names[signed.sender])
-                named = SumDigest.from_bytes(signed.body)
-                return apply_message(state, message, named.sha256, state.sum_bytes, sums=open_sum_shares(path))
+        state = session.state
+        if is_sharing(state) and state.out_of_band and signed.kind in (Kind.DEAL, Kind.SUM):
+            sums = self.inbox.sums(work.run, work.round, session.names[signed.sender])
+            return extensions.frozen_modes.replay_upload(state, message, signed, sums)
         digest = signed.body if signed.kind is Kind.MASKED else None
         return apply_message(state, message, digest, compute_upload_size(state, signed.sender) if digest else 0)

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Collection, Mapping
-from typing import TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
 
+from ....core import extensions
 from ....errors import StaleRound
 from ....privacy.secagg.abort import Rejection
 from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.frozen.server.groups import GroupServer, create_masking_server
-from ....privacy.secagg.frozen.server.share_files import ShareInfo
-from ....privacy.secagg.frozen.server.share_phases import SharingServer
-from ....privacy.secagg.frozen.server.share_verification import Candidates
-from ....privacy.secagg.frozen.sharing.sums import ColumnReader
 from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secrets import Secret
 
-SecAggState: TypeAlias = MaskingServer | GroupServer | SharingServer
+if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
+# The aliases are strings, because evaluating them would load the extension.
+SecAggState: TypeAlias = "MaskingServer | extensions.frozen_modes.GroupServer | extensions.frozen_modes.SharingServer"
 # Selects the candidates to sum, with integer weights in mode "shares". Called only in modes that compute distances.
-SiteSelector: TypeAlias = Callable[[SessionDescriptor, Candidates], Collection[bytes]]
+SiteSelector: TypeAlias = "Callable[[SessionDescriptor, extensions.frozen_modes.Candidates], Collection[bytes]]"
 
 
 def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose: SiteSelector) -> SecAggState:
@@ -29,28 +29,21 @@ def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose
     Raises:
         ConfigError: A participant is not in the roster.
     """
+    if session.mode is Mode.MASKS:
+        return MaskingServer(session, roster)
     if session.mode in (Mode.SKETCH, Mode.SHARES):
-        return SharingServer(session, roster, secret, lambda candidates: choose(session, candidates))
-    return create_masking_server(session, roster)
+        return extensions.frozen_modes.SharingServer(session, roster, secret, partial(choose, session))
+    return extensions.frozen_modes.create_masking_server(session, roster)
+
+
+def is_sharing(state: SecAggState) -> TypeIs[extensions.frozen_modes.SharingServer]:
+    """Return whether the mode is ``sketch`` or ``shares``, without loading their extension for ``masks``."""
+    return not isinstance(state, MaskingServer) and isinstance(state, extensions.frozen_modes.SharingServer)
 
 
 def snapshot_state(state: SecAggState) -> SecAggState:
     """Copy the state so that another thread can read it while late messages arrive."""
-    snapshot = copy.copy(state)
-    match snapshot:
-        case MaskingServer():
-            snapshot.unmask = dict(snapshot.unmask)
-        case GroupServer():
-            snapshot.groups, snapshot.lost = tuple(map(_snapshot_masking, snapshot.groups)), dict(snapshot.lost)
-        case SharingServer():
-            snapshot.masks, snapshot.sums = _snapshot_masking(snapshot.masks), dict(snapshot.sums)
-    return snapshot
-
-
-def _snapshot_masking(state: MaskingServer) -> MaskingServer:
-    snapshot = copy.copy(state)
-    snapshot.unmask = dict(snapshot.unmask)
-    return snapshot
+    return state.snapshot()
 
 
 def apply_message(
@@ -58,32 +51,37 @@ def apply_message(
     message: bytes,
     words_digest: bytes | None = None,
     num_bytes: int = 0,
-    boxes: Mapping[bytes, ShareInfo] | None = None,
-    sums: ColumnReader | None = None,
+    boxes: Mapping[bytes, extensions.frozen_modes.ShareInfo] | None = None,
+    sums: extensions.frozen_modes.ColumnReader | None = None,
 ) -> Rejection | None:
     """Pass a message and the description of its uploaded file to the state machine. Return any rejection.
 
     ``words_digest`` and ``num_bytes`` are the file's SHA-256 and size. In the mode ``shares``, ``boxes`` describes its
     encrypted shares by recipient, and ``sums`` reads a site's shares of the aggregate.
     """
-    if isinstance(state, SharingServer):
+    if is_sharing(state):
         return state.receive(message, words_digest=words_digest, num_bytes=num_bytes, boxes=boxes, sums=sums)
     return state.receive(message, words_digest=words_digest, num_bytes=num_bytes)
 
 
 def get_uploaders(state: SecAggState) -> frozenset[bytes]:
     """Return the ids of the sites whose masked or secret-shared updates have arrived."""
-    return state.contributors if isinstance(state, SharingServer) else frozenset(state.masked)
+    return state.contributors if is_sharing(state) else frozenset(state.masked)
 
 
 def get_contributors(state: SecAggState) -> frozenset[bytes]:
     """Return the ids of the sites whose updates are in the sum, or in a group's sum."""
-    return frozenset(state.weights) if isinstance(state, SharingServer) else frozenset(state.masked)
+    return frozenset(state.weights) if is_sharing(state) else frozenset(state.masked)
 
 
 def uses_shares(state: SecAggState) -> bool:
     """Return whether sites secret-share their updates instead of masking them."""
     return state.descriptor.mode is Mode.SHARES
+
+
+def uses_files(state: SecAggState) -> bool:
+    """Return whether the secret shares are too large for messages, and are transferred as files."""
+    return is_sharing(state) and state.out_of_band
 
 
 def compute_upload_size(state: SecAggState, site: bytes) -> int:
@@ -92,7 +90,7 @@ def compute_upload_size(state: SecAggState, site: bytes) -> int:
     Raises:
         StaleRound: The sharing phase has not started, or does not include this site.
     """
-    if isinstance(state, SharingServer) and uses_shares(state):
+    if is_sharing(state) and uses_shares(state):
         if site not in state.survivors:
             raise StaleRound("secure aggregation has moved on to secret-sharing the updates without this site")
         return state.deal_bytes(site)
@@ -103,6 +101,6 @@ def compute_upload_size(state: SecAggState, site: bytes) -> int:
 
 def matches_session(state: SecAggState, sid: bytes) -> bool:
     """Return whether the session id ``sid`` is that of this session or, in mode ``groups``, of one of its groups."""
-    if isinstance(state, GroupServer):
-        return any(group.descriptor.sid == sid for group in state.groups)
-    return state.descriptor.sid == sid
+    if isinstance(state, MaskingServer) or is_sharing(state):
+        return state.descriptor.sid == sid
+    return any(group.descriptor.sid == sid for group in state.groups)

@@ -10,20 +10,17 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from ....core import extensions
 from ....core.files import storage_errors
-from ....errors import FoedusError, InvalidUpdate, LayoutMismatch, SecureSumFailed, StaleRound
+from ....errors import InvalidUpdate, StaleRound
 from ....models.layout import Layout
 from ....privacy.secagg.abort import AbortCode, Rejection, abort
 from ....privacy.secagg.crypto.signing import Kind, SignedMessage
-from ....privacy.secagg.frozen.protocol.share_sizes import is_out_of_band
-from ....privacy.secagg.frozen.server.share_files import DealInfo
-from ....privacy.secagg.frozen.server.share_phases import SharingServer
 from ....protos.messages import Receipt, UploadHeader
 from ...federation import Federation
 from ...rounds.admission import Upload
 from ...storage.records import Participation, Round, RoundState, Run
-from .share_files import open_sum_shares, require_elements, scan_deal_file
-from .state import compute_upload_size, matches_session, uses_shares
+from .state import compute_upload_size, matches_session, uses_files, uses_shares
 
 
 def is_sum_shares_upload(header: UploadHeader) -> bool:
@@ -48,7 +45,7 @@ def require_current_session(fed: Federation, header: UploadHeader, round: Round)
 class MaskedUpload(Upload):
     """A masked or secret-shared update."""
 
-    _deal: DealInfo | None = None
+    _deal: extensions.frozen_modes.DealInfo | None = None
 
     def find_receipt(self, round: Round, part: Participation) -> Receipt | None:
         receipt = super().find_receipt(round, part)
@@ -63,8 +60,8 @@ class MaskedUpload(Upload):
         self.require_size(compute_upload_size(session.state, session.id_of(self.site) or b""))
 
     async def scan(self, layout: Layout, path: Path) -> None:
-        if is_out_of_band(self.fed.secagg.current(self.header.work).descriptor):
-            self._deal = await asyncio.to_thread(scan_deal_file, path)
+        if uses_files(self.fed.secagg.current(self.header.work).state):
+            self._deal = await asyncio.to_thread(extensions.frozen_modes.scan_deal_file, path)
 
     def accept(self, *, late: bool) -> Receipt:
         if (refusal := self._pass_to_session()) is not None:
@@ -85,57 +82,3 @@ class MaskedUpload(Upload):
                 return sessions.receive(site, header.work, self.path.read_bytes())
         digest = bytes.fromhex(header.sha256)
         return sessions.receive(site, header.work, header.masked, words_digest=digest, num_bytes=header.num_bytes)
-
-
-class SumSharesUpload(Upload):
-    """A site's shares of sums. The status of its update does not change with them."""
-
-    @property
-    def path(self) -> Path:
-        return self.fed.inbox.sums(self.header.run, self.header.round, self.site)
-
-    def find_receipt(self, round: Round, part: Participation) -> Receipt | None:
-        header = self.header
-        session, signed = self.fed.secagg.find(header.work), SignedMessage.from_bytes(header.masked)
-        is_open = round.state is RoundState.COLLECTING
-        if not is_open or session is None or not matches_session(session.state, signed.sid):
-            return Receipt(False, StaleRound.__name__, "secure aggregation has ended, or another attempt is under way")
-        session.require_own(self.site, signed)
-        if (signed.sender, signed.kind) in session.recorded:
-            return Receipt(True)
-        state = session.state
-        if not isinstance(state, SharingServer) or signed.sender not in state.waiting or not state.revealing:
-            reason = "secure aggregation is not waiting for aggregated secret shares from this site"
-            return Receipt(False, StaleRound.__name__, reason)
-        if header.num_bytes != state.sum_bytes:
-            reason = f"the aggregated secret shares have {header.num_bytes} bytes, expected {state.sum_bytes}"
-            return Receipt(False, LayoutMismatch.__name__, reason)
-        require_current_session(self.fed, header, round)
-        return None
-
-    def check(self, run: Run, round: Round, layout: Layout) -> bool:
-        return False  # ``find_receipt`` has checked the header, and shares of sums are never late
-
-    async def scan(self, layout: Layout, path: Path) -> None:
-        await asyncio.to_thread(require_elements, path)
-
-    def accept(self, *, late: bool) -> Receipt:
-        fed, site, header = self.fed, self.site, self.header
-        with storage_errors(f"storing the shares of {site}"):
-            refusal = fed.secagg.receive(
-                site,
-                header.work,
-                header.masked,
-                words_digest=bytes.fromhex(header.sha256),
-                num_bytes=header.num_bytes,
-                sums=open_sum_shares(self.path),
-            )
-        if refusal is not None:
-            return Receipt(False, SecureSumFailed.__name__, refusal.reason)
-        for answered in fed.secagg.list_answered(site, header.work):
-            fed.collector.settle(answered, header.work, accepted=False)
-        fed.metrics.count_bytes("up", header.num_bytes)
-        return Receipt(True)
-
-    def reject(self, error: FoedusError, *, late: bool = False) -> Receipt:
-        return Receipt(False, error.code, str(error))

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.errors import StaleRound
+from foedus.extensions.frozen_modes.protocol import share_sizes
 from foedus.privacy.committee.member.locks import StageLocks
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.privacy.secagg.frozen.protocol import share_sizes
 from foedus.protos.v1.operations_pb2 import RunRequest
 from foedus.server.storage.objects.catalog import Catalog
 from gossip_sites import gossip

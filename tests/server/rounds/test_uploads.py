@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 from foedus.errors import AccessDenied, DiskFull
+from foedus.extensions.frozen_modes.client.share_files import ANSWER
+from foedus.extensions.frozen_modes.server.share_reconstruction import reconstruct_sums
 from foedus.plan import LocalTraining
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
-from foedus.privacy.secagg.frozen.client.share_files import ANSWER
-from foedus.privacy.secagg.frozen.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Receipt, UploadHeader, Work
 from foedus.server.protection.registry import build_protections

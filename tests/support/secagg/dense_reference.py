@@ -6,9 +6,9 @@ Shape suffixes: N dealers, L columns of a block, B bits.
 from __future__ import annotations
 
 import numpy as np
-from foedus.privacy.secagg.frozen.sharing.dealer_checks import combine_randomly
-from foedus.privacy.secagg.frozen.sharing.field import Elements, Stream, add
-from foedus.privacy.secagg.frozen.sharing.packing import Packing, append_random_rows
+from foedus.extensions.frozen_modes.sharing.dealer_checks import combine_randomly
+from foedus.extensions.frozen_modes.sharing.field import Elements, Stream, add
+from foedus.extensions.frozen_modes.sharing.packing import Packing, append_random_rows
 
 
 def hidden_blocks(packing: Packing, vector: Elements, stream: Stream) -> Elements:

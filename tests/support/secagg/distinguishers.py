@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-from foedus.privacy.secagg.frozen.sharing.field import Elements, P
+from foedus.extensions.frozen_modes.sharing.field import Elements, P
 
 BINS = 8
 CRITICAL = 56.0  # of BINS - 1 degrees of freedom, exceeded with probability 1e-9

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 from foedus.client_sdk.protection.session import steps as sum_steps
 from foedus.client_sdk.storage.home import SiteHome
+from foedus.extensions.frozen_modes.client import sketching
+from foedus.extensions.frozen_modes.sharing.field import add
+from foedus.extensions.frozen_modes.sharing.sketches import ROWS
 from foedus.privacy.secagg.client.masking import encode_input, hash_input
 from foedus.privacy.secagg.client.state import SiteState, Stage
 from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.privacy.secagg.crypto.signing import site_id
-from foedus.privacy.secagg.frozen.client import sketching
-from foedus.privacy.secagg.frozen.sharing.field import add
-from foedus.privacy.secagg.frozen.sharing.sketches import ROWS
 
 POISON = -50.0
 

@@ -12,20 +12,20 @@ from typing import BinaryIO, cast
 import numpy as np
 import pytest
 from foedus.aggregators.rules.krum import MultiKrum
+from foedus.extensions.frozen_modes.client.share_files import ANSWER, DEAL, list_expected_shares, list_needed_files
+from foedus.extensions.frozen_modes.client.share_update import share_update
+from foedus.extensions.frozen_modes.protocol import dealing
+from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
+from foedus.extensions.frozen_modes.protocol.share_messages import share_offset
+from foedus.extensions.frozen_modes.server.share_files import DealInfo, read_deal
+from foedus.extensions.frozen_modes.server.share_phases import SelectionRule, SharingServer
+from foedus.extensions.frozen_modes.sharing.field import from_bytes
+from foedus.extensions.frozen_modes.sharing.sums import make_column_reader
 from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage, serialise_state
 from foedus.privacy.secagg.crypto import stream_encryption as sealed
 from foedus.privacy.secagg.crypto.signing import SignedMessage
-from foedus.privacy.secagg.frozen.client.share_files import ANSWER, DEAL, list_expected_shares, list_needed_files
-from foedus.privacy.secagg.frozen.client.share_update import share_update
-from foedus.privacy.secagg.frozen.protocol import dealing
-from foedus.privacy.secagg.frozen.protocol import share_sizes as share_terms
-from foedus.privacy.secagg.frozen.protocol.share_messages import share_offset
-from foedus.privacy.secagg.frozen.server.share_files import DealInfo, read_deal
-from foedus.privacy.secagg.frozen.server.share_phases import SelectionRule, SharingServer
-from foedus.privacy.secagg.frozen.sharing.field import from_bytes
-from foedus.privacy.secagg.frozen.sharing.sums import make_column_reader
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import Federation, Site

@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+from foedus.extensions.frozen_modes.parameters.groups import group_sizes, group_threshold
+from foedus.extensions.frozen_modes.server.groups import GroupServer, recover_group_masks, unmask_groups
 from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Words
 from foedus.privacy.secagg.crypto.quantise import quantise
-from foedus.privacy.secagg.frozen.parameters.groups import group_sizes, group_threshold
-from foedus.privacy.secagg.frozen.server.groups import GroupServer, recover_group_masks, unmask_groups
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from foedus.privacy.secagg.frozen.protocol.dealing import SharingScheme
-from foedus.privacy.secagg.frozen.sharing.field import Elements
+from foedus.extensions.frozen_modes.protocol.dealing import SharingScheme
+from foedus.extensions.frozen_modes.sharing.field import Elements
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation
 from shared_sums import ShareServer, next_session, share_server, shared

@@ -12,17 +12,17 @@ import numpy as np
 import numpy.typing as npt
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.aggregators.rules.krum import MultiKrum
+from foedus.extensions.frozen_modes.client import share_update as sharing_updates
+from foedus.extensions.frozen_modes.client.share_update import share_update
+from foedus.extensions.frozen_modes.parameters.share_thresholds import Tolerances, max_packing
+from foedus.extensions.frozen_modes.server.share_phases import SelectionRule, SharingServer
+from foedus.extensions.frozen_modes.server.share_reconstruction import reconstruct_sums
+from foedus.extensions.frozen_modes.sharing.field import Integers
 from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage, serialise_state
 from foedus.privacy.secagg.crypto.signing import SignedMessage
-from foedus.privacy.secagg.frozen.client import share_update as sharing_updates
-from foedus.privacy.secagg.frozen.client.share_update import share_update
-from foedus.privacy.secagg.frozen.parameters.share_thresholds import Tolerances, max_packing
-from foedus.privacy.secagg.frozen.server.share_phases import SelectionRule, SharingServer
-from foedus.privacy.secagg.frozen.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.frozen.sharing.field import Integers
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum

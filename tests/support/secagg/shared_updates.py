@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from dense_reference import degree_answers, hidden_blocks
-from foedus.privacy.secagg.frozen.sharing.field import Elements, Stream, from_integers
-from foedus.privacy.secagg.frozen.sharing.norm_proof import compute_norm_checks, decompose_bits, project_rows
-from foedus.privacy.secagg.frozen.sharing.packing import (
+from foedus.extensions.frozen_modes.sharing.field import Elements, Stream, from_integers
+from foedus.extensions.frozen_modes.sharing.norm_proof import compute_norm_checks, decompose_bits, project_rows
+from foedus.extensions.frozen_modes.sharing.packing import (
     Packing,
     append_random_rows,
     deal,

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from by_definition import geometry
 from foedus.errors import SecureSumFailed
-from foedus.privacy.secagg.frozen.client import sketching
-from foedus.privacy.secagg.frozen.parameters.sketch import sketch_shift, sketch_update
-from foedus.privacy.secagg.frozen.protocol.dealing import SharingScheme, deal_shares
-from foedus.privacy.secagg.frozen.sharing.field import Elements, Integers, Stream
-from foedus.privacy.secagg.frozen.sharing.sketches import round_sketch, squared_unit
+from foedus.extensions.frozen_modes.client import sketching
+from foedus.extensions.frozen_modes.parameters.sketch import sketch_shift, sketch_update
+from foedus.extensions.frozen_modes.protocol.dealing import SharingScheme, deal_shares
+from foedus.extensions.frozen_modes.sharing.field import Elements, Integers, Stream
+from foedus.extensions.frozen_modes.sharing.sketches import round_sketch, squared_unit
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import Federation
 from sketched_sums import SketchServer, sketch_server, sketched

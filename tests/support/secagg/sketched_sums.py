@@ -14,18 +14,18 @@ from by_definition import uniform
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.protocols import DistanceRule
 from foedus.aggregators.rules.krum import MultiKrum
+from foedus.extensions.frozen_modes.client import sketching
+from foedus.extensions.frozen_modes.client.sketching import share_sketch
+from foedus.extensions.frozen_modes.parameters.share_thresholds import Tolerances, answers_needed
+from foedus.extensions.frozen_modes.server.share_phases import SelectionRule, SharingServer
+from foedus.extensions.frozen_modes.server.share_reconstruction import recover_selected_masks, unmask_selected
+from foedus.extensions.frozen_modes.server.share_verification import Candidates
 from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client import masking
 from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage, serialise_state
 from foedus.privacy.secagg.crypto.prg import Words
-from foedus.privacy.secagg.frozen.client import sketching
-from foedus.privacy.secagg.frozen.client.sketching import share_sketch
-from foedus.privacy.secagg.frozen.parameters.share_thresholds import Tolerances, answers_needed
-from foedus.privacy.secagg.frozen.server.share_phases import SelectionRule, SharingServer
-from foedus.privacy.secagg.frozen.server.share_reconstruction import recover_selected_masks, unmask_selected
-from foedus.privacy.secagg.frozen.server.share_verification import Candidates
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum

@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.errors import ConfigError, PolicyRefused
+from foedus.extensions.frozen_modes.client import share_update
+from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
+from foedus.extensions.frozen_modes.protocol.share_messages import detach_shares
 from foedus.privacy.secagg.client import masking
 from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
-from foedus.privacy.secagg.frozen.client import share_update
-from foedus.privacy.secagg.frozen.protocol import share_sizes as share_terms
-from foedus.privacy.secagg.frozen.protocol.share_messages import detach_shares
 from foedus.privacy.secagg.protocol.messages import Shares
 
 TASK = """

@@ -190,7 +190,7 @@ async def test_the_largest_query_fits_a_message(tmp_path):
 
 async def test_a_query_does_not_wait_for_what_another_sum_fetches(tmp_path, monkeypatch):
     """The boxes of a round in shares are too long for messages, and the line is slow."""
-    monkeypatch.setattr("foedus.privacy.secagg.frozen.protocol.share_sizes.MESSAGE_BYTES", 0)
+    monkeypatch.setattr("foedus.extensions.frozen_modes.protocol.share_sizes.MESSAGE_BYTES", 0)
     arrived, let_go, real = [], asyncio.Event(), TransferService.Download
 
     async def slow(self, request, context):

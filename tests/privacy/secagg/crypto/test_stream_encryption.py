@@ -8,10 +8,10 @@ from io import BytesIO
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from foedus.extensions.frozen_modes.protocol.element_stream import ElementDecryptor
+from foedus.extensions.frozen_modes.sharing.field import P, to_bytes
 from foedus.privacy.secagg.crypto import stream_encryption as sealing
 from foedus.privacy.secagg.crypto.stream_encryption import Envelope, StreamEncryptor, ciphertext_size
-from foedus.privacy.secagg.frozen.protocol.element_stream import ElementDecryptor
-from foedus.privacy.secagg.frozen.sharing.field import P, to_bytes
 from foedus.privacy.secrets import Secret
 from hypothesis import given
 from hypothesis import strategies as st

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from foedus.extensions.frozen_modes.protocol.share_messages import Selection
+from foedus.extensions.frozen_modes.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.frozen.protocol.share_messages import Selection
-from foedus.privacy.secagg.frozen.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.protocol.messages import frame

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from foedus.errors import ConfigError
+from foedus.extensions.frozen_modes.planning.session import resolve_packing, resolve_tolerances
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
-from foedus.privacy.secagg.frozen.planning.session import resolve_packing, resolve_tolerances
 from foedus.privacy.secagg.planning.fallback import count_held_out, make_fallback_plan, replace_mode, shrink_plan
 
 

@@ -9,13 +9,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
+from foedus.extensions.frozen_modes.parameters.share_thresholds import answers_needed
+from foedus.extensions.frozen_modes.protocol.selected_groups import assign_selected_groups
+from foedus.extensions.frozen_modes.protocol.share_messages import Selection
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.roster import create_roster
-from foedus.privacy.secagg.frozen.parameters.share_thresholds import answers_needed
-from foedus.privacy.secagg.frozen.protocol.selected_groups import assign_selected_groups
-from foedus.privacy.secagg.frozen.protocol.share_messages import Selection
 from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from foedus.privacy.secagg.planning.session import build_session
 from hypothesis import given, reject

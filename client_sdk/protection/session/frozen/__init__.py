@@ -1,1 +1,0 @@
-"""Files and transfers of the frozen mode ``shares``, which gets no new features; see ``privacy.secagg.frozen``."""

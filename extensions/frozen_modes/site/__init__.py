@@ -1,0 +1,1 @@
+"""A site's uploads and dry runs in the mode ``shares``."""
