@@ -14,6 +14,7 @@ AUC_ERRORS = 2.0
 RATE_ERRORS = 3.0
 MIN_CASES = 5
 MIN_EVIDENCE = 7.0  # a log likelihood ratio; true risks lose by this much in about 1 of 1,000 samples
+RATE_EVIDENCE = 4.0  # the same for about 2 of 100; a site with few cases seldom has more evidence
 
 
 def count_wins(first: Scores, second: Scores) -> float:
@@ -48,7 +49,7 @@ def find_objection(chosen: str, own: Scores, federated: Scores, is_validated: Ca
         return f"the {chosen} one is clearly worse on the training records"
     if before is None or after is None:
         return None
-    if _lacks_cases(before) and before.sum_log_loss() - after.sum_log_loss() <= MIN_EVIDENCE:
+    if _lacks_cases(before) and before.sum_log_loss() - after.sum_log_loss() <= RATE_EVIDENCE:
         return f"this site has fewer than {MIN_CASES} cases to learn from"
     if _misses_rates(after) and not _misses_rates(before) and not is_validated():
         return f"its risks match this site's rates, and those of the {chosen} one do not"

@@ -135,7 +135,7 @@ def test_class_weights_keep_their_effect(width):
     assert (biases[1] - biases[0]).tolist() == pytest.approx([0, np.log(5)][-width:], abs=1e-3)
 
 
-@pytest.mark.parametrize(("bias", "chosen"), [(-4.5, "federated"), (0, "fine-tuned")])
+@pytest.mark.parametrize(("bias", "chosen"), [(-4.5, "federated"), (-3.2, "fine-tuned"), (0, "fine-tuned")])
 def test_a_site_without_cases_changes_the_risks_only_on_evidence(bias, chosen):
     task = make_task(
         lambda: nn.Linear(10, 1),
