@@ -78,8 +78,8 @@ if TYPE_CHECKING:
     from .errors import FoedusError
     from .extensions.analytics.reports import format_results, write_report
     from .extensions.analytics.simulation import simulate_analysis
-    from .extensions.tabular.simulation import simulate_tabular
-    from .extensions.tabular.site.scoring import predict
+    from .extensions.no_code.simulation import simulate_tabular
+    from .extensions.no_code.site.scoring import predict
     from .server.api.client import connect
     from .server.api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker
     from .simulations.dashboard import show_dashboard
@@ -113,12 +113,12 @@ _HOMES = {
     "import_model": ".client_sdk.tasks.interchange.importing",
     "local_federation": ".simulations.launch",
     "needs_weights": ".client_sdk.training.conversion",
-    "predict": ".extensions.tabular.site.scoring",
+    "predict": ".extensions.no_code.site.scoring",
     "show_dashboard": ".simulations.dashboard",
     "simulate": ".simulations.simulation",
     "simulate_analysis": ".extensions.analytics.simulation",
     "simulate_gain": ".simulations.gain",
-    "simulate_tabular": ".extensions.tabular.simulation",
+    "simulate_tabular": ".extensions.no_code.simulation",
     "sklearn_task": ".client_sdk.tasks.sklearn_task",
     "split_records": ".client_sdk.data.people.split",
     "split_seed": ".client_sdk.data.held_out.seed",

@@ -20,7 +20,16 @@ from ..errors import ConfigError
 from .extras import diagnose_import
 
 if TYPE_CHECKING:
-    from ..extensions import analytics, attestation, frozen_modes, homomorphic, slurm, split_learning, tables, tabular
+    from ..extensions import (
+        analytics,
+        attestation,
+        frozen_modes,
+        homomorphic,
+        no_code,
+        slurm,
+        split_learning,
+        table_readers,
+    )
 
 EXTENSIONS: Final = {
     "analytics": "federated analytics",
@@ -29,10 +38,10 @@ EXTENSIONS: Final = {
     "homomorphic": "homomorphic encryption",
     "slurm": "Slurm",
     "split_learning": "split learning",
-    "tables": "reading tables",
-    "tabular": "no-code tabular models",
+    "table_readers": "reading tables",
+    "no_code": "no-code tabular models",
 }
-TABULAR_TASK: Final = "tabular"  # the task that the extension of this name supplies
+TABULAR_TASK: Final = "tabular"  # the task that ``no_code`` supplies
 
 
 def load_module(name: str) -> ModuleType:

@@ -35,7 +35,7 @@ from foedus.client_sdk.studies.terms import Terms
 from foedus.core.protections import MODES, Access
 from foedus.errors import ConfigError
 from foedus.extensions.analytics.query import Query
-from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.no_code.plan import TabularPlan
 from foedus.plan import Plan
 from foedus.planning.capabilities import COORDINATORS, SETTINGS, Coordination, find_missing
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
@@ -83,7 +83,7 @@ API = {
     "foedus.client_sdk.task": "Task PrivateTask DpSgdParameters Measurement",
     "foedus.client_sdk.adaptation.report": "SiteEvaluation SiteComparison",
     "foedus.client_sdk.connection.results": "SiteModel",
-    "foedus.extensions.tabular.site.scoring": "Predictions",
+    "foedus.extensions.no_code.site.scoring": "Predictions",
     "foedus.client_sdk.losses": "",
     "foedus.client_sdk.tasks.huggingface.lora": "",
     "foedus.client_sdk.training.conversion": "load_model",

@@ -32,13 +32,13 @@ def read_class_names(source: Model | Path) -> Sequence[str]:
 def describe_tabular_model(path: Path) -> dict[str, list[str | Table]]:
     """Return the sections of a card that only a tabular model has."""
     tabular = _find_tabular(ModelFile.open(path))
-    return {} if tabular is None else extensions.tabular.describe_model(tabular)
+    return {} if tabular is None else extensions.no_code.describe_model(tabular)
 
 
-def _find_tabular(model: Model | ModelFile) -> extensions.tabular.TabularModel | None:
+def _find_tabular(model: Model | ModelFile) -> extensions.no_code.TabularModel | None:
     if all(tensor.name != PREPROCESSING for tensor in model.layout.tensors):
         return None
-    unpack = extensions.tabular.TabularModel.from_model
+    unpack = extensions.no_code.TabularModel.from_model
     with suppress(ConfigError):  # another model's tensor has that name
         return unpack(model if isinstance(model, Model) else model.view())
     return None

@@ -108,7 +108,7 @@ class RunningFederation(LocalFederation):
 
         consent = Consent(allow_exact=allow_exact or None)
         for name, file in files.items():
-            entry, _ = extensions.tables.describe_file(file.path, list(columns), file.person, file.options)
+            entry, _ = extensions.table_readers.describe_file(file.path, list(columns), file.person, file.options)
             home = self.add_host(name, policy=policy)
             register_table(home, "table", entry, consent, ())
             if allow_exact:

@@ -36,14 +36,14 @@ class SiteFile:
         values = {"path": str(self.path), "columns": columns, "person": self.person, "options": self.options}
         return validate(TableEntry, values, "the table")
 
-    def read(self, columns: Sequence[str]) -> extensions.tables.Table:
+    def read(self, columns: Sequence[str]) -> extensions.table_readers.Table:
         """Return these columns, as a site that has registered the file reads them."""
-        table = extensions.tables.read_simulated(self.make_entry(columns))
+        table = extensions.table_readers.read_simulated(self.make_entry(columns))
         try:
             check_option_columns(self.options, columns)
         except ConfigError:  # an option may concern a column that is not needed now, but not a misspelt one
             names = [
-                *extensions.tables.list_columns(self.path, self.options),
+                *extensions.table_readers.list_columns(self.path, self.options),
                 *self.options.rename,
                 *self.options.derive,
             ]

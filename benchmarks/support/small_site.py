@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import psutil
 from foedus.client_sdk.tasks.entry import load_task
-from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.no_code.plan import TabularPlan
 from foedus.simulations.local import LocalFederation
 
 NUM_SITES = 5

@@ -51,8 +51,8 @@ def open_learner(task: Task, model: Model) -> Learner:
     """Return the learner of a task; raise ConfigError if it has none."""
     found = find_torch_task(task)
     if found is None:
-        if isinstance(task, extensions.tabular.TabularTask):
-            return extensions.tabular.TabularLearner(task, model)
+        if isinstance(task, extensions.no_code.TabularTask):
+            return extensions.no_code.TabularLearner(task, model)
         raise ConfigError(f"task {task.name!r} is a {type(task).__name__}, expected a TorchTask or the tabular task")
     from .torch_learner import TorchLearner
 

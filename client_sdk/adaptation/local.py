@@ -172,7 +172,7 @@ def _open_subject(
     parameters: dict[str, Any] = {}
     if model is not None and is_tabular:
         name = TABULAR_TASK
-        preprocessing = extensions.tabular.TabularModel.from_model(model).preprocessing
+        preprocessing = extensions.no_code.TabularModel.from_model(model).preprocessing
         parameters = {"target": preprocessing.target.column, "features": list(preprocessing.feature_names)}
         parameters[DICTIONARY] = hash_dictionary(preprocessing.dictionary)
     elif record is not None:

@@ -114,7 +114,7 @@ def predict(
                 print_warning(warning)
             echo(f"using the personal model of run {fetched.run}, round {fetched.personal_round}", err=True)
         site = home if "home" in given or home.exists() else None
-        predictions = extensions.tabular.predict(model, file, options, home=site, warn=print_warning, person=person)
+        predictions = extensions.no_code.predict(model, file, options, home=site, warn=print_warning, person=person)
     predictions.to_csv(out)
     data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings, "filled": predictions.filled}
     if predictions.filled:

@@ -40,7 +40,9 @@ class _Commands(UserDict[str, Any]):
 
 
 @click.group(
-    commands=_Commands(attestation=lambda: extensions.attestation.attestation, data=lambda: extensions.tables.data)
+    commands=_Commands(
+        attestation=lambda: extensions.attestation.attestation, data=lambda: extensions.table_readers.data
+    )
 )
 def site() -> None:
     """Join a federation and take part in its runs.
@@ -322,7 +324,7 @@ def status(home: Path, as_json: bool) -> None:
     data["fingerprint"] = _read_fingerprint(site_home)
     data["answers"], data["epsilon"] = _summarise_queries(site_home)
     data["changed_tasks"] = list_changed_tasks(site_home)
-    data["tables"], table_lines = extensions.tables.summarise_tables(site_home)
+    data["tables"], table_lines = extensions.table_readers.summarise_tables(site_home)
     data["role"] = _find_role(site_home, has_tables=bool(table_lines))
     lines = [
         f"running: {'yes' if data['running'] else 'no'}, last updated {format_time(data['unix_seconds'])}",

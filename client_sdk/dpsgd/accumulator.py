@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
-from .examples.failures import release_frames
-from .examples.sampling import MicroBatch
 from .gradients.model_state import ModelState, frozen_statistics
+from .loading.failures import release_frames
+from .loading.sampling import MicroBatch
 from .loss.losses import Losses
 from .paths.clipping import ClipBound, ClippedSums, disable_tf32
 

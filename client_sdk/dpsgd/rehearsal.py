@@ -34,7 +34,7 @@ from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
 from .checks.stale_state import require_current_state
 from .checks.weighting import require_usable_weights
-from .examples.failures import collect_failures
+from .loading.failures import collect_failures
 from .loss.losses import Losses
 from .loss.weight_rules import WeightRules
 from .paths.clipper import Clipper, trainable_parameters

@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from .examples.failures import log_locally
 from .gradients.fallback import watch_loops
+from .loading.failures import log_locally
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from .checks.index_bounds import check_indices
 from .checks.probe import Runner
 from .encoder_cache.encoders import can_cache
 from .encoder_cache.runner import CachedRunner, EncoderCache
-from .examples.sampling import MicroBatch
-from .examples.stacking import is_stacking
+from .loading.sampling import MicroBatch
+from .loading.stacking import is_stacking
 from .loss.losses import Losses
 from .loss.weight_rules import WeightRules
 from .mechanism import DpSgdMechanism, GaussianNoise

@@ -24,8 +24,8 @@ from ..data.people.identifiers import People
 from ..training.loading import Load
 from ..training.order import StepPlan
 from ..training.schedule import Indices, planned_steps
-from .examples.sampling import MicroBatch, split_batch
 from .gradients.per_sample_gradients import DenseGradient, PerSampleGradient
+from .loading.sampling import MicroBatch, split_batch
 from .paths.clipper import Clipper
 from .paths.clipping import ClipBound, ClippedSums, full_precision
 

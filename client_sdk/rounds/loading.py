@@ -38,7 +38,7 @@ class InstalledTask:
 
 def make_tabular_entry(home: Path) -> TaskEntry:
     """Return the entry of the built-in tabular task, which ``site.toml`` does not list."""
-    return TaskEntry(entry="foedus.extensions.tabular.site.task:build_task", parameters={"home": str(home.absolute())})
+    return TaskEntry(entry="foedus.extensions.no_code.site.task:build_task", parameters={"home": str(home.absolute())})
 
 
 def use_site_splits(home: Path) -> AbstractContextManager[None]:

@@ -228,7 +228,7 @@ def estimate_query_epsilon(query: extensions.analytics.Query, delta: float, num_
 def list_query_events(query: extensions.analytics.Query) -> tuple[Event, ...]:
     """Return the events of a query with noise, up to rounding: one per analysis, or one for all its statistics."""
     if not query.analyses:
-        return (extensions.tabular.build_event(query),)
+        return (extensions.no_code.build_event(query),)
     context = query.context
     shapes = filter(None, (analysis.compute_sensitivity(context) for analysis in query.analyses))
     return tuple(

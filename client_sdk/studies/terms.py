@@ -44,7 +44,7 @@ class Terms:
 
     plan: Plan | None = None
     query: extensions.analytics.Query | None = None
-    tabular: extensions.tabular.TabularPlan | None = None
+    tabular: extensions.no_code.TabularPlan | None = None
 
 
 def read_terms(proposal: Proposal) -> Terms:
@@ -55,7 +55,7 @@ def read_terms(proposal: Proposal) -> Terms:
 @lru_cache(maxsize=64)
 def _parse_terms(study: str, kind: str, text: str, tabular_json: str) -> Terms:
     what = f"the description of study {study}"
-    tabular = validate_json(extensions.tabular.TabularPlan, tabular_json, what) if tabular_json else None
+    tabular = validate_json(extensions.no_code.TabularPlan, tabular_json, what) if tabular_json else None
     if not text:
         return Terms()
     if kind == "query":
@@ -81,13 +81,13 @@ def find_first_rounds(history: History, run: str) -> int:
     return proposals[0].first_rounds or plan.rounds
 
 
-def outline_tabular(tabular: extensions.tabular.TabularPlan, num_sites: int, level: Level = CURRENT) -> Plan:
+def outline_tabular(tabular: extensions.no_code.TabularPlan, num_sites: int, level: Level = CURRENT) -> Plan:
     """Return the run of a tabular plan as far as it is known before the statistics, or raise ``ConfigError``."""
-    draft = validate(Plan, extensions.tabular.draft_plan(tabular, num_sites, level), f"the plan {tabular.name!r}")
+    draft = validate(Plan, extensions.no_code.draft_plan(tabular, num_sites, level), f"the plan {tabular.name!r}")
     return resolve(draft, num_sites, calibrate=False, levels={SERVER: level}).plan
 
 
-def is_part_of(terms: Terms, tabular: extensions.tabular.TabularPlan, num_sites: int) -> bool:
+def is_part_of(terms: Terms, tabular: extensions.no_code.TabularPlan, num_sites: int) -> bool:
     """Return whether a query or run is one that a tabular plan leads to among ``num_sites`` sites."""
     columns = {tabular.tabular.target, *tabular.tabular.features}
     if (query := terms.query) is not None:
@@ -98,7 +98,7 @@ def is_part_of(terms: Terms, tabular: extensions.tabular.TabularPlan, num_sites:
     if (plan := terms.plan) is None:
         return False
     try:
-        drafts = [outline_tabular(tabular, num_sites, level) for level in extensions.tabular.TABULAR_LEVELS]
+        drafts = [outline_tabular(tabular, num_sites, level) for level in extensions.no_code.TABULAR_LEVELS]
     except ConfigError:
         return False
     target, features = (plan.training.parameters.get(name) for name in ("target", "features"))

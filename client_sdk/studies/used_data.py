@@ -53,7 +53,7 @@ def _describe_table(home: SiteHome, policy: Policy, study: Study) -> str:
 
 @lru_cache(maxsize=32)
 def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tuple[int, int | None]:
-    table = extensions.tables.read_entry(TableEntry.model_validate_json(entry_json), home)
+    table = extensions.table_readers.read_entry(TableEntry.model_validate_json(entry_json), home)
     return len(table), None if table.people is None else table.count_people()
 
 

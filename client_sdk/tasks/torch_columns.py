@@ -28,10 +28,10 @@ from ...privacy.mechanisms.gaussian import deviation, fresh_secret
 from ..data.held_out.seed import split_seed
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.index_bounds import check_indices
-from ..dpsgd.examples.failures import FailureLog
-from ..dpsgd.examples.sampling import MicroBatch, PoissonSampler, micro_batches
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
+from ..dpsgd.loading.failures import FailureLog
+from ..dpsgd.loading.sampling import MicroBatch, PoissonSampler, micro_batches
 from ..dpsgd.mechanism import GaussianNoise
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.batch_types import to_device

@@ -23,8 +23,8 @@ from ..config.data_rules import get_data_rules
 from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ..dpsgd.checks.logging_watch import LoggingWatch
 from ..dpsgd.encoder_cache.runner import EncoderCache
-from ..dpsgd.examples.unpadded import evaluate_unpadded
 from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.loading.unpadded import evaluate_unpadded
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.losses import NEEDS_BATCH
 from ..dpsgd.paths.clipping import disable_tf32

@@ -130,7 +130,7 @@ def _read_records(query: Query, file: SiteFile) -> Records:
 
 def _list_warnings(query: Query, file: SiteFile, records: Records) -> Iterator[str]:
     """Yield the problems that a real site would notice in its file."""
-    from ..tables.summary import describe_repeated_ids
+    from ..table_readers.summary import describe_repeated_ids
 
     if repeated := describe_repeated_ids(file.make_entry(query.columns), Path()):
         yield f"{repeated}; if it identifies people, set it as the site's person column"

@@ -124,7 +124,7 @@ class Client:
 
     def submit(
         self,
-        plan: PlanSource | extensions.tabular.TabularPlan,
+        plan: PlanSource | extensions.no_code.TabularPlan,
         model: ModelFactory | Model | str | os.PathLike[str] | None = None,
         *,
         skip: Collection[str] = (),
@@ -158,13 +158,13 @@ class Client:
                 _require_no_model(model, skip)
                 return read_run(
                     self.call(
-                        lambda stub: extensions.tabular.submit_tabular(
+                        lambda stub: extensions.no_code.submit_tabular(
                             stub,
                             tabular,
                             wait_seconds=wait_seconds,
                             warn=warn,
                             note=note,
-                            review=extensions.tabular.require_acceptance,
+                            review=extensions.no_code.require_acceptance,
                         )
                     )
                 )
@@ -176,7 +176,7 @@ class Client:
 
     def review(
         self,
-        plan: PlanSource | extensions.tabular.TabularPlan,
+        plan: PlanSource | extensions.no_code.TabularPlan,
         model: ModelFactory | Model | str | os.PathLike[str] | None = None,
         *,
         skip: Collection[str] = (),
@@ -200,7 +200,7 @@ class Client:
             if (tabular := load_tabular_plan(plan)) is not None:
                 _require_no_model(model, skip)
                 return self.call(
-                    lambda stub: extensions.tabular.review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn)
+                    lambda stub: extensions.no_code.review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn)
                 )
             checked, source = _load_submission(cast(PlanSource, plan), model, Path(scratch))
 

@@ -58,7 +58,7 @@ def read_settings(model: Path, task: str | None) -> dict[str, Any]:
     if task != TABULAR_TASK:
         return {"task": task}
     packed = ModelFile.open(model).read()
-    unpacked = extensions.tabular.TabularModel.from_model(packed)
+    unpacked = extensions.no_code.TabularModel.from_model(packed)
     preprocessing = unpacked.preprocessing
     parameters = {
         "target": preprocessing.target.column,

@@ -50,15 +50,15 @@ def load_plan(
     return plan, folder / plan.model if plan.model else None
 
 
-def load_tabular_plan(source: PlanSource | extensions.tabular.TabularPlan) -> extensions.tabular.TabularPlan | None:
+def load_tabular_plan(source: PlanSource | extensions.no_code.TabularPlan) -> extensions.no_code.TabularPlan | None:
     """Return the validated plan if it has a ``[tabular]`` table, or else None."""
     if not isinstance(source, Plan | Mapping | str | os.PathLike):
-        return source if isinstance(source, extensions.tabular.TabularPlan) else None
+        return source if isinstance(source, extensions.no_code.TabularPlan) else None
     is_file = isinstance(source, str | os.PathLike)
     values = read_toml(Path(source).expanduser()) if isinstance(source, str | os.PathLike) else source
     if not isinstance(values, Mapping) or "tabular" not in values:
         return None
-    return validate(extensions.tabular.TabularPlan, values, str(source) if is_file else "the plan")
+    return validate(extensions.no_code.TabularPlan, values, str(source) if is_file else "the plan")
 
 
 def load_query(source: QuerySource) -> extensions.analytics.Query:

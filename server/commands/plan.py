@@ -77,9 +77,9 @@ def check(
     if model is not None and values is not None:
         raise click.UsageError("give --model or --values, not both")
     stated = read_toml(path)
-    tabular = validate(extensions.tabular.TabularPlan, stated, str(path)) if "tabular" in stated else None
+    tabular = validate(extensions.no_code.TabularPlan, stated, str(path)) if "tabular" in stated else None
     if tabular is not None:  # the statistics affect nothing that is checked
-        stated = extensions.tabular.draft_plan(tabular, sites)
+        stated = extensions.no_code.draft_plan(tabular, sites)
     parsed = validate(Plan, stated, str(path))
     layout = _find_layout(parsed, path.parent, model, values)
     result = check_plan(stated, sites, layout or NOMINAL_LAYOUT, SiteLink(mbit * 1e6 / 8, rtt_ms / 1000))

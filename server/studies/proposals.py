@@ -56,7 +56,7 @@ def repeat_proposals(fed: Federation) -> None:
 def validate_tabular(tabular_json: str) -> None:
     """Check the tabular plan that accompanies a submission, if any. Raises ``ConfigError`` or ``ProtocolError``."""
     if require_size(tabular_json.encode(), MAX_QUERY_BYTES, "the tabular plan"):
-        validate_json(extensions.tabular.TabularPlan, tabular_json, "the tabular plan")
+        validate_json(extensions.no_code.TabularPlan, tabular_json, "the tabular plan")
 
 
 def propose_run(fed: Federation, id: str) -> None:

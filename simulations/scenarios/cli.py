@@ -196,7 +196,7 @@ def _simulate_tables(
 ) -> History:
     from ...models.modelfile import write_model
 
-    history = extensions.tabular.simulate_tabular(plan, files, person=person, options=options)
+    history = extensions.no_code.simulate_tabular(plan, files, person=person, options=options)
     if out:
         write_model(out, history.model)
     metrics, notices = history.rounds[-1].metrics, [asdict(notice) for notice in history.notices]

@@ -9,12 +9,12 @@ from foedus.algorithms.interface import Correction
 from foedus.algorithms.interface.correction import GradientCorrector
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.training.algorithm.runner import train_model
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
-from foedus.extensions.tabular.recipe import build_run
-from foedus.extensions.tabular.site.rows import read_file
-from foedus.extensions.tabular.site.task import TabularTask
-from foedus.extensions.tabular.statistics import Statistics
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.preprocessing import Numeric, Preprocessing
+from foedus.extensions.no_code.recipe import build_run
+from foedus.extensions.no_code.site.rows import read_file
+from foedus.extensions.no_code.site.task import TabularTask
+from foedus.extensions.no_code.statistics import Statistics
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from sklearn.linear_model import SGDRegressor
 

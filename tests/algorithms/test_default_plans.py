@@ -6,7 +6,7 @@ import foedus
 import pytest
 from click.testing import CliRunner
 from foedus.errors import ConfigError
-from foedus.extensions.tabular.simulation import simulate_tabular
+from foedus.extensions.no_code.simulation import simulate_tabular
 from foedus.planning.check.verdict import check_plan
 from foedus.server.commands.plan import plan as plan_command
 from personal_task import make

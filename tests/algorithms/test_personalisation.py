@@ -10,7 +10,7 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.errors import ConfigError
-from foedus.extensions.tabular.simulation import simulate_tabular
+from foedus.extensions.no_code.simulation import simulate_tabular
 from foedus.models.site_state import SiteState
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining, Plan
 from foedus.privacy import epsilon

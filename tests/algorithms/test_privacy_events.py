@@ -11,12 +11,12 @@ from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
-from foedus.extensions.tabular.recipe import build_run
-from foedus.extensions.tabular.site.rows import read_file
-from foedus.extensions.tabular.site.task import TabularTask
-from foedus.extensions.tabular.statistics import Statistics
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.preprocessing import Numeric, Preprocessing
+from foedus.extensions.no_code.recipe import build_run
+from foedus.extensions.no_code.site.rows import read_file
+from foedus.extensions.no_code.site.task import TabularTask
+from foedus.extensions.no_code.statistics import Statistics
 from foedus.plan import Plan
 from torch.utils.data import TensorDataset
 

@@ -10,7 +10,7 @@ import quadratic_task
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError, RunStateError, VersionMismatch
-from foedus.extensions.tabular.submission import find_unfinished
+from foedus.extensions.no_code.submission import find_unfinished
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.api.messages import read_run

@@ -20,8 +20,8 @@ from foedus.examples.templates.cli import TEMPLATES, create_project
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.server.descriptor import count_required_sites
 from foedus.extensions.analytics.steps import fit_to_sites
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.recipe import draft_plan
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.recipe import draft_plan
 from foedus.plan import Plan, drop_derived_limits
 from foedus.planning.effects import list_stated_keys
 from foedus.planning.resolver import resolve

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.policy import Policy
 from foedus.extensions.analytics.query import Query
-from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.no_code.plan import TabularPlan
 from foedus.server.config import ServerConfig
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"

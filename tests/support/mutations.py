@@ -650,7 +650,7 @@ MUTATIONS = {
     ),
     "no-definition-limit": Mutation("_record_definitions", "test_a_server_can_try_only_a_few_definitions"),
     "refusal-names-hidden-column": Mutation(
-        "entries.read_entry",
+        "registration.read_entry",
         "test_refusal_does_not_name_a_column_that_is_not_registered",
         "repr(name) in str(error)",
         "False",

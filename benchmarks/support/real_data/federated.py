@@ -15,8 +15,8 @@ import numpy as np
 import pandas as pd
 import torch
 from foedus.client_sdk.policy.tables.options import ReadOptions
-from foedus.extensions.tabular.site.rows import read_file
-from foedus.extensions.tabular.site.task import TabularTask
+from foedus.extensions.no_code.site.rows import read_file
+from foedus.extensions.no_code.site.task import TabularTask
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset

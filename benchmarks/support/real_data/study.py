@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 from foedus.client_sdk.adaptation.engine import adapt
 from foedus.core.parameters import use_parameters
-from foedus.extensions.tabular.model import TabularModel
+from foedus.extensions.no_code.model import TabularModel
 from foedus.models.kinds import PREPROCESSING
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.server.api.calibration import LARGE, NEGLIGIBLE

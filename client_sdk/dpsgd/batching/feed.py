@@ -12,8 +12,8 @@ import numpy as np
 
 from ...training.loading import Batches, Load, Prefetcher
 from ...training.schedule import Indices, step_seed
-from ..examples.failures import FailureLog
-from ..examples.sampling import MicroBatch, PoissonSampler, list_loads
+from ..loading.failures import FailureLog
+from ..loading.sampling import MicroBatch, PoissonSampler, list_loads
 from ..ranks import Ranks
 from ..units import EMPTY_GROUP, UnitClipper
 from ..vmap.group import DivergenceError, divide_group

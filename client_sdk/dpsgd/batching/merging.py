@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ...training.batch_types import batch_leaves, map_batch
-from ..examples.sampling import MicroBatch, describe_row
+from ..loading.sampling import MicroBatch, describe_row
 from ..vmap.group import is_dense
 from ..vmap.stacks import list_stackable
 from .padding import Padding

@@ -24,9 +24,9 @@ from ...training.rng import seed_everything
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
 from ..checks.index_bounds import check_indices
 from ..checks.probe import Noiseless, Runner, randomize
-from ..examples.failures import release_frames
-from ..examples.outline import Outline
 from ..gradients.model_state import ModelState
+from ..loading.failures import release_frames
+from ..loading.outline import Outline
 from ..loss.losses import Losses
 from ..paths.clipper import trainable_parameters
 from ..paths.clipping import ClipBound

@@ -40,8 +40,8 @@ from ..checks.passes import open_passes
 from ..checks.probe import Runner, spread_indices
 from ..checks.synthetic import stack_singles
 from ..encoder_cache.encoders import can_cache
-from ..examples.sampling import micro_batches
 from ..gradients.model_state import ModelState, local_values
+from ..loading.sampling import micro_batches
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..paths.clipping import ClipBound

@@ -20,8 +20,8 @@ from ...training.examples import read_example
 from ...training.loading import CPU, Batches, collate_copies
 from ...training.rng import isolated_randomness, seed_everything
 from ...training.trainer import module_mode
-from ..examples.failures import release_frames
 from ..gradients.model_state import ModelState, frozen_statistics
+from ..loading.failures import release_frames
 from ..loss.class_weights import read_shares
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters

@@ -26,9 +26,9 @@ from ...training.examples import read_example
 from ...training.loading import collate_copies
 from ...training.rng import isolated_randomness, seed_everything, seed_torch
 from ...training.trainer import Batches, module_mode
-from ..examples.sampling import concatenate, group_by_shape
 from ..gradients.model_state import ModelState, frozen_statistics, local_values
 from ..gradients.provenance import force_eager
+from ..loading.sampling import concatenate, group_by_shape
 from ..loss.class_weights import ClassWeights
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, GhostClipper, trainable_parameters

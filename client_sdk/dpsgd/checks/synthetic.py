@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ...training.batch_types import batch_leaves, batch_structure, map_batch
 from ...training.loading import Collate, collate_copies
-from ..examples.sampling import concatenate, group_by_shape
+from ..loading.sampling import concatenate, group_by_shape
 
 # No single distribution suits probabilities, flags, lengths, class indices and tokens, so the checks try each of these.
 Fill = Literal["unit", "binary", "ones", "wide"]

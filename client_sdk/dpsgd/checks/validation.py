@@ -18,9 +18,9 @@ from ....plan import ExamplePrivacy
 from ...config.data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
-from ..examples.failures import log_locally
 from ..gradients.fallback import watch_loops
 from ..gradients.model_state import has_statistics
+from ..loading.failures import log_locally
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, GhostClipper, SingleExampleClipper
 from .probe import Probe, Runner, hash_task, open_probe

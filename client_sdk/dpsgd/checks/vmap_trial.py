@@ -16,8 +16,8 @@ from torch import Tensor
 from ....errors import CannotLearn
 from ...training.batch_types import map_batch
 from ...training.loading import Batches
-from ..examples.failures import release_frames
 from ..gradients.model_state import ModelState
+from ..loading.failures import release_frames
 from ..loss.losses import Losses
 from ..paths.clipping import ClipBound, ClippedSums
 from ..paths.vmap_forward import forward_apart

@@ -17,7 +17,7 @@ from ....core.parameters import current_parameters
 from ....errors import CannotLearn
 from ...config.data_rules import DataNotes, get_data_rules
 from ...training.loading import Batches
-from ..examples.failures import collect_failures, log_locally
+from ..loading.failures import collect_failures, log_locally
 from ..loss.losses import Losses
 from ..loss.weight_rules import WeightRules
 from .doubts import note_doubts

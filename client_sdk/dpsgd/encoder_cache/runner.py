@@ -25,9 +25,9 @@ from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, hash_rows
 from ..checks.index_bounds import check_indices
-from ..examples.sampling import MicroBatch
 from ..gradients.model_state import ModelState
 from ..gradients.provenance import force_eager
+from ..loading.sampling import MicroBatch
 from ..loss.losses import Losses
 from ..vmap.group import DivergenceError, UnbatchableError, open_group, unobserved
 from ..vmap.operations import MappedOperations

@@ -21,9 +21,9 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ...config.data_rules import get_data_rules
-from ..examples.failures import log_locally
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient
+from ..loading.failures import log_locally
 from ..vmap.group import ExampleGroup, get_group
 from .weight_rules import get_weight_rules
 

@@ -10,8 +10,8 @@ from torch import Tensor
 from ....core.memory import is_out_of_memory
 from ...training.attention_masks import keep_attention_masks
 from ...training.trainer import Loss
-from ..examples.failures import release_frames
-from ..examples.sampling import concatenate, group_by_shape
+from ..loading.failures import release_frames
+from ..loading.sampling import concatenate, group_by_shape
 from .empty_means import skip_empty_means
 from .weight_rules import WeightRules
 

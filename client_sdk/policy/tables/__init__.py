@@ -1,1 +1,1 @@
-"""The keys of ``[data]`` in ``policy.toml``. ``extensions.tables`` reads the files that they name."""
+"""The keys of ``[data]`` in ``policy.toml``. ``extensions.table_readers`` reads the files that they name."""

@@ -95,8 +95,8 @@ def export_model(
         with storage_errors(f"writing {folder}"):
             scratch.mkdir(parents=True)
             if task is None:
-                extensions.tabular.write_tabular_graph(
-                    extensions.tabular.TabularModel.from_model(trained), scratch, categories or {}, warn
+                extensions.no_code.write_tabular_graph(
+                    extensions.no_code.TabularModel.from_model(trained), scratch, categories or {}, warn
                 )
             elif onnx:
                 _write_onnx(trained, task, scratch, merge, inputs, warn)

@@ -16,10 +16,10 @@ import pyarrow.compute as pc
 from ....core.columns.dictionary import Variable
 from ....core.columns.roles import Roles
 from ....errors import ConfigError
-from ...tables.dictionary.coerce import coerce_numbers
-from ...tables.dictionary.combine import get_rule
-from ...tables.dictionary.requests import apply_dictionary
-from ...tables.table import Table
+from ...table_readers.dictionary.coerce import coerce_numbers
+from ...table_readers.dictionary.combine import get_rule
+from ...table_readers.dictionary.requests import apply_dictionary
+from ...table_readers.table import Table
 from ..analyses.method import Floats, Records, SourceCounts
 from ..query import Query
 

@@ -25,7 +25,7 @@ from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.parameters.thresholds import share_threshold
 from ....protos.messages import Phase, Refusal, Work
-from ...tables.entries import read_entry
+from ...table_readers.registration import read_entry
 from ..answer import Integers
 from ..counters import decode, num_records
 from ..misfits import add_misfit_counts
@@ -119,8 +119,8 @@ def _warn_of_misfits(entry: TableEntry, home: Path, query: Query, warn: Callable
     """Give the exact findings about a table that would make the site refuse the query if it had no noise."""
     if warn is None or query.noise is None:
         return
-    from ...tables.dictionary.conform import find_variable
-    from ...tables.dictionary.report import describe_misfit
+    from ...table_readers.dictionary.conform import find_variable
+    from ...table_readers.dictionary.report import describe_misfit
 
     table = read_entry(entry, home, query.columns)
     numeric = {one.column for one in query.questions if not isinstance(one, Count | Top | Profile)}

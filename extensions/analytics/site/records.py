@@ -24,15 +24,15 @@ from ....core.columns.cells import Values, find_column, to_array
 from ....core.configuration import validate_json
 from ....errors import ConfigError, TaskFailed
 from ....privacy.queries.policy import require_people
-from ...tables.dictionary.requests import apply_dictionary
-from ...tables.entries import read_entry
+from ...table_readers.dictionary.requests import apply_dictionary
+from ...table_readers.registration import read_entry
 from ..answer import Integers
 from ..counters import Columns, count_people, encode
 from ..flow_counters import flag_unit
 from ..query import Count, Profile, Query, Question, Top
 
 if TYPE_CHECKING:
-    from ...tables.table import Table
+    from ...table_readers.table import Table
 
 _KEPT_LOCAL = "the cause is shown at the site only"
 
@@ -81,7 +81,7 @@ class Records:
             counters_K[query.parts[-1].stop :] = query.flow_counters.encode(flags)
         if self.training_table is None:
             return counters_K
-        return extensions.tabular.complete_counters(query, self.training_table, counters_K)
+        return extensions.no_code.complete_counters(query, self.training_table, counters_K)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,21 +131,23 @@ def read_table_records(
         ConfigError: the file cannot be read, or does not fit the query's dictionary.
     """
     table = read_entry(entry, home, query.columns, spellings=any(isinstance(one, Top) for one in query.questions))
-    from ...tables.dictionary.coerce import coerce_numbers  # needs pyarrow, whose absence ``read_entry`` explains
-    from ...tables.dictionary.conform import match_definitions
-    from ...tables.dictionary.stated_units import list_unconverted_units
+    from ...table_readers.dictionary.coerce import (
+        coerce_numbers,  # needs pyarrow, whose absence ``read_entry`` explains
+    )
+    from ...table_readers.dictionary.conform import match_definitions
+    from ...table_readers.dictionary.stated_units import list_unconverted_units
 
     units: dict[str, str] = {}
     if query.has_units_step:
         compared = table.select_columns(query.list_unitless())
         defined = match_definitions(query.dictionary or {}, compared.columns)
         units = list_unconverted_units(compared, defined, strict=query.noise is None)
-    strict, target, training_table = strict or query.noise is None, extensions.tabular.find_target(query), None
+    strict, target, training_table = strict or query.noise is None, extensions.no_code.find_target(query), None
     counted_home: Path | None = home
     if preview:
         counted_home = None
     if target is not None:
-        table = training_table = extensions.tabular.prepare_rows(
+        table = training_table = extensions.no_code.prepare_rows(
             table, query.dictionary or {}, target, counted_home, strict=strict
         )
     elif query.dictionary:

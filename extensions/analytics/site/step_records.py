@@ -17,7 +17,7 @@ from ....core.files import sha256_file
 from ....errors import SiteVeto
 from ....privacy.queries.overlap import QuerySketch, sketch_query
 from ....privacy.queries.policy import ExposureLimits, require_people
-from ...tables.entries import read_entry
+from ...table_readers.registration import read_entry
 from ..analyses.method import Exposure, Records
 from ..query import Query
 from ..selection import measure_first_step

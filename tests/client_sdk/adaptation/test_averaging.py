@@ -14,10 +14,10 @@ from foedus.client_sdk.adaptation.regression import Records, Regression
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.training.conversion import view_module
 from foedus.core.parameters import use_parameters
-from foedus.extensions.tabular.model import TabularModel
-from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
-from foedus.extensions.tabular.site.rows import read_file
-from foedus.extensions.tabular.site.task import TabularTask
+from foedus.extensions.no_code.model import TabularModel
+from foedus.extensions.no_code.preprocessing import Numeric, Preprocessing
+from foedus.extensions.no_code.site.rows import read_file
+from foedus.extensions.no_code.site.task import TabularTask
 from foedus.models.modelfile import Model
 from foedus.simulations.gain_sites import make_linear
 from scipy.optimize import rosen, rosen_der

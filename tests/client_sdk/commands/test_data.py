@@ -23,7 +23,7 @@ from foedus.extensions.analytics.sessions import build_reserve_event
 from foedus.extensions.analytics.site.preview_query import preview_query
 from foedus.extensions.analytics.site.records import read_table_records
 from foedus.extensions.analytics.site.responder import choose_source
-from foedus.extensions.tabular.site.rows import RegisteredRows
+from foedus.extensions.no_code.site.rows import RegisteredRows
 
 TABLE = "Export\n\nID;Name;Age;Sex\n" + "".join(f"0{row};Miller;{50 + row},5;{'FM'[row % 2]}\n" for row in range(8))
 COLUMNS = ("--columns", "age,sex")

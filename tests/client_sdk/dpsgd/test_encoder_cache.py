@@ -14,7 +14,7 @@ import torch
 from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.dpsgd.encoder_cache.runner import open_cache
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
-from foedus.client_sdk.dpsgd.examples.sampling import PoissonSampler
+from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.client_sdk.dpsgd.examples.sampling import PoissonSampler, split_batch
+from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler, split_batch
 from foedus.errors import ConfigError
 
 N, Q, STEPS = 500, 0.1, 4000

@@ -10,8 +10,8 @@ import pytest
 import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.dpsgd import units
-from foedus.client_sdk.dpsgd.examples.sampling import micro_batches
 from foedus.client_sdk.dpsgd.gradients import model_state as state
+from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
 from foedus.client_sdk.losses import CausalLMLoss, ClassificationLoss
 from foedus.client_sdk.training.rng import isolated_randomness
 from foedus.client_sdk.training.trainer import Batches

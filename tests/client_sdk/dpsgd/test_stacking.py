@@ -5,8 +5,8 @@ import pytest
 import torch
 from foedus import split_records
 from foedus.client_sdk.data.people.columns import CollateWithoutPerson
-from foedus.client_sdk.dpsgd.examples.sampling import micro_batches
-from foedus.client_sdk.dpsgd.examples.stacking import gather_batch, gather_examples
+from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
+from foedus.client_sdk.dpsgd.loading.stacking import gather_batch, gather_examples
 from foedus.client_sdk.training.class_numbers import RenumberingCollate
 from foedus.client_sdk.training.loading import CPU, Batches
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, default_collate

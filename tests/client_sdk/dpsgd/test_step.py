@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.examples.sampling import PoissonSampler
+from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.losses import RegressionLoss
 from foedus.client_sdk.task import TrainingJob

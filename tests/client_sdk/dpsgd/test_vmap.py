@@ -11,8 +11,8 @@ from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.dpsgd.batching.physical_batch import MemoryMeter
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
-from foedus.client_sdk.dpsgd.examples.sampling import micro_batches
 from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
+from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper

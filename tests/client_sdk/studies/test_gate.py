@@ -22,8 +22,8 @@ from foedus.core.configuration import validate
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt, SiteVeto
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.steps import add_units_step
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.statistics import gather_statistics
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.statistics import gather_statistics
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, Gossip, LocalTraining, Plan
 from foedus.planning.outline import NOMINAL_LAYOUT, outline_round
 from foedus.planning.resolver import resolve

@@ -7,7 +7,7 @@ from types import MappingProxyType, SimpleNamespace
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.examples.sampling import concatenate, group_by_shape
+from foedus.client_sdk.dpsgd.loading.sampling import concatenate, group_by_shape
 from foedus.client_sdk.training.batch_types import batch_leaves, to_device
 from torch.nn.utils.rnn import pack_sequence
 

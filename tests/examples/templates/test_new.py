@@ -11,7 +11,7 @@ from foedus.cli import root
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.errors import ConfigError, StoreError
 from foedus.examples.templates.cli import TEMPLATES, create_project, derive_name, new
-from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.no_code.plan import TabularPlan
 from readme_commands import run_readme
 
 

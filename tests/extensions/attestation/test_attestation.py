@@ -18,8 +18,8 @@ from foedus.errors import AttestationFailed, AttestationRequired, ConfigError, P
 from foedus.extensions.attestation.site.attester import Attester, Prover
 from foedus.extensions.attestation.site.tpm import Tpm
 from foedus.extensions.attestation.structures import parse_quote, parse_restricted_key
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.submission import submit_tabular
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.submission import submit_tabular
 from foedus.privacy.attested_code import TOKEN_KEY, CodeDigests
 from foedus.protos.messages import Hello, TaskOffer
 from foedus.protos.status import CODE_KEY

@@ -7,10 +7,10 @@ from itertools import product
 import numpy as np
 import pytest
 from dp_accounting.pld import privacy_loss_distribution as pld
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
-from foedus.extensions.tabular.recipe import build_run, compute_total_epsilon
-from foedus.extensions.tabular.statistics import Statistics
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.preprocessing import Numeric, Preprocessing
+from foedus.extensions.no_code.recipe import build_run, compute_total_epsilon
+from foedus.extensions.no_code.statistics import Statistics
 from foedus.plan import Plan
 from foedus.privacy.accounting.several_sites import bound_several_sites
 from foedus.privacy.events import SkellamSum

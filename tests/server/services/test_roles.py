@@ -12,7 +12,7 @@ from foedus.cli import root
 from foedus.core.clock import SystemClock
 from foedus.errors import AccessDenied, ConfigError, NotApproved, RunStateError, TokenRefused
 from foedus.extensions.analytics.query import Query
-from foedus.extensions.tabular.submission import find_same_query
+from foedus.extensions.no_code.submission import find_same_query
 from foedus.models.frozen_base import Manifest
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model, partial_header, write_model

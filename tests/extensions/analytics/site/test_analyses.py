@@ -39,8 +39,8 @@ from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.site import step_records
 from foedus.extensions.analytics.site.analysis_records import prepare_records
 from foedus.extensions.analytics.site.step_records import AnswerStep, RecordsCache
-from foedus.extensions.tables.entries import read_unregistered
-from foedus.extensions.tabular.plan import TabularPlan
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.table_readers.registration import read_unregistered
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from foedus.privacy.queries.policy import METHODS, ExposureLimits
 

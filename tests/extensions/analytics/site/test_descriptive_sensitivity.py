@@ -7,7 +7,7 @@ from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.extensions.analytics.query import Query, Step
 from foedus.extensions.analytics.site.analysis_records import prepare_records
 from foedus.extensions.analytics.steps import encode_step
-from foedus.extensions.tables.entries import read_unregistered
+from foedus.extensions.table_readers.registration import read_unregistered
 
 ANALYSES = [
     {"method": "summary", "columns": ["days", "months", "age", "died"], "by": "arm"},

@@ -114,7 +114,7 @@ def test_expressions_need_a_consent_of_their_own(site):
 
 def test_the_layout_is_declared_and_changes_only_with_a_warning(site, monkeypatch):
     warnings = []
-    monkeypatch.setattr("foedus.extensions.tables.commands.print_warning", warnings.append)
+    monkeypatch.setattr("foedus.extensions.table_readers.commands.print_warning", warnings.append)
     site.add()
     assert not warnings
     site.file.write_text(re.sub(r"(?m)^(p1\d),[^,]*", r"\1,unknown", TABLE))

@@ -19,15 +19,15 @@ from foedus.extensions.analytics.simulation import draw_noise
 from foedus.extensions.analytics.site.preview_query import preview_query
 from foedus.extensions.analytics.site.records import Records, read_table_records
 from foedus.extensions.analytics.steps import decode_step, encode_step, run_analyses
-from foedus.extensions.tables.dictionary.report import describe_misfit
-from foedus.extensions.tables.dictionary.requests import apply_dictionary
-from foedus.extensions.tables.entries import describe_file, read_entry
-from foedus.extensions.tabular.plan import TabularPlan
-from foedus.extensions.tabular.preprocessing import Numeric, Preprocessing
-from foedus.extensions.tabular.recipe import build_run
-from foedus.extensions.tabular.site.rows import RegisteredRows, read_file
-from foedus.extensions.tabular.site.task import TabularTask
-from foedus.extensions.tabular.statistics import Statistics, build_event, gather_statistics
+from foedus.extensions.no_code.plan import TabularPlan
+from foedus.extensions.no_code.preprocessing import Numeric, Preprocessing
+from foedus.extensions.no_code.recipe import build_run
+from foedus.extensions.no_code.site.rows import RegisteredRows, read_file
+from foedus.extensions.no_code.site.task import TabularTask
+from foedus.extensions.no_code.statistics import Statistics, build_event, gather_statistics
+from foedus.extensions.table_readers.dictionary.report import describe_misfit
+from foedus.extensions.table_readers.dictionary.requests import apply_dictionary
+from foedus.extensions.table_readers.registration import describe_file, read_entry
 
 NOISE = {"noise": {"multiplier": 20.0}}
 KG = {"type": "number", "unit": "kg", "range": [30, 250]}
