@@ -311,8 +311,8 @@ def check_tables(home: SiteHome, policy: Policy) -> list[Finding]:
     findings = []
     for name, entry in policy.data.tables.items():
         try:
-            detail = f"{len(extensions.table_readers.read_entry(entry, home.path)):,} records; "
- f"columns {', '.join(entry.columns)}"
+            table = extensions.table_readers.read_entry(entry, home.path)
+            detail = f"{len(table):,} records; columns {', '.join(entry.columns)}"
             findings.append(Finding(f"table {name}", True, detail))
         except FoedusError as error:
             findings.append(fail_check(f"table {name}", error))
