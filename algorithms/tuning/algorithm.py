@@ -271,7 +271,7 @@ class AutoTune(Algorithm):
             chosen = debias(structure, chosen, scales.tail, recipe, is_proportional=is_proportional)
         groups = self._apply_plan(structure, chosen, round.training)
         sent = groups
-        if structure.is_debiased and recipe >= 5 and fits_bias_next(round.number, self.rounds):
+        if structure.is_debiased and recipe >= 5 and fits_bias_next(round.number, self.rounds, structure):
             sent = favour_bias(groups, scales, round.training.momentum)
         pairs = [value for one in sent.values() for value in (one.clip_norm, one.step)]
         settings = np.concatenate([pairs, *scales.centres.values()]).astype(np.float32)

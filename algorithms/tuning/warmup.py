@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ...models.structure import Structure
 from .recipe import GroupSettings
 from .statistics import Scales
 
@@ -24,9 +25,9 @@ def count_warmup_rounds(rounds: int) -> int:
     return (rounds - 1) // ROUNDS_PER_WARMUP_ROUND
 
 
-def fits_bias_next(round: int, rounds: int) -> bool:
-    """Return whether the round after this one trains only the bias."""
-    return round <= min(MAX_BIAS_ROUNDS, count_warmup_rounds(rounds))
+def fits_bias_next(round: int, rounds: int, structure: Structure) -> bool:
+    """Return whether the next round trains only the bias. A body overshoots if its own first round has momentum."""
+    return round <= min(1 if structure.body else MAX_BIAS_ROUNDS, count_warmup_rounds(rounds))
 
 
 def favour_bias(groups: Mapping[str, GroupSettings], scales: Scales, momentum: float) -> dict[str, GroupSettings]:

@@ -150,12 +150,12 @@ def test_skewed_errors_leave_a_linear_model_its_learning_rates():
     assert list_rates(wide) == pytest.approx(list_rates(plain), rel=1e-4)
 
 
-def test_the_first_two_rounds_train_only_the_bias():
-    first, second, third = (list_rates(tuning) for _, tuning in serve(*NEW_CLASSIFIER, last=3))
-    for rates in (first, second):
-        assert rates["bias"] == pytest.approx(4, rel=0.05)  # Newton's step for a log loss at a risk of one half
-        assert rates["body"] < 0.01 * third["body"]
-        assert rates["head"] < 0.01 * third["head"]
+@pytest.mark.parametrize(("build", "num_rounds"), [(build_linear, 2), (build_network, 1)])
+def test_the_first_rounds_train_only_the_bias(build, num_rounds):
+    *first, later = (list_rates(tuning) for _, tuning in serve(*NEW_CLASSIFIER, build=build, last=num_rounds + 1))
+    for rates in first:
+        assert rates.pop("bias") == pytest.approx(4, rel=0.05)  # Newton's step for a log loss at a risk of one half
+        assert all(rate < 0.01 * later[group] for group, rate in rates.items())
 
 
 @pytest.mark.parametrize("records", [NEW_CLASSIFIER, square(10 * NORMAL)], ids=["logistic", "regression"])
