@@ -1,4 +1,4 @@
-"""Two programs on real sequences of different lengths, for measuring time only. Their data is not part of foedus.
+"""Two programs on real sequences of different lengths. Their data is not part of foedus.
 
 ``icu.npz`` holds sets A and B of the PhysioNet/CinC Challenge 2012 (Silva et al. 2012) in bins of two hours: ``series``
 [34 measurements, stays, 24 bins] with NaN for missing values, ``static`` [stays, 4] and ``death``. ``abstracts.csv.gz``
