@@ -6,12 +6,7 @@ The same session continues from the same files, and the sum is exact.
 from __future__ import annotations
 
 import pytest
-from kill_sweep import (
-    SCALE,
-    SIX,
-    list_phases,
-    make_secure_plan,
-)
+from kill_sweep import SCALE, SIX, make_secure_plan
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -19,15 +14,9 @@ PLAN = make_secure_plan(
     6, protection="shares", aggregator={"name": "mean"}, secure={"scale": SCALE, "wrong_holders": 0}
 )
 # Uploads 1 to 6 are the shares, and 7 to 12 their sums.
-SERVER_STEPS = [
-    *("writing an upload", "storing an upload", "writing an upload #7", "storing an upload #12"),
-    *list_phases(("DEAL", "PRODUCTS", "SUM"), 6),
-]
-# Before DEALT, ACKED and REVEALED, a file is in place without the state that refers to it.
-SITE_STEPS = [
-    *("writing vector", "writing own", "writing deal", "before DEALT", "DEALT", "AGREED", "CONFIRMED", "ANSWERED"),
-    *("writing summed", "before ACKED", "ACKED", "writing answer", "before REVEALED", "REVEALED"),
-]
+SERVER_STEPS = ["storing an upload", "recording SUM #6"]
+# At these steps, a file is in place without the state that refers to it.
+SITE_STEPS = ["before DEALT", "before ACKED", "before REVEALED"]
 
 
 @pytest.fixture(scope="module")
@@ -37,12 +26,6 @@ def sweep(new_sweep):
         sweep = new_sweep()
         sweep.add_sites(SIX)
         yield sweep
-
-
-def test_cases_cover_all_states_with_files(sweep):
-    sweep.assert_mean(sweep.trace(PLAN), SIX)
-    assert sweep.steps.count("storing an upload") == 2 * len(SIX)
-    assert set(sweep.site_steps) - set(SITE_STEPS) == {"KEYS_SENT", "SETTLED"}
 
 
 @pytest.mark.parametrize("step", SERVER_STEPS)

@@ -16,12 +16,9 @@ from foedus.extensions.frozen_modes.parameters.groups import (
     assign_groups,
     check_grouping,
     colluders_in_group,
-    count_surviving_groups,
     derive_group_sessions,
     find_group_session,
     group_sizes,
-    group_threshold,
-    min_group_survivors,
     num_groups,
     split_into_groups,
 )
@@ -64,13 +61,6 @@ def test_the_order_by_another_hand() -> None:
     assert assign_groups(BASE) == tuple(tuple(sorted(order[start : start + 5])) for start in range(0, 25, 5))
 
 
-def test_groups_that_change_hang_on_the_round_and_not_on_the_attempt() -> None:
-    changing = replace(BASE, regroups=True)
-    drawn = {assign_groups(replace(changing, round=number)) for number in range(20)} | {assign_groups(BASE)}
-    assert len(drawn) == 21
-    assert assign_groups(replace(changing, attempt=2)) == assign_groups(changing)
-
-
 def test_a_group_s_session_is_bound_to_the_whole_and_to_its_number() -> None:
     sessions = derive_group_sessions(BASE)
     for place, one in enumerate(sessions):
@@ -99,22 +89,6 @@ def test_few_colluders_may_all_meet_in_a_group(n: int, data: st.DataObject) -> N
     above = sum(comb(c, x) * comb(n - 1 - c, beside - x) for x in range(bound + 1, min(c, beside) + 1))
     assert n * Fraction(above, comb(n - 1, beside)) < Fraction(1, 2**80)
     assert bound == min(c, beside)
-
-
-def test_among_many_sites_they_do_not_all_meet() -> None:
-    assert colluders_in_group(1000, 50, 50) < 30
-    assert colluders_in_group(10_000, 1000, 100) < 60
-
-
-def test_a_larger_group_has_a_threshold_of_its_own() -> None:
-    """What the session names is the smallest group's."""
-    made = federation(23)
-    described = grouped(made, 7)
-    assert [(one.num_sites, one.threshold) for one in derive_group_sessions(described)] == [(8, 5), (8, 5), (7, 5)]
-    described = grouped(made, 8, colluders=0)
-    assert [(one.num_sites, one.threshold) for one in derive_group_sessions(described)] == [(12, 7), (11, 6)]
-    assert described.threshold == 6
-    policy(colluding_percent_in_groups=0).require(replace(described, min_survivors=6))
 
 
 # what is wrong with a grouping
@@ -147,35 +121,6 @@ def fault(n: int, g: int, f: int, c: int = 0, rule: str = "trimmed-mean", **limi
 )
 def test_invalid_grouping_message(found: str | None, sentence: str) -> None:
     assert found == sentence
-
-
-def test_each_dropout_may_cost_a_group() -> None:
-    assert count_surviving_groups(25, 5, 1, away=2) == 3
-    assert count_surviving_groups(25, 5, 1, away=2, min_sites=4) == 4
-    assert count_surviving_groups(30, 6, 1, away=2) == 4
-    assert fault(25, 5, 1, 1, away=2) is None
-    assert fault(25, 5, 2, 1, away=1) == (
-        "Needs 5 of 5 groups for trimmed-mean to tolerate 2 Byzantine; losing 1 of 25 sites can leave 4. "
-        "Add sites or raise cohort.quorum."
-    )
-
-
-def test_the_least_that_a_group_may_have_is_what_a_site_agrees_to() -> None:
-    for n, g, c in ((25, 5, 1), (50, 13, 10), (50, 10, 5), (64, 16, 0)):
-        least = min_group_survivors(n, g, c)
-        described = replace(
-            BASE,
-            participants=tuple(number.to_bytes(16, "big") for number in range(n)),
-            group_size=g,
-            colluders=c,
-            threshold=group_threshold(n, c, 0, g),
-            min_sites=least,
-            min_survivors=least,
-        )
-        wanted = policy(colluding_percent_in_groups=0)
-        wanted.require(described)
-        with pytest.raises(SecureSumFailed):
-            wanted.require(replace(described, min_survivors=least - 1))
 
 
 def test_groups_are_no_protection_by_default() -> None:

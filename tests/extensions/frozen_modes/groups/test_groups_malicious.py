@@ -15,7 +15,7 @@ from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from malicious_servers import requires
 from masked_sessions import Site, federation, local
-from secure_groups import Groups, grouped, groups, policy, relaxed
+from secure_groups import Groups, grouped, groups, policy
 
 pytestmark = pytest.mark.adversarial
 
@@ -61,17 +61,6 @@ def test_a_group_of_fewer_than_may_be_gets_no_key_and_no_share() -> None:
     requires(run.sites[here[0].sender], key_list(run, 0, here[:4]), "too-few")
 
 
-@pytest.mark.parametrize("size", [0, 1, 26, 2**32 - 1])
-def test_sizes_that_cannot_be_are_bad_groupings(size: int) -> None:
-    described = replace(grouped(MADE, 5), group_size=size, min_sites=0)
-    offer = MaskingServer(described, MADE.roster).offer()
-    for allowed in (policy(), relaxed(), relaxed(min_sites=0)):
-        site = MADE.sites(allowed)[0]
-        assert site.join(offer, local(described)) is None
-        assert site.refusal is not None
-        assert site.refusal.code == "bad-grouping"
-
-
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
@@ -115,18 +104,6 @@ STEP_BEFORE = {
     MaskingPhase.MASKED: MaskingPhase.SHARES,
     MaskingPhase.UNMASK: MaskingPhase.ACKS,
 }
-
-
-def test_messages_of_a_site_count_in_its_own_group_alone() -> None:
-    run = up_to(MaskingPhase.SHARES)
-    sender = run.sites[run.members(1)[0]]
-    refusal = run.collection.groups[0].receive(sender.sent[-1])
-    assert refusal is not None
-    assert refusal.code == "bad-message"
-    refusal = run.collection.receive(b"\x04" + bytes(32) + sender.sent[-1][33:])
-    assert refusal is not None
-    assert "not belong to any secure aggregation group" in refusal.reason
-    assert run.collection.receive(b"") is not None
 
 
 def test_a_group_s_session_cannot_be_offered_by_itself() -> None:

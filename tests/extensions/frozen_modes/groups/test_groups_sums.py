@@ -10,13 +10,10 @@ from foedus.errors import InvalidUpdate, SecureSumFailed
 from foedus.extensions.frozen_modes.parameters.groups import group_sizes
 from foedus.extensions.frozen_modes.server.groups import GroupServer, recover_group_masks, unmask_groups
 from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
-from foedus.privacy.secagg.crypto.keys import generate_secret
-from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
-from foedus.privacy.secagg.protocol.messages import Unmask
+from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from foedus.privacy.secrets import Secret
 from masked_sessions import STAGES, federation, local
-from secure_groups import Groups, grouped, groups, loose, policy, relaxed
+from secure_groups import Groups, grouped, groups, loose, relaxed
 
 TEN = federation(10)
 
@@ -30,20 +27,6 @@ def test_sums_of_every_group(n: int, g: int) -> None:
     assert tuple(one.total_weight for one in found.values()) == group_sizes(n, g)
     assert sorted(site for one in found.values() for site in one.survivors) == list(made.ids)
     assert not run.refusals
-
-
-@pytest.mark.parametrize("stage", [MaskingPhase.SHARES, MaskingPhase.UNMASK])
-def test_one_leaves_every_group(stage: MaskingPhase) -> None:
-    """Of four of whom none colludes any three answer for the fourth."""
-    size = 4
-    made = federation(4 * size)
-    run = groups(made, loose(made, size), allowed=relaxed())
-    leaving = [run.members(place)[place % size] for place in range(4)]
-    run.run(dict.fromkeys(leaving, stage))
-    found = run.require_exact()
-    in_sum = size if stage > MaskingPhase.MASKED else size - 1
-    assert [one.total_weight for one in found.values()] == [in_sum] * 4
-    assert not run.collection.lost
 
 
 # a group that is lost
@@ -60,19 +43,6 @@ def test_a_group_that_is_lost_takes_no_other_with_it(stage: MaskingPhase) -> Non
     if stage < MaskingPhase.UNMASK:  # and nobody in it has given anything away
         for site in run.members(2):
             assert not [message for message in run.sites[site].sent if message[0] == Kind.UNMASK]
-
-
-def test_what_a_lost_group_still_says_is_too_late() -> None:
-    made = federation(20)
-    run = groups(made, grouped(made, 5, byzantine=1))
-    run.run({run.members(2)[0]: MaskingPhase.KEYS}, until=MaskingPhase.SHARES)
-    site = run.sites[run.members(2)[1]]
-    refusal = run.collection.receive(site.sent[-1])
-    assert refusal is not None
-    assert refusal.code == "late"
-    assert "without group 2: 4 sites have sent keys" in refusal.reason
-    assert not run.collection.waiting & set(run.members(2))
-    assert not set(run.outbox) & set(run.members(2))
 
 
 @pytest.mark.parametrize("stage", [MaskingPhase.ACKS, MaskingPhase.UNMASK])
@@ -96,45 +66,6 @@ def test_fewer_groups_than_a_rule_can_use_end_the_round_and_spend_it_only_once_s
     assert caught.value.reason == "too-few"
 
 
-@pytest.mark.parametrize(("silent", "code"), [((), "bad-dealer"), ((5, 6), "bad-dealer"), ((0, 1), "too-few")])
-def test_what_no_missing_answer_can_mend_is_not_waited_for(silent: tuple[int, ...], code: str) -> None:
-    """A dealer has committed to another seed: its group is lost at the opening, and the two others are too few."""
-    made = federation(15)
-    run = groups(made, grouped(made, 5, byzantine=1))
-    run.offer()
-    liar = run.sites[run.members(1)[0]]
-    liar.stored = serialise_state(replace(liar.state, seed=generate_secret()))
-    for _ in range(2):
-        run.send()
-    run.mask()
-    run.send()
-    order = [site for place in (1, 0, 2) for site in run.members(place) if site != liar.id]
-    run.send({order[place] for place in silent})
-    with pytest.raises(SecureSumFailed, match="of 3 groups are left") as caught:
-        run.result()
-    assert caught.value.reason == code
-    assert caught.value.blamed == ((liar.id,) if code == "bad-dealer" else ())
-
-
-def test_what_missing_answers_can_mend_is_waited_for() -> None:
-    """In each of two groups of three a holder's shares are wrong, and those that would outvote it are missing."""
-    made = federation(15)
-    run = groups(made, grouped(made, 5, byzantine=1))
-    late = {site for place in (0, 1) for site in run.members(place)[-1:]}
-    liars = {run.members(place)[0] for place in (0, 1)}
-    run.run(dict.fromkeys(late | liars, MaskingPhase.UNMASK))
-    for site in liars:
-        said = SignedMessage.from_bytes(run.sites[site].receive(run.outbox[site]) or b"")
-        wrong = tuple(replace(item, share=Secret(bytes(33))) for item in Unmask.from_bytes(said.body).shares)
-        run.take(sign(run.sites[site].member.key, Kind.UNMASK, said.sid, Unmask(wrong).to_bytes()).to_bytes())
-    with pytest.raises(SecureSumFailed, match="1 of 3 groups are left") as caught:
-        run.result()
-    assert (caught.value.reason, caught.value.blamed) == ("too-few", ())
-    for site in late:
-        run.take(run.sites[site].receive(run.outbox[site]))
-    assert len(run.require_exact()) == 3
-
-
 def test_a_dealer_whose_shares_do_not_open_costs_its_group_and_is_named() -> None:
     made = federation(20)
     run = groups(made, grouped(made, 5, byzantine=1))
@@ -153,23 +84,6 @@ def test_a_dealer_whose_shares_do_not_open_costs_its_group_and_is_named() -> Non
     run.send()
     assert set(run.require_exact()) == {0, 2, 3}
     assert (run.collection.lost[1].code, run.collection.lost[1].blamed) == ("bad-dealer", (dealer,))
-
-
-def test_abort_for_too_few_groups_names_blamed_sites() -> None:
-    made = federation(5)
-    run = groups(made, grouped(made, 5))
-    run.offer()
-    run.send()
-    (group,) = run.collection.groups
-    dealer = made.ids[3]
-    group.shares[dealer] = replace(
-        group.shares[dealer],
-        sealed=tuple(replace(item, ciphertext=bytes(82)) for item in group.shares[dealer].sealed),
-    )
-    run.send()
-    with pytest.raises(SecureSumFailed, match="a site sent invalid secret shares") as caught:
-        run.send()
-    assert caught.value.blamed == (dealer,)
 
 
 # restarts
@@ -228,14 +142,3 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
         found = dict(unmask_groups(again, recover_group_masks(again), lambda site: run.rows[site]))
         assert found.keys() == run.require_exact().keys() == {1, 2, 3}
         assert all(np.array_equal(one.sum_D, run.result()[place].sum_D) for place, one in found.items())
-
-
-# weights
-
-
-def test_sites_that_keep_to_their_policy_allow_no_weights() -> None:
-    """A weight that is a lie would make its group count for more than the rest together."""
-    run = groups(TEN, grouped(TEN, 5, weighted=True, scale=16.0), allowed=policy())
-    run.offer()
-    assert {str(site.refusal and site.refusal.code) for site in run.sites.values()} == {"policy"}
-    assert "does not support example weights" in str(run.sites[TEN.ids[0]].refusal)

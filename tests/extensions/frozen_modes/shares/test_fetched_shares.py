@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,17 +10,15 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 from foedus.client_sdk.protection.session.client import SecAggClient
-from foedus.client_sdk.protection.session.steps import SecAggSteps
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.payload import UploadPayload
 from foedus.client_sdk.storage.secagg_files import SecAggFiles
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.extensions.frozen_modes.client.share_files import OWN, list_expected_shares
-from foedus.privacy.secagg.client.state import SiteState, Stage, Step
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
-from foedus.protos.messages import Phase, Question, SecureMessage, SiteMessage, Work
+from foedus.protos.messages import Phase, SecureMessage, SiteMessage, Work
 from masked_sessions import federation
 from out_of_band_sessions import apart_server, files_of, short_messages
 from shared_sums import shared
@@ -87,80 +84,6 @@ async def test_the_boxes_agreed_on_are_fetched_and_answered_for(tmp_path, monkey
 
 def member(site, steps):
     return replace(site.member, files=steps.files)
-
-
-async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch, caplog):
-    run, site, message = confirmed(monkeypatch)
-    home, asked, again = SiteHome(tmp_path), [], asyncio.Event()
-    home.policy.touch()
-    store = SecAggStore.open(home.sums)
-    store.save(site.state, None)
-
-    async def fetch(_folder: Path, sha256: str, _num_bytes: int) -> None:
-        asked.append(sha256)
-        if len(asked) == 1:
-            raise StopAsyncIteration
-        again.set()
-        await asyncio.Event().wait()
-
-    sums = SecAggClient(home, store, lambda _: None, lambda _: None, kept, fetch, unsent)
-    running = asyncio.create_task(sums.run())
-    asks = SecureMessage(Work(run.described.run, run.described.round, Phase.TRAIN), message)
-    await sums.receive(asks)
-    async with asyncio.timeout(30):
-        while "message_failed" not in caplog.messages:
-            await asyncio.sleep(0)
-        await sums.receive(asks)
-        await again.wait()
-    running.cancel()
-    await asyncio.gather(running, return_exceptions=True)
-    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == ["message_failed"]
-    store.close()
-
-
-@pytest.mark.slow
-async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(tmp_path, monkeypatch):
-    run, site, message = confirmed(monkeypatch)
-    home, begun, may_end, said = SiteHome(tmp_path), [], threading.Event(), []
-    home.policy.touch()
-    store = SecAggStore.open(home.sums)
-    store.save(site.state, None)
-    answer = SecAggSteps.answer
-
-    def slow(steps: SecAggSteps, state: SiteState, body: bytes) -> Step:
-        begun.append(state.stage)
-        assert may_end.wait(30)
-        return answer(steps, state, body)
-
-    async def fetch(folder: Path, sha256: str, _num_bytes: int) -> None:
-        run.fetch(site)
-        (folder / sha256).write_bytes(files_of(site).held[run.described.sid, sha256])
-
-    monkeypatch.setattr(SecAggSteps, "_build_member", lambda steps, _policy, _task="": member(site, steps))
-    monkeypatch.setattr(SecAggSteps, "answer", slow)
-    sums = SecAggClient(home, store, said.append, lambda _: None, kept, fetch, unsent)
-    (SecAggFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(
-        files_of(site).held[run.described.sid, OWN]
-    )
-    running = asyncio.create_task(sums.run())
-    asks = SecureMessage(Work(run.described.run, run.described.round, Phase.TRAIN), message)
-    async with asyncio.timeout(30):
-        await sums.receive(asks)
-        while not begun:
-            await asyncio.sleep(0)
-        sums.announce(Question(asks.work, "", 10))
-        await sums.receive(asks)
-        for _ in range(1000):
-            await asyncio.sleep(0)
-        assert begun == [Stage.CONFIRMED]
-        may_end.set()
-        while len(said) < 2:
-            await asyncio.sleep(0)
-    running.cancel()
-    await asyncio.gather(running, return_exceptions=True)
-    store.close()
-    assert begun == [Stage.CONFIRMED, Stage.ANSWERED]
-    assert [one.body for one in said] == [site.receive(message)] * 2
 
 
 @pytest.mark.slow

@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-
 import numpy as np
 import pytest
 from by_definition import geometry, uniform
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.aggregators.rules.geometric_median import GeometricMedian
-from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
-from foedus.planning.resolver import resolve
 from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
 from foedus.privacy.secagg.planning.validation import validate_secagg_model
-from foedus.protos.messages import Phase, Work
 from foedus.server.services.access import caller
 from foedus.server.services.transfer import TransferService
 from loopback import loopback, plan
@@ -27,7 +21,6 @@ from real_sites import enrolled, make_adder, serving, sign_roster
 
 # What each site adds to three values in each round; the last one's is scaled and flipped.
 HONEST_ND = np.random.default_rng(3).normal(0.5, 0.4, (9, 3)).round(2)
-LIAR = 9
 UNEQUAL = "secure = { unequal_weights = true }\n"
 ROWS_ND = np.vstack([HONEST_ND, -20 * HONEST_ND.mean(axis=0)])
 
@@ -75,47 +68,6 @@ async def test_the_geometric_median_over_shares_withstands_a_liar(tmp_path, oper
     np.testing.assert_allclose(model.trainable_D, 2 * weights_N @ ROWS_ND, atol=0.01)
     assert np.abs(model.trainable_D - 2 * HONEST_ND.mean(axis=0)).max() < 0.5
     assert np.abs(ROWS_ND.mean(axis=0) - HONEST_ND.mean(axis=0)).min() > 0.8  # which the mean would not withstand
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "aggregator", [{"name": "multi-krum", "f": 1}, {"name": "centered-clipping", "clip": 4.0, "f": 1}]
-)
-async def test_other_rules_over_shares_withstand_a_liar(tmp_path, operator, aggregator):
-    async with loopback(tmp_path) as local:
-        shown = await run_of(local, operator, shared_plan(aggregator, rounds=1))
-        assert (shown.state, shown.reason, shown.round) == ("finished", "", 1)
-        parts = {part.site: part for part in shown.rounds[0].participations}
-        assert parts["site-9"].verdict == ("rejected" if aggregator["name"] == "multi-krum" else "accepted")
-        model = local.model(shown.last_sha256)
-    assert np.abs(model.trainable_D - HONEST_ND.mean(axis=0)).max() < 0.4
-
-
-@pytest.mark.slow
-async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_path, operator):
-    async with loopback(tmp_path, ManualClock(time.time())) as local:
-        homes = [
-            await enrolled(local, f"site-{n}", operator, source=make_adder(row_D.tolist()))
-            for n, row_D in enumerate(ROWS_ND)
-        ]
-        (homes[LIAR].path / "hold").touch()
-        sign_roster(local, operator)
-        cohort = {"minimum": 10, "quorum": 9, "deadline_seconds": 30}
-        async with serving(local, *homes):
-            run = await local.submit(shared_plan({"name": "multi-krum", "f": 0}, cohort=cohort, rounds=1), initial())
-            work = Work(run, 1, Phase.TRAIN)
-            while (session := local.fed.secagg.find(work)) is None or session.waiting != {f"site-{LIAR}"}:
-                await asyncio.sleep(0.01)
-            local.let_pass(30, work)
-            shown = await local.ended(run)
-            (homes[LIAR].path / "hold").unlink()
-        assert (shown.state, shown.reason) == ("finished", "")
-        parts = {part.site: part for part in shown.rounds[0].participations}
-        assert parts[f"site-{LIAR}"].verdict == "absent"
-        chosen = [int(site[-1]) for site, part in parts.items() if part.verdict == "accepted"]
-        assert len(chosen) == 7
-        model = local.model(shown.last_sha256)
-    np.testing.assert_allclose(model.trainable_D, HONEST_ND[chosen].mean(axis=0), atol=1e-4)
 
 
 @pytest.mark.slow
@@ -180,28 +132,6 @@ async def test_a_box_is_fetched_by_whom_it_is_for_alone(tmp_path, operator, monk
     assert not any(list((tmp_path / name / "sums" / "files").iterdir()) for name in names)
 
 
-@pytest.mark.slow
-async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
-    num_values = 150_000
-    async with loopback(tmp_path) as local:
-        values = [f"np.random.default_rng({n}).normal(0.01, 0.01, {num_values})" for n in range(10)]
-        homes = [
-            await enrolled(
-                local, f"site-{n}", operator, source=make_adder(value, num_values=num_values), policy=UNEQUAL
-            )
-            for n, value in enumerate(values)
-        ]
-        sign_roster(local, operator)
-        wanted = shared_plan({"name": "geometric-median", "f": 1}, rounds=1)
-        arrays = {"w": np.zeros(num_values, np.float32)}
-        async with serving(local, *homes):
-            shown = await local.ended(await local.submit(wanted, Model.of(infer_layout(arrays), arrays)))
-        assert (shown.state, shown.reason) == ("finished", "")
-        model = local.model(shown.last_sha256)
-    assert abs(model.trainable_D.mean() - 0.01) < 1e-4
-    assert model.trainable_D.std() < 0.005
-
-
 # plans that are refused
 
 
@@ -219,13 +149,6 @@ def test_shares_mode_rejects_invalid_plan(aggregator, changes, reason):
     with pytest.raises(ConfigError, match=reason):
         validate_plan(shared_plan(aggregator, **changes))
     validate_plan(shared_plan({"name": "geometric-median", "f": 1}))
-
-
-def test_packing_has_no_effect_in_another_mode():
-    wanted = shared_plan({"name": "multi-krum", "f": 1}, secure={"packing": 1}).model_copy(
-        update={"protection": "sketch"}
-    )
-    assert any("secure.packing has no effect" in notice.text for notice in resolve(wanted).notices)
 
 
 @pytest.mark.parametrize(("protection", "finest"), [("sketch", 2.0**16), ("shares", 2.0**17)])

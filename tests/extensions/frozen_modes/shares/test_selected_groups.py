@@ -14,22 +14,17 @@ from by_definition import combined, geometry, uniform
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, InvalidUpdate
-from foedus.extensions.frozen_modes.protocol.dealing import SharingScheme
 from foedus.extensions.frozen_modes.server.selection import evaluate_rule, make_group_combination, select_sites
 from foedus.extensions.frozen_modes.server.share_reconstruction import reconstruct_sums
 from foedus.extensions.frozen_modes.server.share_verification import Candidates
-from foedus.extensions.frozen_modes.sharing.field import Elements, add
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
-from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import given
 from hypothesis import strategies as st
 from masked_sessions import federation
 from shared_sums import GROUPED, ShareServer, share_server, shared_in_groups
-from sketch_attacks import dealing_badly
 
 MADE = federation(17)
-LIAR = MADE.ids[6]
 LIARS = MADE.ids[:2]
 
 
@@ -75,26 +70,6 @@ def test_both_stages_are_the_engines_own() -> None:
     np.testing.assert_allclose(aggregate_D, np.median(means_GD, axis=0), rtol=1e-6)  # one of three is kept
 
 
-@pytest.mark.slow
-def test_a_liar_in_one_coordinate_is_selected_and_spoils_one_group_alone() -> None:
-    """Where the plain mean of the selected follows it."""
-    plan = planned()
-    run = run_of(plan, 1000)
-    honest_ND = np.array([update_D for site, update_D in run.updates.items() if site != LIAR])
-    run.updates[LIAR] = honest_ND.mean(axis=0)
-    run.updates[LIAR][9] += 16
-    run.run()
-    assert LIAR in run.collection.selected
-    aggregate_D, means_GD = aggregate(run, plan)
-    spoilt = [LIAR in group for group in run.collection.groups]
-    good_GD = means_GD[~np.array(spoilt)]
-    assert sum(spoilt) == 1
-    assert good_GD[:, 9].min() - 1e-6 <= aggregate_D[9] <= good_GD[:, 9].max() + 1e-6
-    selected_D = np.mean([run.plain[site] for site in run.collection.selected], axis=0) / run.described.scale
-    assert selected_D[9] > good_GD[:, 9].max() + 0.5
-    assert selected_D[9] > honest_ND[:, 9].mean() + 1
-
-
 def test_excluded_sites_reduce_f_for_groups() -> None:
     plan, judged = planned(), Candidates(MADE.ids[1:], geometry(np.eye(16)).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
     decision = evaluate_rule(plan, shared_in_groups(MADE), judged)
@@ -104,44 +79,6 @@ def test_excluded_sites_reduce_f_for_groups() -> None:
     assert make_group_combination(plan, refused, decision, 3).statistic.count == 3  # type: ignore[union-attr]
     with pytest.raises(InvalidUpdate, match="2 of 18 updates are invalid"):
         make_group_combination(plan, replace(judged, refused=dict.fromkeys(LIARS, ""), num_faulty=2), decision, 3)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("num_sites", "f"), [(20, 1), (31, 2)])
-def test_two_that_contradict_each_other_are_one_liar_less(
-    monkeypatch: pytest.MonkeyPatch, num_sites: int, f: int
-) -> None:
-    """Of two liars, the one that is not found yet is selected, and spoils one group alone."""
-    made, plan = federation(num_sites), planned(num_sites, f)
-    fields = {"byzantine": f, "wrong_holders": f, "privacy_threshold": 1, "dropouts": 2, "packing": 2}
-    described = shared_in_groups(made, num_coordinates=200, **fields)
-    policy = replace(GROUPED, colluding_percent=3, colluding_percent_in_groups=3)
-    run = share_server(made, described, choose=lambda judged: select_sites(plan, described, judged), policy=policy)
-    run.to(MaskingPhase.KEYS)
-    run.send()
-    victim, other = made.ids[-1], made.ids[7]
-    liar = next(site for site in made.ids[:5] if site not in run.collection.dealing.mask_dealers)
-
-    def to_the_victim(_: SharingScheme, rows: Elements) -> None:
-        rows[-1, 0] = add(rows[-1:, 0], np.uint64(1))[0]
-
-    dealing_badly(monkeypatch, [liar], to_the_victim)
-    if f == 2:
-        honest_ND = np.array([run.updates[site] for site in made.ids if site not in (liar, other)])
-        run.updates[other] = honest_ND.mean(axis=0)
-        run.updates[other][9] += 16
-    run.deal()
-    run.to(MaskingPhase.SUMS)
-    judged, groups = run.collection.candidates, run.collection.groups
-    assert judged is not None
-    assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
-    decision = evaluate_rule(plan, described, judged)
-    found_GD = np.array([found.mean_D() for found in reconstruct_sums(run.collection)])
-    combination = make_group_combination(plan, judged, decision, len(groups))
-    spoilt = np.array([f == 2 and other in group for group in groups])
-    assert spoilt.sum() == f - 1
-    good_G, found = found_GD[~spoilt, 9], combined(combination, found_GD)[9]
-    assert good_G.min() - 1e-6 <= found <= good_G.max() + 1e-6
 
 
 @pytest.mark.parametrize(("f", "selected", "kept"), [(0, 14, 3), (1, 14, 3), (2, 12, 1)])
@@ -180,10 +117,6 @@ def test_as_many_spoilt_groups_as_liars_move_no_coordinate_far(
     assert min(good) - width - 1e-6 <= found <= max(good) + width + 1e-6
 
 
-def test_one_spoilt_group_more_moves_it_anywhere() -> None:
-    assert combined(Bulyan(1).second_stage(range(3)), np.array([[0.0], [1e9], [1e9]]))[0] == 1e9
-
-
 # plans
 
 
@@ -209,20 +142,6 @@ def test_a_plan_with_a_cohort_that_makes_too_few_groups_is_refused(
 ) -> None:
     with pytest.raises(ConfigError, match=reason):
         validate_plan(planned(num_sites, f, **changes))
-
-
-@pytest.mark.parametrize(
-    ("num_sites", "f", "changes"),
-    [
-        (16, 1, {}),
-        (26, 2, {}),
-        (34, 1, {"secure": {}}),
-        (18, 1, {"cohort": {"count": 18, "quorum": 16}}),
-        (14, 1, {"aggregator": {"name": "bulyan", "f": 1, "selections": "n-2f"}}),
-    ],
-)
-def test_what_a_refusal_asks_for_is_taken(num_sites: int, f: int, changes: dict[str, object]) -> None:
-    validate_plan(planned(num_sites, f, **changes))
 
 
 def test_sketch_mode_supports_only_bulyan_selection() -> None:

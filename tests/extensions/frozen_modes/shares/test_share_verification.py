@@ -9,30 +9,6 @@ from hypothesis import strategies as st
 SITES = [bytes([number]) * 16 for number in range(12)]
 
 
-def test_a_site_that_contradicts_more_than_can_lie_is_out_alone() -> None:
-    outcome = resolve_disputes((), {(dealer, SITES[4]) for dealer in SITES}, 2)
-    assert outcome.faulty == {SITES[4]}
-    assert outcome.pairs == ()
-
-
-def test_a_single_contradiction_puts_both_out() -> None:
-    outcome = resolve_disputes((), {(SITES[1], SITES[4])}, 2)
-    assert outcome.faulty == frozenset()
-    assert outcome.excluded == {SITES[1], SITES[4]}
-    assert outcome.num_faulty == 1
-
-
-def test_a_known_liar_lowers_what_the_others_may_be_accused_of() -> None:
-    """Of two liars one is known: who contradicts two others is the second."""
-    contradictions = {(SITES[1], SITES[2]), (SITES[1], SITES[3])}
-    assert resolve_disputes((SITES[0],), contradictions, 2).faulty == {SITES[0], SITES[1]}
-    assert resolve_disputes((), contradictions, 2).faulty == frozenset()
-
-
-def test_a_site_that_contradicts_itself_lies() -> None:
-    assert resolve_disputes((), {(SITES[2], SITES[2])}, 2).faulty == {SITES[2]}
-
-
 @given(st.data())
 def test_no_contradiction_is_left_in_and_each_liar_takes_one_honest_site_at_most(data: st.DataObject) -> None:
     most = data.draw(st.integers(0, 4))

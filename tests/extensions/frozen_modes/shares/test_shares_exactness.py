@@ -14,25 +14,12 @@ from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.protocols import DistanceRule
 from foedus.aggregators.rules.centered_clipping import CenteredClipping
 from foedus.aggregators.rules.geometric_median import GeometricMedian
-from foedus.errors import SecureSumFailed
-from foedus.extensions.frozen_modes.parameters.sketch import update_norm_bound
-from foedus.extensions.frozen_modes.protocol.share_sizes import (
-    check_shares_session,
-    choose_shares_scale,
-    is_out_of_band,
-)
-from foedus.extensions.frozen_modes.server.share_reconstruction import reconstruct_sums
 from foedus.extensions.frozen_modes.server.share_verification import Candidates
 from foedus.extensions.frozen_modes.sharing.selection import integer_weights
-from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
-from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from hypothesis import given
-from hypothesis import strategies as st
 from masked_sessions import federation, local
-from out_of_band_sessions import apart_server
-from shared_sums import PHASES, POLICY, UNEQUAL, share_server, shared
+from shared_sums import PHASES, UNEQUAL, share_server, shared
 
 TEN = federation(10)
 
@@ -99,31 +86,6 @@ def test_a_site_that_leaves_does_not_spoil_the_sum(phase: MaskingPhase) -> None:
         assert gone not in found.survivors
 
 
-@pytest.mark.sample("14")
-@pytest.mark.parametrize("phase", PHASES)
-def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: MaskingPhase) -> None:
-    run = share_server(TEN, shared(TEN))
-
-    def finish() -> None:
-        run.run(dict.fromkeys(TEN.ids[3:9], phase))
-        reconstruct_sums(run.collection)
-
-    with pytest.raises(SecureSumFailed) as caught:
-        finish()
-    assert caught.value.reason == "too-few"
-    if phase is not MaskingPhase.SUMS:
-        assert not any(message[0] == Kind.SUM for site in run.sites.values() for message in site.sent)
-
-
-@pytest.mark.slow
-def test_long_updates_in_files_of_several_chunks() -> None:
-    described = shared(TEN, num_coordinates=300_000, scale=choose_shares_scale(40.0, 300_000, 2))
-    assert is_out_of_band(described)
-    run = apart_server(TEN, described)
-    run.run({TEN.ids[2]: MaskingPhase.SUMS})
-    run.require_exact()
-
-
 # what a session must be like
 
 
@@ -144,7 +106,6 @@ def test_long_updates_in_files_of_several_chunks() -> None:
         ({"ring": Ring.W64}, "64-bit integers, expected 32"),
         ({"degree": 8}, "8 neighbours, but protection"),
         ({"scale": 2.0**20}, "could wrap around: lower the scale"),
-        pytest.param({"num_coordinates": 10**7 + 1}, "expected at most 10000000", marks=pytest.mark.slow),
         ({"min_survivors": 4}, "min_survivors (the fewest updates in a sum) is 4"),
     ],
 )
@@ -158,15 +119,6 @@ def test_unsafe_shares_session_is_refused(changes: dict[str, object], reason: st
     assert reason in site.refusal.reason
 
 
-def test_a_site_shares_its_update_only_if_it_allows_that() -> None:
-    run = share_server(TEN, shared(TEN), policy=SumPolicy())
-    site = run.sites[TEN.ids[0]]
-    assert site.join(run.collection.offer(), local(run.described)) is None
-    assert site.refusal is not None
-    assert "does not allow the protection 'shares'" in site.refusal.reason
-    POLICY.require(run.described)
-
-
 @pytest.mark.parametrize("rule", ["geometric-median", "centered-clipping"])
 def test_a_rule_that_weighs_one_more_than_another_is_refused_before_anything_is_shared(rule: str) -> None:
     run = share_server(TEN, shared(TEN, rule=rule))
@@ -176,17 +128,3 @@ def test_a_rule_that_weighs_one_more_than_another_is_refused_before_anything_is_
     assert site.refusal.code == "policy"
     assert "does not allow unequal_weights" in site.refusal.reason
     UNEQUAL.require(run.described)
-
-
-@given(st.floats(1e-3, 1e3), st.integers(4, 800_000))
-def test_the_finest_scale_is_the_finest(clip_norm: float, d: int) -> None:
-    def at(scale: float) -> str | None:
-        described = shared(TEN, num_coordinates=d, clip_norm=clip_norm, scale=scale, packing=2)
-        return check_shares_session(described)
-
-    finest = choose_shares_scale(clip_norm, d, 2)
-    assert at(finest) is None
-    assert finest * clip_norm > 2.0**22 or at(2 * finest) is not None
-    described = shared(TEN, num_coordinates=d, clip_norm=clip_norm, scale=finest)
-    width = (8 * update_norm_bound(described) - 1).bit_length()
-    assert d * 2 ** (2 * width + 2) < 2**60

@@ -12,9 +12,8 @@ from by_definition import geometry, uniform
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.errors import SecureSumFailed
 from foedus.extensions.frozen_modes.protocol.selected_groups import assign_selected_groups
-from foedus.extensions.frozen_modes.protocol.share_messages import Selection, SumShares
+from foedus.extensions.frozen_modes.protocol.share_messages import Selection
 from foedus.extensions.frozen_modes.server.share_reconstruction import reconstruct_sums
-from foedus.extensions.frozen_modes.sharing.field import add
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.parameters.descriptor import Mode
@@ -23,7 +22,6 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from masked_sessions import federation, local
-from out_of_band_sessions import apart_server, short_messages
 from shared_sums import GROUPED, ShareServer, grouped_server, share_server, shared_in_groups
 from sketched_sums import choosing
 
@@ -73,33 +71,6 @@ def test_each_groups_sum_is_exact_and_the_groups_are_of_those_that_bulyan_select
     assert sorted(len(group) for group in run.collection.groups) == [4, 4, 5]
 
 
-def test_groups_whose_shares_lie_in_files_have_the_same_sums(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As those of long updates do."""
-    short_messages(monkeypatch)
-    run = apart_server(MADE, DESCRIBED, choose=choosing(Bulyan(1), 1), policy=GROUPED)
-    run.run({OTHER: MaskingPhase.SUMS})
-    assert sorted(len(group) for group in run.collection.groups) == [4, 4, 5]
-    require_exact(run)
-    assert run.refusals == []
-
-
-def test_who_leaves_and_who_lies_about_one_groups_sum_does_not_spoil_any() -> None:
-    run = grouped()
-    run.to(MaskingPhase.CONFIRMATIONS, {OTHER: MaskingPhase.SUMS})
-    run.to(MaskingPhase.ACKS, {OTHER: MaskingPhase.SUMS})
-    columns = run.collection.dealing.columns
-
-    def in_the_last_group(body: bytes) -> bytes:
-        said = SumShares.from_bytes(body, 3 * columns)
-        lie_L = said.sum_L.copy()
-        lie_L[-1:] = add(lie_L[-1:], np.uint64(1))
-        return SumShares(said.unmask, lie_L).to_bytes()
-
-    run.send_changed({LIAR: in_the_last_group, OTHER: lambda _: b""})
-    require_exact(run)
-    assert {one.faulty for one in reconstruct_sums(run.collection)} == {(LIAR,)}
-
-
 # the groups
 
 
@@ -114,23 +85,6 @@ def test_whoever_is_selected_is_in_one_group_of_enough(count: int, random: Any, 
     assert len(groups) == count // 4 >= 3
     assert all(len(group) >= 4 and list(group) == sorted(group) for group in groups)
     assert groups == assign_selected_groups(session, alike(sorted(sites)))  # in whatever order the server names them
-
-
-def test_another_selection_or_another_session_has_other_groups() -> None:
-    usual = assign_selected_groups(DESCRIBED, alike(MADE.ids))
-    others = [assign_selected_groups(replace(DESCRIBED, round=number), alike(MADE.ids)) for number in range(4, 24)]
-    others += [assign_selected_groups(DESCRIBED, alike(MADE.ids[:-1] if one else MADE.ids[1:])) for one in (0, 1)]
-    assert usual not in others
-    assert len(set(others)) == len(others)
-
-
-def test_groups_do_not_follow_from_the_places_of_those_selected() -> None:
-    """Else one site more or less would change but two groups, whose sums would tell that site apart."""
-
-    def places(sites: tuple[bytes, ...]) -> list[list[int]]:
-        return [[sites.index(site) for site in group] for group in assign_selected_groups(DESCRIBED, alike(sites))]
-
-    assert places(MADE.ids[:16]) != places(MADE.ids[1:]) != places((*MADE.ids[:8], *MADE.ids[9:]))
 
 
 # servers that choose

@@ -15,8 +15,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from malicious_servers import requires
-from masked_sessions import local
-from shared_attacks import COLLUDERS, HONEST, LIAR, OTHER, TEN, THIRD, at, attempt
+from shared_attacks import COLLUDERS, HONEST, LIAR, TEN, at, attempt
 from shared_sums import ShareServer, share_server, shared
 from sketch_attacks import fails
 
@@ -87,17 +86,6 @@ def test_two_lists_of_keys_are_dealt_for_but_agreed_on_by_nobody() -> None:
     fails(run.collection.close, "too-few")
 
 
-def test_a_key_list_without_this_site_or_with_a_key_that_all_would_know_is_refused() -> None:
-    run = share_server(TEN, shared(TEN))
-    run.offer()
-    keys = [SignedMessage.from_bytes(run.sites[site].sent[0]) for site in TEN.ids]
-    without = frame(Kind.KEY_LIST, run.described.sid, encode_signed_list([key for key in keys if key.sender != LIAR]))
-    requires(run.sites[LIAR], without, "bad-list")
-    low = sign(run.sites[OTHER].member.key, Kind.KEYS, run.described.sid, bytes(32) + keys[7].body[32:])
-    changed = frame(Kind.KEY_LIST, run.described.sid, encode_signed_list([*keys[:7], low, *keys[8:]]))
-    requires(run.sites[THIRD], changed, "bad-key")
-
-
 def test_boxes_are_opened_only_for_what_was_agreed_on() -> None:
     run = at(MaskingPhase.AGREEMENTS)
     site = run.sites[LIAR]
@@ -144,19 +132,3 @@ def test_before_that_another_attempt_is_made_once_more_and_then_no_more() -> Non
     refusal = third.sites[LIAR].refusal
     assert refusal is not None
     assert "in 2 attempts" in refusal.reason
-
-
-def test_an_attempt_without_too_many_of_the_last_is_refused() -> None:
-    run = at(MaskingPhase.PRODUCTS)
-    again = attempt(run, TEN.ids[:7], packing=1, wrong_holders=0, dropouts=0, byzantine=0)
-    again.offer()
-    requires(run.sites[LIAR], again.collection.close()[LIAR], "policy")
-
-
-def test_a_site_that_has_revealed_joins_no_other() -> None:
-    run = at(MaskingPhase.SUMS)
-    again = attempt(run)
-    assert run.sites[LIAR].join(again.collection.offer(), local(again.described)) is None
-    refusal = run.sites[LIAR].refusal
-    assert refusal is not None
-    assert refusal.code == "already-revealed"

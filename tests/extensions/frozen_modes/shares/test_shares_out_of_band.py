@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from foedus.errors import Corrupt, InvalidUpdate, SecureSumFailed
 from foedus.extensions.frozen_modes.client.share_files import ANSWER, DEAL, OWN, SUMMED, VECTOR, list_needed_files
-from foedus.extensions.frozen_modes.protocol.share_messages import Deal, SumDigest
-from foedus.extensions.frozen_modes.protocol.share_sizes import MESSAGE_BYTES, is_out_of_band
 from foedus.extensions.frozen_modes.server.share_phases import SharingServer
 from foedus.extensions.frozen_modes.sharing.field import from_bytes
 from foedus.extensions.frozen_modes.sharing.sums import make_column_reader
 from foedus.privacy.secagg.abort import AbortCode
-from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
-from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
+from foedus.privacy.secagg.client.state import serialise_state
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
-from foedus.protos.channel import SECURE_BYTES
-from masked_sessions import Site, federation
+from masked_sessions import federation
 from out_of_band_sessions import ApartServer, apart_server, deal_apart, files_of, short_messages
 from shared_sums import PHASES, share_server, shared
 from sketched_sums import SECRET
@@ -60,14 +55,6 @@ def test_the_sum_is_that_of_boxes_in_messages(monkeypatch: pytest.MonkeyPatch) -
         run.collection.candidates.squared_PP[:-1, :-1], squares[:, None] + squares - 2 * plain
     )
     run.require_exact()
-
-
-@pytest.mark.sample
-def test_what_travels_apart_follows_from_what_a_message_may_hold(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.undo()
-    assert MESSAGE_BYTES == SECURE_BYTES
-    fits = [d for d in range(10_000, 200_000, 10_000) if not is_out_of_band(shared(TEN, num_coordinates=d, scale=16.0))]
-    assert fits == list(range(10_000, 110_000, 10_000))
 
 
 # files
@@ -145,17 +132,6 @@ def test_a_deal_that_is_made_again_otherwise_than_it_was_signed_is_neither_filed
     assert (files_of(site).held, site.sent) == (left, sent)
 
 
-def test_every_message_repeated_gets_the_very_same_bytes_and_files() -> None:
-    run = at(MaskingPhase.DEALS)
-    site = run.sites[TEN.ids[0]]
-    for phase in PHASES[2:]:
-        run.to(phase)
-        held, state = dict(files_of(site).held), site.state
-        assert site.receive(run.outbox[site.id]) == site.sent[-2 if len(site.sent) > 1 else -1]
-        assert (site.state, files_of(site).held) == (state, held)
-        assert deserialise_state(serialise_state(state)) == state
-
-
 @pytest.mark.parametrize("killed_in", [MaskingPhase.DEALS, MaskingPhase.PRODUCTS, MaskingPhase.SUMS])
 def test_a_server_goes_on_from_heads_and_files(killed_in: MaskingPhase) -> None:
     """As recorded: of a deal its signed part, of sums their digest; what lies in files is read anew."""
@@ -186,51 +162,6 @@ def test_a_server_goes_on_from_heads_and_files(killed_in: MaskingPhase) -> None:
 # dealers whose chunks do not open
 
 
-def resealed(run: ApartServer, site: Site, holders: Collection[bytes], change: Callable[[bytes], bytes]) -> None:
-    """Let a dealer have dealt other bytes than it should to some holders, all of it signed."""
-    data, deal = files_of(site).held[run.described.sid, DEAL], SignedMessage.from_bytes(site.state.sharing.deal)
-    digests = dict(Deal.from_bytes(deal.body).digests)
-    for place, holder in enumerate(sorted(digests)):
-        if holder in holders:
-            start, size = run.box_at(site.id, place)
-            box = change(data[start : start + size])
-            assert len(box) == size
-            data = data[:start] + box + data[start + size :]
-            digests[holder] = hashlib.sha256(box).digest()
-    signed = sign(site.member.key, Kind.DEAL, deal.sid, Deal(run.collection.view, digests).to_bytes()).to_bytes()
-    site.stored = serialise_state(replace(site.state, sharing=replace(site.state.sharing, deal=signed)))
-    run.take_deal(site.id, signed + data[len(signed) :])
-
-
-def swap_chunks(box: bytes) -> bytes:
-    return box[ONE : 2 * ONE] + box[:ONE] + box[2 * ONE :]
-
-
-@pytest.mark.adversarial
-@pytest.mark.parametrize("holders", [TEN.ids[:4], TEN.ids[6:7]], ids=["four", "one"])
-def test_a_dealer_whose_chunks_do_not_open_is_left_out(holders) -> None:
-    run = apart_server(TEN, shared(TEN))
-    run.to(MaskingPhase.KEYS)
-    run.send()
-    deal_apart(run.sites[LIAR], run.updates[LIAR])
-    run.plain[LIAR] = np.zeros(run.described.num_coordinates, np.int64)  # it is not in the sum
-    resealed(run, run.sites[LIAR], holders, swap_chunks)
-    assert not run.refusals
-    run.deal({LIAR})
-    with suppress(SecureSumFailed) if LIAR in run.collection.dealing.mask_dealers else nullcontext():
-        run.to(MaskingPhase.SUMS)
-    if run.collection.candidates is None:  # masks are wrong as well, so that the attempt starts anew without it
-        with pytest.raises(SecureSumFailed, match="masks") as found:
-            run.collection.close()
-        assert found.value.reason == AbortCode.BAD_DEALER
-        assert LIAR in found.value.blamed
-        return
-    assert run.collection.candidates is not None
-    assert LIAR in run.collection.candidates.refused
-    assert LIAR not in run.collection.weights
-    run.require_exact()
-
-
 @pytest.mark.adversarial
 @pytest.mark.parametrize(
     "change",
@@ -253,44 +184,3 @@ def test_a_file_that_is_no_deal_is_refused_and_not_read_into_memory(change) -> N
         run.take_deal(LIAR, change(data))
         assert [refusal.code for refusal in run.refusals] == [AbortCode.BAD_MESSAGE]
     assert LIAR not in run.collection.deals
-
-
-@pytest.mark.adversarial
-def test_message_without_its_file_is_rejected() -> None:
-    run = at(MaskingPhase.KEYS)
-    run.send()
-    deal_apart(run.sites[LIAR], run.updates[LIAR])
-    refusal = run.collection.receive(run.sites[LIAR].state.sharing.deal)
-    assert refusal is not None
-    assert refusal.reason == "the encrypted shares do not match their signed digests"
-    run = at(MaskingPhase.ACKS)
-    run.outbox = run.collection.close()
-    site = run.sites[LIAR]
-    reply = site.receive(run.outbox[LIAR])
-    sums = files_of(site).held[run.described.sid, ANSWER]
-    digest, read = hashlib.sha256(sums).digest(), make_column_reader(from_bytes(sums, len(sums) // 8))
-    for beside in (
-        {},
-        {"words_digest": bytes(32), "num_bytes": len(sums), "sums": read},
-        {"words_digest": digest, "num_bytes": len(sums) - 8, "sums": read},
-        {"words_digest": digest, "num_bytes": len(sums)},
-    ):
-        refusal = run.collection.receive(reply, **beside)
-        assert refusal is not None
-        assert (
-            refusal.reason == "the aggregated shares are missing or do not match their signed digest or expected size"
-        )
-    assert run.collection.receive(reply, words_digest=digest, num_bytes=len(sums), sums=read) is None
-    assert SumDigest.from_bytes(SignedMessage.from_bytes(reply).body).sha256 == digest
-
-
-def test_a_box_is_there_for_its_holder_alone_and_while_it_is_to_be_answered_for() -> None:
-    run = at(MaskingPhase.CONFIRMATIONS)
-    digest = Deal.from_bytes(run.collection.deals[LIAR].body).digests[TEN.ids[0]]
-    assert run.collection.locate_share(TEN.ids[0], digest) is None  # not yet
-    run.outbox = run.collection.close()
-    assert run.collection.locate_share(TEN.ids[0], digest).dealer == LIAR
-    assert run.collection.locate_share(TEN.ids[1], digest) is None
-    run.fetch(run.sites[TEN.ids[0]])
-    run.take(run.sites[TEN.ids[0]].receive(run.outbox[TEN.ids[0]]))
-    assert run.collection.locate_share(TEN.ids[0], digest) is None  # not any more

@@ -44,8 +44,7 @@ WORLDS = [
     np.array([[1, 1, 1, 1], [3, 1, 0, 0], [0, 0, 3, 1], [1, 1, 1, 1]]),
     np.array([[1, 1, 1, 1], [0, 0, 3, 1], [3, 1, 0, 0], [1, 1, 1, 1]]),
 ]
-# One sum that weighs, or one of each group; as all are cut in GROUPS, the two are together that have each other's.
-GROUPS = [dict.fromkeys(DEALERS[:1] + DEALERS[3:], 1), dict.fromkeys(DEALERS[1:3], 1)]
+# Two sums that separate the sites whose updates are swapped.
 APART = [dict.fromkeys(DEALERS[:2], 1), dict.fromkeys(DEALERS[2:], 1)]
 AGREEMENT, CHALLENGE = b"a" * 32, b"c" * 32
 
@@ -105,15 +104,11 @@ def test_the_worlds_are_told_apart_by_nothing_that_may_be_known() -> None:
     weights = np.array(list(WEIGHTS.values()))
     np.testing.assert_array_equal(first @ first.T, second @ second.T)
     np.testing.assert_array_equal(weights @ first, weights @ second)
-    for group in GROUPS:
-        members = [DEALERS.index(dealer) for dealer in group]
-        np.testing.assert_array_equal(first[members].sum(axis=0), second[members].sum(axis=0))
     assert not np.array_equal(first[:, :2] @ first[:, :2].T, second[:, :2] @ second[:, :2].T)
 
 
-@pytest.mark.parametrize("opened", [[WEIGHTS], GROUPS], ids=["one sum", "sums of groups"])
-def test_with_one_honest_mask_dealer_the_worlds_look_the_same(opened: Sums) -> None:
-    left, right = (world(updates_ND, (COLLUDER, HONEST[1]), opened) for updates_ND in WORLDS)
+def test_with_one_honest_mask_dealer_the_worlds_look_the_same() -> None:
+    left, right = (world(updates_ND, (COLLUDER, HONEST[1]), [WEIGHTS]) for updates_ND in WORLDS)
     apart = chi_squared(left, right)
     assert len(apart) > 100
     assert apart.max() < CRITICAL

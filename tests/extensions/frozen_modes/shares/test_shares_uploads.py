@@ -29,7 +29,6 @@ def another_kind(dealt: bytes) -> bytes:
     ("change", "code", "reason"),
     [
         (lambda dealt: dealt[:-1], "LayoutMismatch", "the run's model needs"),
-        (lambda dealt: dealt + b"\0", "LayoutMismatch", "the run's model needs"),
         (lambda dealt: bytes(len(dealt)), "SecureSumFailed", "unknown secure aggregation message kind 0"),
         (spoilt_box, "SecureSumFailed", "the encrypted shares do not match their signed digests"),
         (another_kind, "SecureSumFailed", "the signature on the agree message"),

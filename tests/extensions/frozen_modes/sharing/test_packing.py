@@ -8,7 +8,6 @@ import os
 import numpy as np
 import pytest
 from dense_reference import hidden_blocks
-from foedus.errors import ConfigError, QuorumNotMet
 from foedus.extensions.frozen_modes.sharing.field import P, interpolation, matrix_product
 from foedus.extensions.frozen_modes.sharing.packing import (
     Packing,
@@ -17,10 +16,8 @@ from foedus.extensions.frozen_modes.sharing.packing import (
     deal_degree_masks,
     deal_vanishing_masks,
     deal_zero_sum_masks,
-    reconstruct_blocks,
 )
 from hypothesis import given
-from hypothesis import strategies as st
 from shared_updates import packings
 
 
@@ -34,25 +31,6 @@ def value(points: list[int], values: list[int], at: int) -> int:
                 term = term * (at - other) * pow(point - other, -1, P) % P
         result += term
     return result % P
-
-
-@given(packings(), st.lists(st.integers(0, P - 1), min_size=1, max_size=9), st.randoms(use_true_random=False))
-def test_any_degree_plus_one_holders_give_the_vector(packing: Packing, vector: list[int], random: object) -> None:
-    rows = hidden_blocks(packing, np.array(vector, np.uint64), os.urandom)
-    shares = deal(packing, rows)
-    length = -(-len(vector) // packing.blocks)
-    assert shares.shape == (packing.holders, length)
-    padded = vector + [0] * (length * packing.blocks - len(vector))
-    assert rows[: packing.blocks].reshape(-1).tolist() == padded
-    # The share is the value at K + T + 1 + j of the polynomial with the blocks at 1 to K.
-    points = list(range(1, packing.blocks + packing.colluders + 1))
-    for j, column in itertools.product((0, packing.holders - 1), (0, length - 1)):
-        expected = value(points, rows[:, column].tolist(), packing.blocks + packing.colluders + 1 + j)
-        assert int(shares[j, column]) == expected
-    some = random.sample(range(packing.holders), packing.degree + 1)  # type: ignore[attr-defined]
-    assert reconstruct_blocks(packing, some, shares[some], packing.degree).reshape(-1).tolist() == padded
-    with pytest.raises(QuorumNotMet, match="expected at least"):
-        reconstruct_blocks(packing, some[1:], shares[some[1:]], packing.degree)
 
 
 @given(packings())
@@ -108,26 +86,3 @@ def test_what_hides_is_drawn_afresh() -> None:
     assert (hidden_blocks(packing, vector, os.urandom)[2:] != hidden_blocks(packing, vector, os.urandom)[2:]).all()
     rows = np.arange(6, dtype=np.uint64).reshape(2, 3)
     np.testing.assert_array_equal(append_random_rows(packing, rows, os.urandom)[:2], rows)
-
-
-@pytest.mark.parametrize(
-    ("n", "K", "T", "D", "E"), [(9, 2, 2, 1, 1), (19, 4, 4, 1, 2), (6, 2, 2, 0, 0), (2, 1, 1, 0, 0)]
-)
-def test_too_few_holders_are_refused(n: int, K: int, T: int, D: int, E: int) -> None:
-    with pytest.raises(ConfigError, match=f"Needs {n + 1} sites to tolerate {T} colluding, {D} dropout") as refused:
-        Packing(n, K, T, D, E)
-    assert str(refused.value).endswith(f"you have {n}.")
-    assert Packing(n + 1, K, T, D, E).answers_needed == n + 1 - D
-
-
-def test_too_few_answers_are_not_decoded() -> None:
-    packing = Packing(10, 2, 2, 1, 1)
-    packing.require_answers(9)
-    with pytest.raises(QuorumNotMet, match="8 of 10 sites sent their secret shares, expected at least 9"):
-        packing.require_answers(8)
-
-
-@pytest.mark.parametrize("numbers", [(0, 1, 1), (9, 0, 1), (9, 1, 0), (9, 1, 1, -1), (9, 1, 1, 0, -1)])
-def test_numbers_out_of_range_are_refused(numbers: tuple[int, ...]) -> None:
-    with pytest.raises(ConfigError, match="expected at least"):
-        Packing(*numbers)

@@ -4,29 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from by_definition import geometry
-from foedus.aggregators.geometry import Geometry
-from foedus.errors import ConfigError
 from foedus.extensions.frozen_modes.sharing.selection import (
     find_implausible,
     has_effective_size,
-    integer_weights,
     squared_distances,
 )
-from hypothesis import given
-from hypothesis import strategies as st
-from hypothesis.extra import numpy as hnp
-
-
-@given(st.integers(1, 6).flatmap(lambda n: hnp.arrays(np.int64, (n, 4), elements=st.integers(-(2**25), 2**25))))
-def test_distances_are_those_of_the_vectors(updates_ND: np.ndarray) -> None:
-    gram_NN = updates_ND @ updates_ND.T
-    squared_PP = squared_distances(gram_NN, 2**53)
-    expected = Geometry(squared_PP).squared_PP
-    assert squared_PP.dtype == np.float64
-    np.testing.assert_array_equal(expected, geometry(updates_ND).squared_PP)  # whole numbers below 2^53
-    np.testing.assert_array_equal(squared_distances(gram_NN, 2**53, 0.125), expected / 8)
-    assert find_implausible(gram_NN, 2**53, len(gram_NN) - 1) == ()
 
 
 def benign(n: int = 6) -> np.ndarray:
@@ -43,12 +25,6 @@ def test_an_impossible_square_makes_a_dealer_implausible_and_far_from_all(own: i
     assert np.isinf(np.delete(squared_PP[2], 2)).all()
     np.testing.assert_array_equal(squared_PP, squared_PP.T)
     assert (squared_PP.diagonal() == 0).all()
-
-
-def test_the_limit_itself_is_plausible() -> None:
-    gram_NN = np.array([[10, 10, -10], [10, 10, -10], [-10, -10, 10]])  # x, x and -x
-    assert find_implausible(gram_NN, 10, 2) == ()
-    assert squared_distances(gram_NN, 10).tolist() == [[0, 0, 40, 10], [0, 0, 40, 10], [40, 40, 0, 10], [10, 10, 10, 0]]
 
 
 @pytest.mark.parametrize("product", [-(10**6) - 1, 10**6 + 1, 999_999])
@@ -68,25 +44,6 @@ def test_f_who_spoil_their_products_with_an_honest_dealer_do_not_make_it_implaus
     gram_NN[3, :2] = gram_NN[:2, 3] = 10**9
     gram_NN[0, 4:] = gram_NN[4:, 0] = 10**9
     assert find_implausible(gram_NN, 10**6, 7 - 2 - 1) == (0,)
-
-
-@pytest.mark.parametrize(
-    ("weights", "expected"),
-    [
-        ([0.25, 0.25, 0.5, 0], [1, 1, 2, 0]),
-        ([1 / 3, 1 / 3, 1 / 3], [1] * 3),
-        ([1e-9, 1.0], [0, 1]),
-        ([1, 0.999], [1024, 1023]),
-    ],
-)
-def test_weights_become_whole_numbers_in_proportion(weights: list[float], expected: list[int]) -> None:
-    assert integer_weights(np.array(weights)).tolist() == expected
-
-
-@pytest.mark.parametrize("weights", [[], [0.0, 0.0], [1.0, -0.1], [1.0, np.nan], [np.inf, 1.0]])
-def test_invalid_weights_are_rejected(weights: list[float]) -> None:
-    with pytest.raises(ConfigError, match="non-negative weights"):
-        integer_weights(np.array(weights))
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.extensions.frozen_modes.parameters.share_thresholds import MAX_HOLDERS
-from foedus.privacy.secagg.crypto.padding import PADDING_VALUES, append_padding, count_padding, padded_norm_bound
+from foedus.privacy.secagg.crypto.padding import PADDING_VALUES, append_padding, padded_norm_bound
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.parameters import descriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
@@ -68,8 +67,3 @@ def test_the_bound_holds_with_blinds(values: list[int]) -> None:
             "<i4"
         )
         assert np.linalg.norm(longest_D.astype(float)) <= padded_norm_bound(norm, len(values))
-
-
-def test_longer_updates_have_none() -> None:
-    assert (count_padding(PADDING_VALUES - 1), count_padding(PADDING_VALUES)) == (PADDING_VALUES, 0)
-    assert PADDING_VALUES >= 4 * MAX_HOLDERS

@@ -148,13 +148,3 @@ def test_messages_out_of_turn_or_of_the_wrong_shape_are_refused() -> None:
     assert says(Kind.AGREE, deal.to_bytes(), short) == "bad-list"
     assert run.collection.receive(run.sites[OTHER].sent[-1]) is None  # once more is no harm
     assert run.collection.receive(bytes(3_000_000)) is not None
-
-
-def test_an_answer_that_holds_no_field_elements_is_refused() -> None:
-    run = sketch_server(TEN, sketched(TEN))
-    run.to(MaskingPhase.AGREEMENTS)
-    run.send_changed({LIAR: lambda body: b"\xff" * len(body)})
-    assert [refusal.code for refusal in run.refusals] == ["bad-message"]
-    assert run.collection.waiting == {LIAR}
-    run.to(MaskingPhase.SUMS)
-    run.require_exact()

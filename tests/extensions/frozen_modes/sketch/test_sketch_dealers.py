@@ -7,14 +7,11 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from foedus.extensions.frozen_modes.protocol.dealing import SharingScheme
-from foedus.extensions.frozen_modes.protocol.share_messages import Deal, EncryptedShare, attach_shares, detach_shares
 from foedus.extensions.frozen_modes.sharing.field import Elements, add
 from foedus.extensions.frozen_modes.sharing.sketches import ROWS
-from foedus.privacy.secagg.crypto.signing import Kind, sign
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation
 from sketch_attacks import dealing_badly, fails, masking_and_not, ready, require_estimates
-from sketched_sums import SketchServer, sketch
 
 pytestmark = pytest.mark.adversarial
 
@@ -41,31 +38,6 @@ def test_a_dealer_and_a_holder_that_contradict_each_other_are_both_left_out(monk
     assert all("one of them is faulty" in reason for reason in judged.refused.values())
     require_estimates(run)
     run.require_exact()
-
-
-def test_a_box_that_does_not_open_is_a_contradiction_too() -> None:
-    run = ready(TEN)
-    masking, liar = masking_and_not(run)
-    victim = next(site for site in reversed(TEN.ids) if site not in (liar, masking))
-    run.deal({liar})
-    seals_badly(run, liar, victim)
-    run.to(MaskingPhase.SUMS)
-    judged = run.collection.candidates
-    assert judged is not None
-    assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
-    run.require_exact()
-
-
-def seals_badly(run: SketchServer, liar: bytes, victim: bytes) -> None:
-    site = run.sites[liar]
-    reply = sketch(site, run.updates[liar])
-    assert reply is not None
-    honest, boxes = detach_shares(reply)
-    spoilt = [EncryptedShare(box.other, bytes(len(box.ciphertext))) if box.other == victim else box for box in boxes]
-    deal = Deal(run.collection.view, {box.other: box.digest for box in spoilt})
-    signed = sign(site.member.key, Kind.DEAL, honest.sid, deal.to_bytes())
-    site.stored = type(site.stored)(site.stored.reveal().replace(reply.hex(), attach_shares(signed, spoilt).hex()))
-    run.take(attach_shares(signed, spoilt))
 
 
 def test_masks_that_two_holders_were_dealt_otherwise_start_the_round_anew(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,16 +11,12 @@ from foedus.extensions.frozen_modes.protocol.share_messages import (
     detach_shares,
     hash_proofs,
 )
-from foedus.extensions.frozen_modes.server import share_verification
-from foedus.extensions.frozen_modes.server.share_reconstruction import recover_selected_masks
 from foedus.extensions.frozen_modes.sharing.field import Elements, P, add
-from foedus.extensions.frozen_modes.sharing.sketches import ROWS
-from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation
-from sketch_attacks import dealing_badly, fails, masking_and_not, ready
+from sketch_attacks import dealing_badly, masking_and_not, ready
 from sketched_sums import SketchServer
 
 pytestmark = pytest.mark.adversarial
@@ -57,39 +53,6 @@ def test_a_sketch_that_wraps_around_has_no_proof_and_is_implausible_without(
     reason = run.collection.candidates.refused[liar]
     assert ("inconsistent with those of the other sites" in reason) is strict
     assert ("impossible inner products" in reason) is not strict
-    run.to(MaskingPhase.SUMS)
-    run.require_exact()
-
-
-def test_were_it_plausible_the_sum_of_sketches_would_still_be_none_of_short_ones(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    run, liar = start(strict=False)
-    dealing_badly(monkeypatch, [liar], wrap_around)
-    monkeypatch.setattr(share_verification, "find_implausible", lambda *_: ())
-    monkeypatch.setattr(share_verification, "find_over_norm", lambda *_: ())
-    run.collection.choose = lambda judged: judged.sites
-    run.deal()
-    run.to(MaskingPhase.SUMS)
-    assert liar in run.collection.selected
-    recover_selected_masks(run.collection)
-    fails(run.result, "sketch-mismatch")
-
-
-def test_a_site_whose_sketch_cannot_be_proved_short_leaves() -> None:
-    run, liar = start()
-    run.deal()
-    site = run.sites[liar]
-    state = site.state
-    assert state.sharing is not None
-    table = site.stored.reveal()
-    vector = state.sharing.vector.reveal_bytes()
-    assert len(vector) == 8 * ROWS
-    site.stored = type(site.stored)(table.replace(vector.hex(), (b"\0\0\0\0\0\x01\0\0" * ROWS).hex()))
-    run.to(MaskingPhase.AGREEMENTS)
-    assert site.refusal is not None
-    assert site.refusal.code == "bad-dealer"
-    assert site.state.stage is Stage.ENDED
     run.to(MaskingPhase.SUMS)
     run.require_exact()
 

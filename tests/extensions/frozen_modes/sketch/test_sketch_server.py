@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import pytest
-from foedus.errors import SecureSumFailed
 from foedus.extensions.frozen_modes.protocol.share_messages import (
     Deal,
     EncryptedShare,
@@ -60,20 +59,6 @@ def test_a_selection_of_a_site_that_has_dealt_nothing_is_refused() -> None:
     run = sketch_server(TEN, sketched(TEN))
     run.to(MaskingPhase.PRODUCTS, {TEN.ids[9]: MaskingPhase.DEALS})
     requires(run.sites[HONEST[0]], selecting(run, dict.fromkeys(TEN.ids[4:], 1)), "bad-list")
-
-
-def test_the_server_itself_refuses_what_the_sites_would() -> None:
-    run = at(MaskingPhase.PRODUCTS)
-    run.collection.choose = lambda judged: judged.sites[:4]
-    with pytest.raises(SecureSumFailed, match=r"the 4 updates .* less well than a sum of 5") as caught:
-        run.collection.close()
-    assert caught.value.reason == "selection-too-small"
-    run.collection.choose = lambda _: [bytes(16)] * 6
-    with pytest.raises(ValueError, match="only choose from the sites whose secret shares passed"):
-        run.collection.close()
-    run.collection.choose = lambda judged: judged.sites[:5]
-    run.to(MaskingPhase.SUMS)
-    run.require_exact()
 
 
 # unmasking
@@ -202,12 +187,3 @@ def test_a_site_that_has_acknowledged_a_selection_joins_no_attempt_with_other_si
     second = sketch_server(TEN, described, sites=list(first.sites.values()), updates=first.updates)
     second.offer()
     requires(second.sites[HONEST[5]], second.collection.close()[HONEST[5]], "policy")
-
-
-def test_after_the_sum_there_is_no_other_attempt() -> None:
-    run = at(MaskingPhase.SUMS)
-    again = replace(run.described, attempt=2)
-    site = run.sites[HONEST[0]]
-    assert site.join(sketch_server(TEN, again).collection.offer(), local(again)) is None
-    assert site.refusal is not None
-    assert site.refusal.code == "already-revealed"

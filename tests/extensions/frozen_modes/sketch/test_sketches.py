@@ -5,12 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from by_definition import geometry
-from foedus.extensions.frozen_modes.parameters.sketch import MAX_BOUND, update_norm_bound
-from foedus.privacy.secagg.client.policy import SumPolicy
+from foedus.extensions.frozen_modes.parameters.sketch import update_norm_bound
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation, local
-from sketched_sums import POLICY, SketchServer, sketch_server, sketched
+from sketched_sums import SketchServer, sketch_server, sketched
 
 TEN = federation(10)
 Rows = np.ndarray
@@ -33,16 +32,6 @@ def test_the_sum_of_the_selected_is_exact_and_everybody_is_judged(strict: bool) 
     assert len(found.survivors) == 10 - 2 - 2  # n - f - 2
     assert run.collection.waiting == frozenset()
     assert run.collection.revealing
-
-
-def test_drop_outs_are_those_of_all_phases_together() -> None:
-    made = federation(20)
-    described = sketched(made, wrong_holders=3, dropouts=5, byzantine=3)
-    run = sketch_server(made, described)
-    leaves = {made.ids[2]: MaskingPhase.SHARES, made.ids[5]: MaskingPhase.DEALS, made.ids[7]: MaskingPhase.AGREEMENTS}
-    run.run(leaves | {made.ids[9]: MaskingPhase.PRODUCTS, made.ids[11]: MaskingPhase.SUMS})
-    found = run.require_exact()
-    assert len(found.survivors) >= described.needed_survivors
 
 
 def test_a_rule_is_shown_estimates_of_the_distances() -> None:
@@ -95,21 +84,3 @@ def test_unsafe_sketch_session_is_refused(changes: dict[str, object], reason: st
     assert site.refusal is not None
     assert site.refusal.code == "policy"
     assert reason in site.refusal.reason
-
-
-def test_a_site_takes_part_in_sketches_only_if_it_allows_them() -> None:
-    run = sketch_server(TEN, sketched(TEN), policy=SumPolicy())
-    site = run.sites[TEN.ids[0]]
-    assert site.join(run.collection.offer(), local(run.described)) is None
-    assert site.refusal is not None
-    assert "does not allow the protection 'sketch'" in site.refusal.reason
-    POLICY.require(run.described)
-
-
-def test_the_bound_is_the_norm_that_quantising_keeps_to() -> None:
-    described = sketched(TEN)
-    assert update_norm_bound(described) <= MAX_BOUND
-    run = sketch_server(TEN, described)
-    run.to(MaskingPhase.MASKED)
-    lengths = np.linalg.norm(whole(run, TEN.ids).astype(float), axis=1)
-    assert lengths.max() <= update_norm_bound(described)

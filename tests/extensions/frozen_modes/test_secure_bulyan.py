@@ -7,10 +7,10 @@ import pytest
 from by_definition import combined, geometry, uniform
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.aggregators.rules.bulyan import Bulyan
+from foedus.extensions.frozen_modes.server import unmasking as secure_sum
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.privacy.secagg.crypto.signing import site_id
-from foedus.server.protection.session import unmasking as secure_sum
 from loopback import loopback, plan
 from real_sites import enrolled, make_adder, serving, sign_roster
 

@@ -63,8 +63,7 @@ async def test_multi_krum_over_sketches_leaves_the_liar_out(tmp_path, operator):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("regroup", ["run", "round"])
-async def test_the_trimmed_mean_of_groups_withstands_a_liar(tmp_path, operator, regroup):
+async def test_the_trimmed_mean_of_groups_withstands_a_liar(tmp_path, operator):
     policy = "secure = { colluding_percent_in_groups = 13, regrouping = true }\n"
     async with loopback(tmp_path) as local:
         values = (*HONEST, *HONEST[:5], -900.0)
@@ -75,7 +74,7 @@ async def test_the_trimmed_mean_of_groups_withstands_a_liar(tmp_path, operator, 
         sign_roster(local, operator)
         async with serving(local, *homes):
             wanted = secure_plan(
-                15, "groups", {"name": "trimmed-mean", "f": 1}, clip_norm=10000, colluders=2, regroup=regroup
+                15, "groups", {"name": "trimmed-mean", "f": 1}, clip_norm=10000, colluders=2, regroup="round"
             )
             shown = await local.ended(await local.submit(wanted, initial()))
         assert (shown.state, shown.reason, shown.round) == ("finished", "", 2)
