@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from foedus.client_sdk.protection.session import steps as sum_steps
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.extensions.frozen_modes.client import sketching
+from foedus.extensions.frozen_modes.client import share_update, sketching
 from foedus.extensions.frozen_modes.sharing.field import add
 from foedus.extensions.frozen_modes.sharing.sketches import ROWS
 from foedus.privacy.secagg.client.masking import encode_input, hash_input
@@ -29,7 +29,7 @@ def masks_another_update_than_it_sketches(
     monkeypatch: pytest.MonkeyPatch, home: SiteHome, when: Callable[[SiteState], bool]
 ) -> None:
     """What a site masks, or shares, is poison; the sketch that it has judged is of the update that it has trained."""
-    eve, mask, share_sketch, share = id_of(home), sum_steps.mask, sum_steps.share_sketch, sum_steps.share_update
+    eve, mask, share_sketch, share = id_of(home), sum_steps.mask, sketching.share_sketch, share_update.share_update
 
     def shares(state, update_D, member):
         if member.site == eve and when(state):
@@ -48,8 +48,8 @@ def masks_another_update_than_it_sketches(
         return share_sketch(state, update_D, member)
 
     monkeypatch.setattr(sum_steps, "mask", masks)
-    monkeypatch.setattr(sum_steps, "share_sketch", sketches)
-    monkeypatch.setattr(sum_steps, "share_update", shares)
+    monkeypatch.setattr(sketching, "share_sketch", sketches)
+    monkeypatch.setattr(share_update, "share_update", shares)
 
 
 def deals_shares_of_another_seed(
