@@ -136,6 +136,40 @@ MUTATIONS = {
     "shares-change-after-restart": Mutation(
         "require_same_deal", "test_what_cannot_be_made_again_as_it_was_signed_does_not_leave"
     ),
+    "groups-change-during-a-run": Mutation("join._require_same_group", "test_a_site_stays_in_its_group_for_a_run"),
+    "frozen-session-unchecked": Mutation(
+        "SumPolicy.require_parameters",
+        "test_unsafe_sketch_session_is_refused",
+        "extensions.frozen_modes.require_frozen_session(self, session)",
+        "pass",
+    ),
+    "sketch-of-another-update": Mutation(
+        "share_sketch",
+        "test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked",
+        "hash_input(words_D) != sharing.update_digest",
+        "False",
+    ),
+    "sketch-opens-unsigned-share": Mutation(
+        "share_phases._decrypt_shares",
+        "test_a_box_that_is_not_the_one_dealt_is_refused",
+        "share.digest != deals[dealer].digests[state.site]",
+        "False",
+    ),
+    "shares-accept-unequal-weights": Mutation(
+        "share_phases._handle_selection",
+        "test_updates_that_do_not_weigh_the_same_are_not_summed",
+        "member.policy.require_weights(",
+        "(",
+    ),
+    "shares-reveal-without-agreement": Mutation(
+        "share_phases._handle_acks", "test_two_selections_are_never_both_summed", "require_agreement(", "("
+    ),
+    "shares-exceed-clip-norm": Mutation(
+        "share_verification._find_invalid",
+        "test_unclipped_update_is_excluded_by_its_squared_norm",
+        "find_implausible(gram_NN, bound ** 2, 0)",
+        "()",
+    ),
     "expressions-without-consent": Mutation(
         "QueryPolicy._check_expressions",
         "test_exact_expressions_need_consent_and_allowed_inputs",
