@@ -12,6 +12,10 @@ DIGESTS = {
         "3cf821ba2358eb1449390675fc93a42e96ef1a9c917ae792493a61ee4ff042f5",
         "fe44ea5d5d0347c25c3a02c91f0ff2bc211fc316be63ce9765ebd33649298d26",
     ),
+    "foedus.examples.notes": (
+        "c84d4869a80b6d3d25222a29c2443e7c47828f3b757495d8c93a6e7d55202b22",
+        "975c0e2fae10e73eee21e80e26a6a79cc541603ed66d61036da473dcdd729722",
+    ),
     "foedus.examples.shakespeare": (
         "dddad3f45416796929ec95bf1a87f2f4f94660d57c10015f93328b2c46348fbf",
         "028762774d7680778b11fc9f941aefc29fa53e34d6f1be883991fad8b49b074d",

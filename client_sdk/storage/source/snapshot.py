@@ -20,6 +20,7 @@ from functools import lru_cache
 from importlib.machinery import BuiltinImporter, FrozenImporter
 from pathlib import Path
 
+from ....core.aliases import MODULES
 from ....core.files import sha256_file
 from ....errors import ConfigError
 from .locate import (
@@ -79,6 +80,7 @@ def read_code(entry: str, base_folder: Path) -> TaskCode:
         ConfigError: the source cannot be found or read.
     """
     source = entry.partition(":")[0]
+    source = MODULES.get(source, source)  # the path in an earlier release
     try:
         reader = _Reader(base_folder.resolve())
         return reader.read_script(source) if source.endswith(".py") else reader.read_module(source)
