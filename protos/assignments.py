@@ -42,6 +42,7 @@ from .bounds import (
     require_round,
     require_size,
 )
+from .fields import to_pb
 from .messages import Assignment, CommitteeOffer, CountedUpdate, ModelPatch, Peers, Phase, Work
 from .v1 import common_pb2, session_pb2
 
@@ -106,39 +107,23 @@ def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
         upgrade = UPGRADE_TASK_FOR_SPLIT
     if evaluation is not None and not assignment.work.phase.trains:
         upgrade = UPGRADE_TASK
-    message = session_pb2.Assignment(
+    message = to_pb(
+        session_pb2.Assignment,
+        assignment,
         work=work_to_pb(assignment.work),
-        run_name=assignment.run_name,
         task=upgrade or assignment.task,
         protected_task=assignment.task if upgrade else "",
         evaluation_json=evaluation.model_dump_json(exclude_defaults=True) if evaluation else "",
-        model_sha256=assignment.model_sha256,
-        model_bytes=assignment.model_bytes,
-        layout_sha256=assignment.layout_sha256,
         training=_training_to_pb(assignment.training),
-        cohort_size=assignment.cohort_size,
-        rounds=assignment.rounds,
-        deadline_seconds=assignment.deadline_seconds,
-        seed=assignment.seed,
-        local_buffers=assignment.local_buffers,
-        protection=assignment.protection,
-        examples_per_weight=assignment.examples_per_weight,
         privacy=_privacy_to_pb(assignment.privacy) if assignment.privacy else None,
         peers=_peers_to_pb(assignment.peers) if assignment.peers else None,
-        staleness=assignment.staleness,
-        metric=assignment.metric,
         evaluation_every=min(assignment.evaluation_every, MAX_ROUND),
-        evaluation_first=assignment.evaluation_first,
         favoured_round=min(assignment.favoured_round, MAX_ROUND),
-        code_sha256=assignment.code_sha256,
         committee=_offer_to_pb(assignment.committee) if assignment.committee else None,
         counted=counted_to_pb(assignment.counted),
-        broadcast_sha256=assignment.broadcast_sha256,
-        broadcast_bytes=assignment.broadcast_bytes,
         compression_json=assignment.compression.model_dump_json() if assignment.compression else "",
         chosen_compression_json=chosen.model_dump_json() if chosen else "",
         patches=[session_pb2.ModelPatch(**asdict(patch)) for patch in assignment.patches],
-        model_content=assignment.model_content,
         split_json=assignment.split.model_dump_json() if assignment.split else "",
         algorithm_json=assignment.algorithm.model_dump_json() if assignment.algorithm else "",
     )
@@ -201,12 +186,7 @@ def _patch_from_pb(message: session_pb2.ModelPatch) -> ModelPatch:
 
 
 def _offer_to_pb(offer: CommitteeOffer) -> session_pb2.CommitteeOffer:
-    return session_pb2.CommitteeOffer(
-        round_descriptor=offer.descriptor,
-        roster=offer.roster,
-        committee_roster=offer.committee_roster,
-        version=offer.version,
-    )
+    return to_pb(session_pb2.CommitteeOffer, offer, round_descriptor=offer.descriptor)
 
 
 def _offer_from_pb(message: session_pb2.CommitteeOffer) -> CommitteeOffer:
@@ -230,16 +210,14 @@ def _parse_table(model: type[S], text: str, name: str) -> S | None:
 
 
 def _peers_to_pb(peers: Peers) -> session_pb2.Peers:
-    return session_pb2.Peers(
+    return to_pb(
+        session_pb2.Peers,
+        peers,
         settings_json=peers.settings.model_dump_json(),
-        attempt=peers.attempt,
-        cards=peers.cards,
         ready=sorted(peers.ready),
-        evaluates=peers.evaluates,
         delivered=[session_pb2.Link(sender=one, receiver=other) for one, other in sorted(peers.delivered)],
         aggregator_json=peers.aggregator.model_dump_json() if peers.aggregator else "",
         left=sorted(peers.left),
-        typical_examples=peers.typical_examples,
     )
 
 

@@ -54,6 +54,7 @@ from .bounds import (
 )
 from .channel import SECURE_BYTES
 from .code import code_from_pb, code_to_pb
+from .fields import to_pb
 from .messages import (
     Assignment,
     CodeReport,
@@ -119,23 +120,13 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
     match message:
         case Hello():
             offers = [session_pb2.TaskOffer(name=t.name, code_sha256=t.code_sha256) for t in message.tasks]
-            hello = session_pb2.Hello(
-                version=message.version,
+            hello = to_pb(
+                session_pb2.Hello,
+                message,
                 tasks=offers,
-                unix_seconds=message.unix_seconds,
-                peer_card=message.peer_card,
-                secagg_version=message.secagg_version,
                 keeps_watermarks=message.watermarks is not None,
                 watermarks=message.watermarks or (),
-                committee_version=message.committee_version,
-                committee_record=message.committee_record,
-                without_data=message.without_data,
-                reads_round_files=message.reads_round_files,
-                describes_tasks=message.describes_tasks,
                 features=sorted(message.features),
-                committee_keys=message.committee_keys,
-                device=message.device,
-                level=message.level,
             )
             return session_pb2.SiteMessage(hello=hello)
         case Heartbeat():
@@ -154,19 +145,12 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             )
             return session_pb2.SiteMessage(refusal=refusal)
         case Evaluation():
-            evaluation = session_pb2.Evaluation(
+            evaluation = to_pb(
+                session_pb2.Evaluation,
+                message,
                 work=work_to_pb(message.work),
-                model_sha256=message.model_sha256,
-                num_examples=message.num_examples,
                 metrics=dict(message.metrics),
-                attempt=message.attempt,
-                seal=message.seal,
-                leaves=message.leaves,
-                counts=message.counts,
-                overlaps=message.overlaps,
-                privacy_json=message.privacy_json,
                 omitted=dict(message.omitted),
-                extras=message.extras,
             )
             return session_pb2.SiteMessage(evaluation=evaluation)
         case SecureMessage():
@@ -291,21 +275,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
     """Encode a message from the server."""
     match message:
         case Welcome():
-            welcome = session_pb2.Welcome(
-                version=message.version,
-                federation=message.federation,
-                unix_seconds=message.unix_seconds,
-                heartbeat_seconds=message.heartbeat_seconds,
-                accepts_privacy_reports=message.accepts_privacy_reports,
-                addresses=message.addresses,
-                instance=message.instance,
-                accepts_inline_updates=message.accepts_inline_updates,
-                accepts_privacy_units=message.accepts_privacy_units,
-                keeps_ledger_states=message.keeps_ledger_states,
-                ledger_state=message.ledger_state,
-                accepts_code_reports=message.accepts_code_reports,
-                level=message.level,
-            )
+            welcome = to_pb(session_pb2.Welcome, message)
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
             return session_pb2.ServerMessage(assignment=assignment_to_pb(message))
@@ -450,19 +420,7 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
 
 def upload_header_to_pb(header: UploadHeader) -> transfer_pb2.UploadHeader:
     """Encode an upload header."""
-    return transfer_pb2.UploadHeader(
-        run=header.run,
-        round=header.round,
-        model_sha256=header.model_sha256,
-        layout_sha256=header.layout_sha256,
-        num_bytes=header.num_bytes,
-        sha256=header.sha256,
-        num_examples=header.num_examples,
-        num_steps=header.num_steps,
-        metrics=dict(header.metrics),
-        masked=header.masked,
-        allows_repeats=header.allows_repeats,
-    )
+    return to_pb(transfer_pb2.UploadHeader, header, metrics=dict(header.metrics))
 
 
 def upload_header_from_pb(message: transfer_pb2.UploadHeader) -> UploadHeader:
@@ -627,13 +585,7 @@ def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
 
 
 def _delivery_to_pb(message: Delivery) -> session_pb2.Delivery:
-    return session_pb2.Delivery(
-        work=work_to_pb(message.work),
-        attempt=message.attempt,
-        sender=message.sender,
-        receiver=message.receiver,
-        sha256=message.sha256,
-    )
+    return to_pb(session_pb2.Delivery, message, work=work_to_pb(message.work))
 
 
 def _delivery_from_pb(message: session_pb2.Delivery) -> Delivery:

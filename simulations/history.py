@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from ..core.counts.labels import list_site_averages
 from ..core.frames import add_metrics, make_frame
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from ..planning.resolver import RunSpec
     from ..server.api.privacy import PrivacyLoss
     from ..server.api.verdict import RunVerdict
-    from .reporting import Reporter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +60,14 @@ class Round:
         )
 
 
+class _Reporter(Protocol):
+    """Computes ``History.reported`` and ``History.verdict`` on request."""
+
+    def report(self, history: History) -> History: ...
+
+    def decide(self, history: History) -> RunVerdict | None: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
     """Results of a simulation.
@@ -83,7 +90,7 @@ class History:
     privacy: str = ""
     spec: RunSpec | None = field(default=None, repr=False)
     privacy_loss: PrivacyLoss | None = field(default=None, repr=False)
-    _reporter: Reporter | None = field(default=None, repr=False, compare=False)
+    _reporter: _Reporter | None = field(default=None, repr=False, compare=False)
 
     @property
     def reported(self) -> History:

@@ -17,6 +17,11 @@ TEMPLATES = sorted(readme.parent.name for readme in FOLDER.glob("*/README.md"))
 RENAMED = {"gitignore": ".gitignore"}  # packaging leaves hidden files out
 TEXT = (".md", ".py", ".toml")  # other files are copied unchanged
 MAX_NAME_LENGTH = 63
+# These templates share the train.py of the template torch, with their own arguments of make_task.
+SITES = {
+    "huggingface": b'{name: {"data": HERE / "data" / f"{name}.csv"} for name in ("north", "south", "east", "west")}',
+    "images": b'{name: {"data": HERE / "data" / name} for name in ("north", "south", "east", "west")}',
+}
 
 
 @click.command()
@@ -47,6 +52,9 @@ def create_project(folder: Path, template: str) -> list[Path]:
         for path in sorted(source.rglob("*"))
         if path.is_file() and "__pycache__" not in path.parts
     }
+    if template in SITES:
+        script = (FOLDER / "torch" / "train.py").read_bytes()
+        contents[folder / "train.py"] = re.sub(rb"(?m)(?<=^SITES = ).*", SITES[template], script)
     if existing := [str(path.relative_to(folder)) for path in contents if os.path.lexists(path)]:
         raise ConfigError(
             f"{folder} already contains {', '.join(existing)}; nothing was written",

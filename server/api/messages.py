@@ -15,6 +15,7 @@ from ...core import extensions
 from ...core.class_names import parse_names
 from ...core.counts.labels import list_site_averages
 from ...privacy.lineage import read_lineage
+from ...protos.fields import from_pb
 from .privacy import combine_guarantees, describe_privacy, read_guarantees
 from .results import (
     AmendedRun,
@@ -41,19 +42,14 @@ if TYPE_CHECKING:
 
 def read_summary(message: operations_pb2.Run) -> RunSummary:
     """Convert a run, without its rounds."""
-    return RunSummary(
-        id=message.id,
-        name=message.name,
+    return from_pb(
+        RunSummary,
+        message,
         state=cast("RunState", message.state),
-        reason=message.reason,
-        round=message.round,
         created=message.created_unix_seconds,
-        initial_sha256=message.initial_sha256,
-        last_sha256=message.last_sha256,
         best_sha256=message.best_sha256 or None,
         plan=json.loads(message.plan_json or "{}"),
         notices=tuple(Notice(**fields) for fields in describe_notices(message.notices)),
-        submitter=message.submitter,
     )
 
 
@@ -90,14 +86,8 @@ def read_amended(message: operations_pb2.AmendRunReply) -> AmendedRun:
 
 def read_event(message: operations_pb2.RunEvent) -> Event:
     """Convert an event."""
-    return Event(
-        time=message.unix_seconds,
-        name=message.name,
-        round=message.round,
-        site=message.site,
-        detail=message.detail,
-        metrics=dict(message.metrics),
-        run=read_summary(message.run),
+    return from_pb(
+        Event, message, time=message.unix_seconds, metrics=dict(message.metrics), run=read_summary(message.run)
     )
 
 
@@ -105,27 +95,13 @@ def read_member(message: operations_pb2.Site) -> Member:
     """Convert a site or an operator."""
     from ...privacy.secagg.crypto.signing import site_id
 
-    return Member(
-        name=message.name,
-        role=message.role,
-        state=message.state,
-        connected=message.connected,
-        key_sha256=message.key_sha256,
-        origin=message.origin,
+    return from_pb(
+        Member,
+        message,
         last_seen=message.last_seen_unix_seconds,
         certificate_expires=message.certificate_expires_unix_seconds,
-        renewal=message.renewal,
         tasks=tuple(message.tasks),
-        version=message.version,
-        clock_skew_seconds=message.clock_skew_seconds,
-        working_on=message.working_on,
-        rejection_rate=message.rejection_rate,
-        rounds_judged=message.rounds_judged,
         signing_key_id=site_id(message.signing_key).hex() if message.signing_key else "",
-        device=message.device,
-        attestation=message.attestation,
-        attestation_detail=message.attestation_detail,
-        copy_origin=message.copy_origin,
         # All operators of a server without roles are administrators.
         operator_role=message.operator_role or ("administrator" if message.role == "operator" else ""),
     )
@@ -135,26 +111,13 @@ def read_audit_entry(message: operations_pb2.AuditEntry) -> AuditEntry:
     """Convert an entry of the audit log."""
     fields = {"truncated": f"{message.fields_json}…"} if message.truncated else json.loads(message.fields_json)
     fields.pop("actor", None)
-    return AuditEntry(
-        number=message.number,
-        time=message.unix_seconds,
-        actor=message.actor,
-        name=message.name,
-        fields=fields,
-        sha256=message.sha256,
-    )
+    return from_pb(AuditEntry, message, time=message.unix_seconds, fields=fields)
 
 
 def read_query_summary(message: operations_pb2.Query) -> QuerySummary:
     """Convert a query, without its definition, results and participants."""
-    return QuerySummary(
-        id=message.id,
-        name=message.name,
-        state=message.state,
-        reason=message.reason,
-        created=message.created_unix_seconds,
-        finished=message.finished_unix_seconds or None,
-        submitter=message.submitter,
+    return from_pb(
+        QuerySummary, message, created=message.created_unix_seconds, finished=message.finished_unix_seconds or None
     )
 
 
@@ -207,10 +170,9 @@ def _count_shares(rounds: Sequence[Round], statuses: Mapping[str, str]) -> tuple
 
 def _read_round(message: operations_pb2.Round, completed: Container[int], *, gossip: bool) -> Round:
     pooled = json.loads(message.pooled_json) if message.pooled_json else None
-    return Round(
-        number=message.number,
-        state=message.state,
-        reason=message.reason,
+    return from_pb(
+        Round,
+        message,
         model_sha256=message.model_sha256 or None,
         num_deliveries=message.num_deliveries if gossip else None,
         num_models=message.num_models if gossip else None,
@@ -229,13 +191,10 @@ def _read_participation(message: operations_pb2.Participation, number: int, comp
     phase, counted_in = _name_phase(message.phase), message.counted_in
     if not message.HasField("counted_in") and (phase, message.verdict) == ("train", "accepted"):  # an older server
         counted_in = number
-    return Participation(
-        site=message.site,
+    return from_pb(
+        Participation,
+        message,
         phase=phase,
-        verdict=message.verdict,
-        code=message.code,
-        reason=message.reason,
-        num_examples=message.num_examples,
         metrics=dict(message.metrics),
         weight=message.weight if message.HasField("weight") else None,
         score=message.score if message.HasField("score") else None,

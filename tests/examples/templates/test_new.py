@@ -44,6 +44,13 @@ def test_git_ignores_the_private_key_of_any_home(tmp_path, template):
     assert any(SiteHome(tmp_path / "any").key.match(line) for line in (tmp_path / ".gitignore").read_text().split())
 
 
+@pytest.mark.parametrize(("template", "data"), [("images", "data/north"), ("huggingface", "data/north.csv")])
+def test_the_shared_script_names_the_data_of_its_template(tmp_path, template, data):
+    create_project(tmp_path, template)
+    (line,) = re.findall(r"^SITES = (.*)", (tmp_path / "train.py").read_text(), re.MULTILINE)
+    assert eval(line, {"HERE": tmp_path})["north"] == {"data": tmp_path / data}  # noqa: S307
+
+
 @pytest.mark.parametrize(("folder", "name"), [('a"b\n', "a-b"), ("研究", "project"), ("x" * 62 + " y", "x" * 62)])
 def test_any_folder_gives_a_valid_name(folder, name):
     assert derive_name(Path(folder)) == name
