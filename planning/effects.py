@@ -55,28 +55,6 @@ class Condition:
     protects: Predicate = lambda _: False
 
 
-# Keys that take effect in every plan that is not refused, by table. Rules, algorithms and codecs refuse the options
-# that they do not have.
-UNCONDITIONAL = {
-    "": "name task model rounds seed coordinator protection retry_seconds max_failed_rounds purpose approval_reference",
-    "cohort": "fraction count minimum quorum deadline_seconds round_seconds late patience_seconds sites exclude "
-    "reconnect_seconds same_code",
-    "buffer": "size algorithm staleness max_staleness max_lead",
-    "gossip": "topology edges mixing",
-    "training": "epochs steps batch_size optimizer learning_rate momentum weight_decay proximal_mu max_seconds "
-    "max_gradient_norm schedule warmup_steps parameters stated_defaults measured_columns",
-    "algorithm": "name",
-    "split": "cut head worker",
-    "compression": "name fraction error_feedback parameters download download_fraction",
-    "aggregator": "name f m iterations clip selections coordinates parameters weighting clip_norm reject_norm pre "
-    "reference buffers",
-    "privacy": "unit clip_norm noise_multiplier target_epsilon delta clipping population mechanism separation noise "
-    "tune tuned layers head_schedule",
-    "server_optimizer": "name learning_rate momentum beta1 beta2 tau",
-    "evaluation": "every target",
-}
-
-
 def _always(_: Plan) -> bool:
     return True
 

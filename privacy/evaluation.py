@@ -188,14 +188,6 @@ def sum_clipped(
     return np.asarray(np.concatenate([means, counts_K * norm * math.sqrt(COUNTS_SHARE)]) + people)
 
 
-def release_means(
-    examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy, event: Gaussian
-) -> tuple[int, dict[str, float]]:
-    """Return the noisy number of examples and the noisy means, as ``release_metrics`` does without counts."""
-    released = release_metrics(examples, privacy, event)
-    return released.num_examples, released.metrics
-
-
 def _count_clipped(example: Contribution, layout: CountLayout | None) -> npt.NDArray[np.float64] | None:
     """Return an example's clipped counts, or None if it has none for this layout."""
     if layout is None:

@@ -150,11 +150,6 @@ def _select(examples: Examples, site: str, indices: npt.ArrayLike) -> Examples:
     return Subset(examples, indices_N.tolist())  # type: ignore[arg-type]
 
 
-def count_examples(task: TorchTask) -> int:
-    """Return the number of training examples."""
-    return len(_training_examples(task))
-
-
 def labels_of(task: TorchTask) -> npt.NDArray[Any]:
     """Return each training example's label: its last element, or its "labels" or "label" entry or attribute.
 

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 from foedus.aggregators.registry import aggregator_for
 from foedus.plan import AggregatorPlan
-from foedus.privacy.committee.protocol.local import aggregate_locally
+from foedus.tests.support.local_committee import aggregate_locally
 
 from .committee_baseline import run_baseline, upload
 from .committee_members import run_round

@@ -28,10 +28,10 @@ from foedus.privacy.committee.member.locks import StageLocks
 from foedus.privacy.committee.member.runtime import Membership, compute
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
 from foedus.privacy.committee.protocol.job import CommitteeJob
-from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.privacy.committee.protocol.output import combine_ranges, combine_update
 from foedus.privacy.committee.protocol.report import MemberReport
 from foedus.privacy.secrets import Secret
+from foedus.tests.support.local_committee import LocalCommittee, create_layout
 
 from .rounds import status_mb
 

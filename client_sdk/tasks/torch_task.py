@@ -501,13 +501,3 @@ def derive_task(task: TorchTask, **changes: Any) -> TorchTask:
     derived = replace(task, **changes)
     derived._cached.module = task._structure
     return derived
-
-
-def require_sized(examples: Examples, task: str) -> Examples:
-    """Return a task's dataset; raise ConfigError if it has no length."""
-    if not hasattr(examples, "__len__"):
-        raise ConfigError(
-            f"the data of task {task!r} is a {type(examples).__name__}, which has no length",
-            hint="give a map-style Dataset or a list",
-        )
-    return examples

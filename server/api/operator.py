@@ -20,7 +20,6 @@ import grpc
 from ...core import extensions
 from ...core.blocking import run_blocking
 from ...core.class_names import parse_names
-from ...core.configuration import read_toml, validate
 from ...core.files import atomic_write, sha256_file, write
 from ...core.protections import MODES
 from ...errors import (
@@ -141,17 +140,6 @@ async def invite(
     if request.role != "site":
         roster_key = b""
     return replace(invitation, roster_key=roster_key), reply.expires_unix_seconds
-
-
-def read_plan(path: Path) -> tuple[Plan, Path]:
-    """Return the plan in a file and the path of its initial model. Raise ConfigError if it is invalid or has none."""
-    plan = validate(Plan, read_toml(path), str(path))
-    if not plan.model:
-        raise ConfigError(
-            f"{path}: model is missing",
-            hint=MISSING_MODEL_HINT,
-        )
-    return plan, path.parent / plan.model
 
 
 async def submit(

@@ -12,7 +12,7 @@ from ...core.output import escape, format_metrics, format_parameters, format_sha
 from ...core.site_names import format_sites
 from ...plan import AGREEMENT
 from ..api import performance as tables
-from ..api.messages import read_event, read_run, read_summary
+from ..api.messages import read_event, read_run
 from ..api.privacy import describe_privacy as describe_privacy
 from ..api.privacy import read_guarantees as read_guarantees
 from ..api.results import Event, Notice, Round, Run
@@ -282,16 +282,6 @@ def format_event(found: Event | operations_pb2.RunEvent) -> str:
     return "  ".join(escape(part) for part in parts if part)
 
 
-def summarise_run(message: operations_pb2.Run) -> dict[str, Any]:
-    """Convert a run, without its rounds, to the object that ``--json`` prints."""
-    return read_summary(message).summarise()
-
-
 def describe_run(message: operations_pb2.Run) -> dict[str, Any]:
     """Convert a run and its rounds to the object that ``--json`` prints."""
     return read_run(message).to_json()
-
-
-def describe_event(message: operations_pb2.RunEvent) -> dict[str, Any]:
-    """Convert an event to the object that ``--json`` prints."""
-    return read_event(message).to_json()

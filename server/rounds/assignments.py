@@ -167,11 +167,6 @@ def list_unanswered(fed: Federation, site: str) -> list[Work]:
     return [work for _, _, work in _list_pending(fed, site, ALIVE)]
 
 
-def list_assigned_models(fed: Federation, site: str) -> set[str]:
-    """Return the models of a site's open assignments, in running and paused runs."""
-    return set(map_assigned_models(fed, site))
-
-
 def map_assigned_models(fed: Federation, site: str, only: Work | None = None) -> dict[str, Work]:
     """Return the first of a site's open assignments for each of their models, considering ``only`` that one if set."""
     models: dict[str, Work] = {}

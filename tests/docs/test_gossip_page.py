@@ -11,9 +11,9 @@ import pytest
 from foedus.aggregators.gossip.choco import Choco
 from foedus.aggregators.gossip.state import GossipState, Link
 from foedus.aggregators.gossip.topology import build_graph
-from foedus.aggregators.gossip.weights import spectral_gap
 from foedus.plan import Gossip
 from gossip_rounds import names
+from spectral import spectral_gap
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "modes.md").read_text().split("\n## Gossip")[1]
 RESULTS = (Path(__file__).resolve().parents[2] / "docs" / "results" / "algorithms.md").read_text()

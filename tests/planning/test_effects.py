@@ -11,7 +11,7 @@ from foedus import TorchTask
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
-from foedus.planning.effects import CONDITIONS, UNCONDITIONAL
+from foedus.planning.effects import CONDITIONS
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.planning.fallback import make_fallback_plan
@@ -54,6 +54,28 @@ TOP_K = {"compression.name": "top-k"}
 QUORUM, ALL = {"cohort.quorum": 4}, {"cohort.minimum": 8}
 FEW = {"cohort.minimum": 4, "cohort.count": 4, "cohort.quorum": 3}
 NOISE = {"secure.noise": "skellam", "secure.noise_multiplier": 1.0}
+
+
+# Keys that take effect in every plan that is not refused, by table. Rules, algorithms and codecs refuse the options
+# that they do not have.
+UNCONDITIONAL = {
+    "": "name task model rounds seed coordinator protection retry_seconds max_failed_rounds purpose approval_reference",
+    "cohort": "fraction count minimum quorum deadline_seconds round_seconds late patience_seconds sites exclude "
+    "reconnect_seconds same_code",
+    "buffer": "size algorithm staleness max_staleness max_lead",
+    "gossip": "topology edges mixing",
+    "training": "epochs steps batch_size optimizer learning_rate momentum weight_decay proximal_mu max_seconds "
+    "max_gradient_norm schedule warmup_steps parameters stated_defaults measured_columns",
+    "algorithm": "name",
+    "split": "cut head worker",
+    "compression": "name fraction error_feedback parameters download download_fraction",
+    "aggregator": "name f m iterations clip selections coordinates parameters weighting clip_norm reject_norm pre "
+    "reference buffers",
+    "privacy": "unit clip_norm noise_multiplier target_epsilon delta clipping population mechanism separation noise "
+    "tune tuned layers head_schedule",
+    "server_optimizer": "name learning_rate momentum beta1 beta2 tau",
+    "evaluation": "every target",
+}
 
 
 def change(value, context=None, trouble=None):

@@ -7,7 +7,7 @@ import pytest
 from dp_accounting import get_sigma_gaussian
 from foedus.errors import TaskFailed
 from foedus.plan import Evaluation, EvaluationPrivacy
-from foedus.privacy.evaluation import calibrate, decode_metrics, encode_metrics, release_means, sum_clipped
+from foedus.privacy.evaluation import calibrate, decode_metrics, encode_metrics, release_metrics, sum_clipped
 from foedus.privacy.events import Gaussian
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,6 +15,11 @@ from hypothesis import strategies as st
 PRIVACY = EvaluationPrivacy(bounds={"accuracy": (0, 1), "loss": (-1, 5)}, target_epsilon=2)
 VALUES = st.floats() | st.floats(-1, 5) | st.sampled_from([None, "text", 10**400])
 EXAMPLES = st.fixed_dictionaries({"accuracy": VALUES}, optional={"loss": VALUES})
+
+
+def release_means(examples, privacy, event):
+    released = release_metrics(examples, privacy, event)
+    return released.num_examples, released.metrics
 
 
 @given(st.lists(EXAMPLES), EXAMPLES)

@@ -7,9 +7,9 @@ import numpy as np
 from foedus.aggregators.registry import aggregator_for
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.privacy.committee.protocol.local import LocalCommittee, MemoryLock, create_layout
 from foedus.privacy.committee.protocol.output import combine_ranges, combine_update
 from foedus.privacy.committee.protocol.ranges import encode_ranges_record
+from local_committee import LocalCommittee, MemoryLock, create_layout
 
 FEWEST_SITES = {
     "trimmed-mean": 3,

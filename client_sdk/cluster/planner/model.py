@@ -103,8 +103,6 @@ class ParameterBytes:
     exchanged: float
 
 
-# 2 bytes for the bf16 weight; if trainable, also 4 (gradient) + 4 (master weight) + 8 (Adam moments).
-MIXED_ADAM = ParameterBytes(trained=18, frozen=2, gathered=2, exchanged=4)
 OPTIMIZER_SLOTS = {"sgd": 0, "momentum": 1, "adam": 2, "adamw": 2}  # state tensors per parameter
 
 

@@ -14,7 +14,6 @@ from torch import nn
 
 from ....core.memory import trim_heap
 from ....errors import ConfigError
-from ....plan import ExamplePrivacy
 from ...config.data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
@@ -22,7 +21,7 @@ from ..gradients.fallback import watch_loops
 from ..gradients.model_state import has_statistics
 from ..loading.failures import log_locally
 from ..loss.losses import Losses
-from ..paths.clipper import Clipper, GhostClipper, SingleExampleClipper
+from ..paths.clipper import Clipper, SingleExampleClipper
 from .probe import Probe, Runner, hash_task, open_probe
 from .vmap_trial import find_vmap_obstacle
 
@@ -194,11 +193,6 @@ def _find_ghost_obstacle(runner: Runner, probe: Probe, losses: Losses) -> str | 
         if runner.is_sharded:
             raise
         return str(error)
-
-
-def build_clipper(model: nn.Module, _privacy: ExamplePrivacy | None = None) -> Clipper:
-    """Build the batched clipper, which is the same for every value of the plan's ``clipper``."""
-    return GhostClipper(model)
 
 
 def _is_independent(model: nn.Module, loss: PerExampleLoss) -> bool:

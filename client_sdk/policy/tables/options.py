@@ -6,7 +6,7 @@ import codecs
 import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import Annotated, Literal, TypeVar, get_args
+from typing import Annotated, Literal, TypeVar
 
 from pydantic import Field, PositiveInt, field_validator, model_validator
 
@@ -17,8 +17,6 @@ from ....errors import ConfigError
 
 Kind = Literal["number", "text", "boolean", "date"]
 Check = Literal["totals", "ragged-rows", "line-breaks", "merged-cells", "notes"]
-KINDS: tuple[Kind, ...] = get_args(Kind)
-CHECKS: tuple[Check, ...] = get_args(Check)
 EVERY_COLUMN = "*"
 
 V = TypeVar("V")

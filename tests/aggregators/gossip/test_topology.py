@@ -3,11 +3,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from foedus.aggregators.gossip.topology import Graph, build_graph, choose_cyclic_site, elect_leader, form_groups
-from foedus.aggregators.gossip.weights import metropolis_weights, push_sum_weights, spectral_gap
+from foedus.aggregators.gossip.weights import metropolis_weights, push_sum_weights
 from foedus.plan import Gossip
 from gossip_rounds import names
 from hypothesis import given
 from hypothesis import strategies as st
+from spectral import spectral_gap
 
 MUTUAL = ("ring", "torus", "exponential", "one-peer-exponential", "random-regular", "full", "groups")
 ALL = (*MUTUAL, "random-peer", "leader", "cyclic")

@@ -18,10 +18,10 @@ from foedus.client_sdk.cluster.planner.explain import (
     precision_advice,
 )
 from foedus.client_sdk.cluster.planner.hardware import Hardware, Link, fit_link, usable_bytes
-from foedus.client_sdk.cluster.planner.model import MIXED_ADAM, Block, MeasuredModel, ParameterBytes, parameter_bytes
+from foedus.client_sdk.cluster.planner.model import Block, MeasuredModel, ParameterBytes, parameter_bytes
 from foedus.client_sdk.cluster.planner.search import SearchLimits, search
-from foedus.client_sdk.cluster.planner.transformer import Transformer, training_days
 from foedus.errors import ConfigError
+from transformer_costs import Transformer, training_days
 
 A100 = 312e12
 KERNELS = 0.62 * A100  # what its matrix products reach, fitted to the largest rows below
@@ -48,6 +48,10 @@ SELECTIVE = [
     (160, 25600, 128, 512, 512, 71.49, 56.3),
 ]
 FREE = Link(float("inf"), 0.0)
+
+
+# 2 bytes for the bf16 weight; if trainable, also 4 (gradient) + 4 (master weight) + 8 (Adam moments).
+MIXED_ADAM = ParameterBytes(trained=18, frozen=2, gathered=2, exchanged=4)
 
 
 def gpt(heads: int, hidden: int, layers: int, sequence: int = 2048, rate: float = KERNELS) -> Transformer:

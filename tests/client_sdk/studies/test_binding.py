@@ -19,13 +19,13 @@ from foedus.plan import Compression, HeadSchedule, Plan
 from foedus.planning.resolver import resolve
 from foedus.planning.staleness import tabulate_staleness_weights
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.privacy.committee.protocol.local import LocalCommittee
 from foedus.privacy.evaluation import session_fields
 from foedus.privacy.secagg.crypto.roster import Roster
 from foedus.privacy.secagg.planning.fallback import replace_mode, shrink_plan
 from foedus.privacy.secagg.planning.session import choose_masking_parameters
 from foedus.protos.messages import Assignment, CommitteeOffer, CountedUpdate, ModelPatch, Peers, Phase, Work
 from foedus.server.protection.session.descriptor import build_descriptor, build_integer_descriptor
+from local_committee import LocalCommittee
 from pydantic import TypeAdapter, ValidationError
 
 MODEL = "cd" * 32

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
 from foedus.plan import AggregatorPlan
-from foedus.privacy.committee.protocol.local import aggregate_locally
 from foedus.server.commands.plan import plan
+from local_committee import aggregate_locally
 
 PLAN = """
 name = "study"

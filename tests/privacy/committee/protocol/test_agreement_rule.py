@@ -10,10 +10,10 @@ from foedus.errors import ConfigError, FoedusError, TooFewUpdates
 from foedus.models.layout import infer_layout
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
-from foedus.privacy.committee.protocol.local import LocalCommittee
 from foedus.privacy.committee.protocol.output import combine_ranges, combine_update, max_output_bytes
 from foedus.privacy.committee.protocol.report import MemberReport
 from foedus.privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, UploadLimits
+from local_committee import LocalCommittee
 
 CAPPED, NO_LIMITS = replace(STRICT_UPLOAD_LIMITS, allows_weights=True), UploadLimits()
 

@@ -15,7 +15,6 @@ from foedus.privacy.committee.protocol import admission, member, output
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.privacy.committee.protocol.header import ContributionHeader
 from foedus.privacy.committee.protocol.job import CommitteeJob
-from foedus.privacy.committee.protocol.local import MemoryLock
 from foedus.privacy.committee.protocol.quantise import compute_steps, dequantise
 from foedus.privacy.committee.protocol.report import Outcome
 from foedus.privacy.committee.protocol.suspects import (
@@ -26,6 +25,7 @@ from foedus.privacy.committee.protocol.suspects import (
     find_suspects,
 )
 from foedus.privacy.secagg.crypto.keys import generate_secret
+from local_committee import MemoryLock
 
 ATTACKS = ("altered", "equivocated", "withheld", "silent", "truncated", "extended")
 VOTE, CONFIRMATION, REPAIR = range(3)

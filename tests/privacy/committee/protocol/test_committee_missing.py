@@ -10,8 +10,8 @@ from foedus.errors import TooFewUpdates
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.privacy.committee.protocol.job import CommitteeJob
-from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.privacy.committee.protocol.output import combine_update
+from local_committee import LocalCommittee, create_layout
 
 COORDINATE_WISE = ("trimmed-mean", "median")
 

@@ -10,9 +10,9 @@ from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol.contribution import contribute, contribution_bytes
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.privacy.committee.protocol.local import LocalCommittee, aggregate_locally
 from foedus.privacy.committee.protocol.output import combine_update, max_output_bytes
 from foedus.privacy.committee.protocol.traffic import estimate_traffic
+from local_committee import LocalCommittee, aggregate_locally
 
 FLOAT32_MAX = np.finfo(np.float32).max
 

@@ -14,10 +14,10 @@ from foedus.privacy.committee.protocol import member
 from foedus.privacy.committee.protocol.descriptor import MAX_DESCRIPTOR_BYTES, RoundDescriptor, Stage
 from foedus.privacy.committee.protocol.header import ContributionHeader, create_header
 from foedus.privacy.committee.protocol.job import CommitteeJob
-from foedus.privacy.committee.protocol.local import LocalCommittee
 from foedus.privacy.committee.protocol.report import MemberReport, Outcome
 from foedus.privacy.committee.protocol.suspects import JobFailed
 from foedus.privacy.secagg.crypto.keys import generate_secret, load_private_key
+from local_committee import LocalCommittee
 
 SITE = 6  # not a candidate
 

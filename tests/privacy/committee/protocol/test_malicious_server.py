@@ -12,10 +12,10 @@ from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.limits import RULES, count_fewest_sites
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.privacy.committee.protocol.header import ContributionHeader
-from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.privacy.committee.protocol.output import combine_ranges, combine_update
 from foedus.privacy.committee.protocol.suspects import JobFailed
 from foedus.privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, RoundShape, UploadLimits
+from local_committee import LocalCommittee, create_layout
 
 STRICT = STRICT_UPLOAD_LIMITS
 

@@ -10,9 +10,9 @@ from foedus.errors import ConfigError, InvalidUpdate
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
-from foedus.privacy.committee.protocol.local import LocalCommittee
 from foedus.privacy.committee.protocol.output import combine_ranges, combine_update
 from foedus.privacy.committee.protocol.report import Outcome
+from local_committee import LocalCommittee
 
 NOISE, STEP = 0.25, -5  # the coarsest step for this noise
 

@@ -4,8 +4,8 @@ import committee_task
 import numpy as np
 import pytest
 from foedus.plan import AggregatorPlan, Plan
-from foedus.privacy.committee.protocol.local import aggregate_locally, create_layout
 from foedus.server.monitoring.notice_sources.ranges import check_result
+from local_committee import aggregate_locally, create_layout
 from weighted_rules import smoothed_median
 
 N = 7

@@ -13,13 +13,13 @@ from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol import selection
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
 from foedus.privacy.committee.protocol.header import ContributionHeader
-from foedus.privacy.committee.protocol.local import LocalCommittee, aggregate_locally, create_layout
 from foedus.privacy.committee.protocol.output import combine_ranges, combine_update, max_output_bytes
 from foedus.privacy.committee.protocol.report import MemberReport
 from foedus.privacy.committee.protocol.suspects import JobFailed
 from foedus.privacy.committee.protocol.traffic import estimate_traffic
 from foedus.privacy.committee.protocol.weights import IntegerWeights, cap_weights
 from foedus.privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, UploadLimits
+from local_committee import LocalCommittee, aggregate_locally, create_layout
 from weighted_rules import clip, geometric_median, mix_neighbours, smoothed_median
 
 NO_LIMITS, CAPPED = UploadLimits(), replace(STRICT_UPLOAD_LIMITS, allows_weights=True)

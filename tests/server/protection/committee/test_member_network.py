@@ -8,10 +8,10 @@ from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.mpc.steps import saves_steps
 from foedus.privacy.committee.network import TYPICAL_LINK
 from foedus.privacy.committee.protocol.job import CommitteeJob
-from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.protos.messages import Hello, TimedTransfer
 from foedus.server.flow_control.links import LinkMonitor
 from foedus.server.protection.committee.network import find_slowest_link, fit_to_network
+from local_committee import LocalCommittee, create_layout
 
 
 def test_the_slowest_member_counts():

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from foedus.errors import AccessDenied, ConnectionFailed
 from foedus.plan import AggregatorPlan
-from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.protos.v1.committee_pb2 import JobEvent
 from foedus.server.protection.committee.jobs import drop_disconnected
 from foedus.server.protection.committee.relay import RunningJob
+from local_committee import LocalCommittee, create_layout
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from committee_federation import make_plan
 from committee_task import assert_close, follow
 from foedus.plan import AggregatorPlan
 from foedus.planning.check.verdict import check_plan
-from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, UploadLimits
 from foedus.server.protection.committee.stages import find_unmet_limits
+from local_committee import LocalCommittee, create_layout
 from weighted_rules import clip, mix_neighbours, smoothed_median
 
 pytestmark = pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A whole round in one process, with the members as threads, for simulations, benchmarks and tests.
+"""A whole committee round in one process, with the members as threads. The benchmarks use it too.
 
 Shape suffixes: N sites, D trainable values, B buffer values.
 """
@@ -19,26 +19,25 @@ from typing import BinaryIO, TypeAlias
 import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-from ....aggregators.decision import Decision
-from ....errors import InvalidUpdate, StaleRound
-from ....models.layout import Layout, Role, TensorSpec
-from ....plan import AggregatorPlan
-from ...peers.records import PeerRecord, sign_peer_record
-from ...secagg.crypto.keys import generate_secret, public_key
-from ...secagg.crypto.roster import create_roster
-from ..mpc.channel import Channel, Stopped
-from ..network import TYPICAL_LINK, SiteLink
-from ..roster import NUM_MEMBERS, Candidate, create_committee_roster
-from ..upload_limits import UploadLimits
-from .contribution import contribute
-from .descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
-from .header import ContributionHeader
-from .job import LATEST_VERSION, NONCE_BYTES, CommitteeJob
-from .member import MemberKeys, MemberLocks, run_member
-from .output import CommitteeAggregate, combine_ranges, combine_update
-from .ranges import Ranges
-from .report import MemberReport
+from foedus.aggregators.decision import Decision
+from foedus.errors import InvalidUpdate, StaleRound
+from foedus.models.layout import Layout, Role, TensorSpec
+from foedus.plan import AggregatorPlan
+from foedus.privacy.committee.mpc.channel import Channel, Stopped
+from foedus.privacy.committee.network import TYPICAL_LINK, SiteLink
+from foedus.privacy.committee.protocol.contribution import contribute
+from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
+from foedus.privacy.committee.protocol.header import ContributionHeader
+from foedus.privacy.committee.protocol.job import LATEST_VERSION, NONCE_BYTES, CommitteeJob
+from foedus.privacy.committee.protocol.member import MemberKeys, MemberLocks, run_member
+from foedus.privacy.committee.protocol.output import CommitteeAggregate, combine_ranges, combine_update
+from foedus.privacy.committee.protocol.ranges import Ranges
+from foedus.privacy.committee.protocol.report import MemberReport
+from foedus.privacy.committee.roster import NUM_MEMBERS, Candidate, create_committee_roster
+from foedus.privacy.committee.upload_limits import UploadLimits
+from foedus.privacy.peers.records import PeerRecord, sign_peer_record
+from foedus.privacy.secagg.crypto.keys import generate_secret, public_key
+from foedus.privacy.secagg.crypto.roster import create_roster
 
 _NAME = "local"
 _NO_LIMITS = UploadLimits()

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ....errors import ConfigError
-from .model import Block
+from foedus.client_sdk.cluster.planner.model import Block
+from foedus.errors import ConfigError
 
 SECONDS_PER_DAY = 86_400
 
