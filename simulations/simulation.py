@@ -34,8 +34,6 @@ from ..server.api.inputs import PlanSource, load_plan
 from ..server.rounds.pausing import was_paused
 from ..server.storage.records import RunState
 from .class_names import add_labels, agree_on_labels
-from .columns import report_mismatches, report_padding
-from .doubts import report_doubts
 from .engines import (
     Runtime,
     choose_runtime,
@@ -44,7 +42,6 @@ from .engines import (
     find_need_for_real_sites,
     remove_protection,
 )
-from .equal_rows import report_equal_rows
 from .history import History, Round
 from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
@@ -56,6 +53,7 @@ from .partitions.partitioners import Indices
 from .progress import show_stage
 from .reporting import Reporter
 from .resolution import resolve_for_tasks, select_sites
+from .site_checks import report_doubts, report_equal_rows, report_mismatches, report_padding
 from .site_tasks import assign_tasks, require_sites
 from .virtual.fleet import INSTANT_FLEET, Fleet
 from .virtual.timed_run import count_bytes

@@ -2,25 +2,53 @@
 
 from __future__ import annotations
 
+import difflib
+import io
 import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Literal
 
 from ...core.configuration import load
 from ...core.files import lock_folder, private_folder
 from ...errors import ConfigError, StoreError
 from ..config import SiteConfig, TaskEntry
 from ..storage.home import SiteHome
-from ..storage.source.diff import FileChange, compare_files
 from ..storage.source.pin import write_pin
-from ..storage.source.snapshot import TaskCode, read_code
+from ..storage.source.snapshot import SourceFile, TaskCode, read_code
 from ..storage.source.store import get_copy_path, read_copy, save_copy
 from . import ANY_CODE, Policy
 from .current import open_policy
 
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class FileChange:
+    """A file that differs. ``diff`` is a unified diff with unescaped control characters; "" for a compiled module."""
+
+    name: str
+    change: Literal["added", "modified", "removed"]
+    diff: str
+
+
+def compare_files(old: Mapping[str, SourceFile], new: Mapping[str, SourceFile]) -> list[FileChange]:
+    """Return the changes from ``old`` to ``new``, sorted by file name."""
+    changes = []
+    for name in sorted({*old, *new}):
+        before, after = old.get(name), new.get(name)
+        if before is None or after is None or before.sha256 != after.sha256:
+            lines = list(difflib.unified_diff(_split_lines(before), _split_lines(after)))[2:]  # without the file header
+            diff = "".join(line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n" for line in lines)
+            changes.append(FileChange(name, "added" if before is None else "modified" if after else "removed", diff))
+    return changes
+
+
+def _split_lines(file: SourceFile | None) -> list[str]:
+    content = file.content if file and file.content else b""
+    return [line.decode(errors="backslashreplace") for line in io.BytesIO(content)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,20 +1,26 @@
-"""Open a ``TorchTask``'s datasets as batches, classes and privacy units."""
+"""Open a ``TorchTask``'s datasets as batches, classes and privacy units, and check that they do not overlap."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain, islice
 
+import numpy as np
 import torch
+from torch.utils.data import Subset
 
 from ...core.class_names import get_run_labels
 from ..config.data_rules import get_data_rules
 from ..data.held_out.overlap import digest_set, sets_overlap
+from ..data.held_out.records import hash_record
 from ..data.held_out.seed import SPLIT_SEED, draw_training_set, split_seed
-from ..data.people.columns import hide_person
+from ..data.people.columns import Person, find_people, hide_person, remove_person
+from ..data.people.contents import hash_examples, reading_alike
 from ..data.people.copies import choose_row_rule
-from ..data.people.disjoint import fingerprint_records
+from ..data.people.disjoint import fingerprint_held_out, fingerprint_records
 from ..data.people.identifiers import People
 from ..data.splits import select_units
 from ..task import TrainingJob
@@ -27,6 +33,7 @@ from ..training.datasets import (
     note_batch_size,
     open_batches,
     own_batch_size,
+    visits_all,
 )
 from ..training.order import length_of
 from ..training.rng import isolated_randomness
@@ -39,7 +46,8 @@ from .pooled_metrics import PooledMetrics
 from .target_probe import TargetProbe
 from .torch_classes import find_table, read_sets, renumber
 from .torch_interface import TaskInterface
-from .torch_split import fingerprint_people, hash_sample, list_records
+
+SAMPLE_SIZE = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,3 +174,30 @@ class TaskData:
                     str(batches.order and length_of(batches.order.source)),
                 ]
         return "/".join(digests)
+
+
+def fingerprint_people(training: Examples, held_out: Examples, person: Person, check: Callable[[], None]) -> str:
+    """Return the SHA-256 of the held-out set, or "" if a person has examples in both sets.
+
+    Raises:
+        ConfigError: an example has no valid person ID.
+    """
+    people = find_people(training, person, check), find_people(held_out, person, check)
+    return fingerprint_held_out(*people, hash_examples(held_out, check, prepare=partial(remove_person, person=person)))
+
+
+def hash_sample(examples: Examples, person: Person | None = None) -> str:
+    """Return the SHA-256 of a set's size and of evenly spaced examples, including the first and the last."""
+    indices = np.linspace(0, len(examples) - 1, min(SAMPLE_SIZE, len(examples))).astype(int).tolist()
+    with reading_alike(examples) as read:
+        sample = [remove_person(read(index), person) for index in indices]
+    return hash_record([str(len(examples)), *sample]).hex()
+
+
+def list_records(batches: Batches) -> Examples | None:
+    """Return the examples that one pass reads, without reading them, or None for a stream."""
+    order, examples = batches.order, batches.examples
+    if order is None or batches.is_stream or visits_all(order.source, examples):
+        return None if batches.is_stream else examples
+    drawn = islice(chain.from_iterable(batches.draws()), len(examples))  # a sampler may be endless
+    return Subset(examples, list(dict.fromkeys(map(int, drawn))))  # type: ignore[arg-type]

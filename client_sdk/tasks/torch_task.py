@@ -16,6 +16,8 @@ with explain_imports():
     from torch import nn
     from torch.utils.data import default_collate
 
+from torch import nn
+
 from ...core.counts.layout import CountLayout
 from ...errors import ConfigError
 from ...models.base_state import BaseState, get_run_head
@@ -49,7 +51,6 @@ from ..training.datasets import (
 )
 from ..training.head_only import train_only
 from ..training.optimizer import OptimizerFactory
-from ..training.quantisation import disable_repacking
 from ..training.rng import isolated_randomness
 from ..training.trainer import (
     Batches,
@@ -501,3 +502,13 @@ def derive_task(task: TorchTask, **changes: Any) -> TorchTask:
     derived = replace(task, **changes)
     derived._cached.module = task._structure
     return derived
+
+
+def disable_repacking(module: nn.Module) -> None:
+    """Keep 4-bit layers from rewriting their weights, as they do in evaluation mode on CPUs with AVX512-BF16.
+
+    The repacked weights have rounded scales, and DP-SGD refuses a forward pass that changes the base.
+    """
+    for layer in module.modules():
+        if "support_avx512bf16_for_cpu" in vars(layer):
+            vars(layer)["support_avx512bf16_for_cpu"] = False

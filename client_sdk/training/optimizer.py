@@ -16,14 +16,16 @@ from ...algorithms.auto_schedule import AutomaticTraining
 from ...algorithms.interface.correction import Term
 from ...errors import ConfigError
 from ...plan import LocalTraining
-from .damped_adam import DampedAdam
-from .eager_optimizers import SGD, Adam, AdamW
+from .eager_optimizers import SGD, Adam, AdamW, EagerOptimizer
 
 OptimizerFactory = Callable[[dict[str, nn.Parameter], LocalTraining], Optimizer]
 GroupSettings = Sequence[Mapping[str, Any]]  # such as "lr" and "momentum", by group number
 
 GROUP_NUMBER = "foedus_group"  # key of a parameter group: its place in the settings of a task's own schedule
 _RATE_FACTOR = "foedus_rate_factor"  # key of a parameter group: its initial learning rate divided by the plan's
+BETA1, BETA2 = 0.9, 0.999
+DAMPING = 0.8
+EPS = 1e-12
 
 
 def make_optimizer(parameters: Sequence[nn.Parameter], training: LocalTraining) -> Optimizer:
@@ -156,3 +158,40 @@ def scale_gradients(gradients: Sequence[Tensor], factor: float) -> None:
     if gradients and factor != 1.0:
         with torch.no_grad():
             torch._foreach_mul_(list(gradients), factor)
+
+
+class DampedAdam(EagerOptimizer):
+    """Adam that pulls the second moment of each value towards the mean over its tensor.
+
+    A site starts every round without optimizer state. Adam then moves the weight of a rare feature at full speed, on
+    the evidence of a few examples, and the mean of the sites' updates settles far from the pooled optimum. With
+    damping, small gradients give small steps, and the steps still do not depend on the scale of the loss.
+    """
+
+    def __init__(self, parameters: Iterable[Tensor], lr: float, weight_decay: float = 0.0) -> None:
+        super().__init__(parameters, {"lr": lr, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self, _closure: None = None) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    self._update(parameter, parameter.grad, group)
+
+    def _update(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+        if gradient.is_sparse:
+            gradient = gradient.to_dense()
+        if group["weight_decay"]:
+            gradient = gradient.add(parameter, alpha=group["weight_decay"])
+        state = self.state[parameter]
+        if not state:
+            state["step"] = torch.zeros((), device="cpu")
+            state["exp_avg"] = torch.zeros_like(parameter)
+            state["exp_avg_sq"] = torch.zeros_like(parameter)
+        step = float(state["step"].add_(1))
+        first = state["exp_avg"].lerp_(gradient, 1 - BETA1)
+        second = state["exp_avg_sq"].mul_(BETA2).addcmul_(gradient, gradient, value=1 - BETA2)
+        mean = second.sum() / max(1, second.numel())  # unlike mean(), this does not gather uneven shards
+        rate = group["lr"] * math.sqrt(1 - BETA2**step) / (1 - BETA1**step)
+        damped = torch.add(mean * DAMPING, second, alpha=1 - DAMPING)
+        parameter.addcdiv_(first, damped.sqrt_().add_(EPS), value=-rate)

@@ -5,6 +5,7 @@ Shape suffixes: R rows, D distinct cells.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -15,7 +16,6 @@ import pyarrow.compute as pc
 
 from ...client_sdk.policy.tables.options import Kind, ReadOptions, get_setting
 from ...errors import ConfigError
-from .bands import MAX_BANDS, are_bands
 from .cells import Cells, collect_spellings
 from .dates import convert_dates, looks_like_date
 from .grid import Floats, Indices, Mask, Strings, flag
@@ -45,6 +45,22 @@ from .vocabulary import BOOLEAN_PAIRS, BOOLEANS, PEERS_OF_NA, WRITTEN_FOR_EMPTY
 _MIN_DIFFERENT_NUMBERS = 8
 NOT_IN_FILE = -1  # the position of a derived column
 EXACT_DIGITS = 15  # a float64 holds every integer of this length
+MAX_BANDS = 100
+_MAX_LENGTH = 60
+_MAX_COUNTS = 10
+_NUMBER = r"\d[\d.,']*"
+_BELOW = re.compile(
+    r"(?i)(=?[<≤≦]|under|below|less than|up to|unter|bis|moins de|menos de|hasta)[= ]*[-$€£.]?\d"
+    r"|.*\d.* (or|and|&) (less|under|below|younger|fewer)"
+)
+_ABOVE = re.compile(
+    r"(?i)(=?[>≥≧]|over|above|more than|at least|über|ab|plus de|más de)[= ]*[-$€£.]?\d"
+    rf"|{_NUMBER}\D*(\+(?!\d)|plus|[<≤≦]=?$|(or|and|&) (more|over|above|older|up)|und (mehr|älter)|et plus|[oy] más)"
+)
+_RANGE = re.compile(
+    rf"(?i)[<>=≤≥≦≧ $€£-]*{_NUMBER}[^\d-]{{0,8}}?(-|[–—~〜]|\.\.| (to|and|bis|à|a|tot) |[<≤≦])[<>=≤≦ $€£-]*(under )?\d"
+    rf"|[\[(\]] ?-?({_NUMBER}|inf) ?[,;] ?[-+]?(\d|inf)"
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -298,3 +314,18 @@ def _refuse_doubtful_missing(cells: Cells, missing_elsewhere: Collection[str], o
                 "has a value that may be a category or mean missing",
                 f"add {flag('keep', choice)} if it is a category, otherwise {flag('missing', choice)}",
             )
+
+
+def are_bands(cells: Collection[str]) -> bool:
+    """Return whether a column's distinct cells are bands.
+
+    Bands have a range or are open at both ends, and have no plain numbers beside them. The exception is a count that
+    ends in a band, such as 0, 1, 2 and ``3+``.
+    """
+    cells = [cell for cell in cells if len(cell) <= _MAX_LENGTH]
+    ranges = {cell for cell in cells if _RANGE.match(cell) and not looks_numeric(cell)}  # not 1e-3
+    below, above = ({cell for cell in cells if pattern.match(cell)} for pattern in (_BELOW, _ABOVE))
+    if not (plain := {cell for cell in cells if looks_numeric(cell)} - ranges - below - above):
+        return bool(ranges or (below and above))
+    counts = [{str(first + step) for step in range(len(plain))} for first in (0, 1)]
+    return len(plain) <= _MAX_COUNTS and plain in counts and bool(ranges or (above and not below))

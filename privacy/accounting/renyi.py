@@ -1,13 +1,17 @@
 """Rényi DP (RDP) accountant. It supports every event and takes milliseconds, but is looser than ``pld``.
 
-Shape suffix: A orders of the divergence.
+The RDP of the subsampled Gaussian mechanism is computed in log space to avoid overflow. Poisson sampling follows
+Mironov, Talwar and Zhang 2019. Sampling without replacement follows Wang, Balle and Kasiviswanathan 2019, theorem 9. z
+is the noise multiplier, q the sampling probability, and D_α the Rényi divergence of order α.
+
+Shape suffixes: A orders of the divergence, K terms of a sum, X integration points.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, assert_never
 
 import numpy as np
@@ -26,12 +30,16 @@ from ..events import (
     SkellamSum,
 )
 from .adjacency import require_one_adjacency
-from .subsampling import fixed_size_divergence, replacement_divergence, sampled_divergence
 
 # Closely spaced small orders serve large ε, and very large orders serve small ε.
 ORDERS: Final = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 257), *(2**power for power in range(9, 17)))
 
 RdpCurve = npt.NDArray[np.float64]
+Floats = npt.NDArray[np.float64]
+LOG_TWO_PI = math.log(2 * math.pi)
+MIN_INTEGRABLE_NOISE = 0.05  # below this, the integration grid exhausts memory, and there is no useful privacy anyway
+MAX_MOMENTS = 256  # higher orders use only the bound that needs no moments
+NEGLIGIBLE_NATS = 100  # terms this far below the largest cannot change a sum in double precision
 
 
 def epsilon(events: Iterable[Event], delta: float) -> float:
@@ -123,3 +131,104 @@ def _interpolate_orders(divergence_at: Callable[[int], float]) -> RdpCurve:
     curve = [0.0, *((order - 1) * divergence_at(order) for order in integers[1:])]
     order_A = np.array(ORDERS, np.float64)
     return np.asarray(np.interp(order_A, integers, curve) / (order_A - 1))
+
+
+def log_sum_exp(log_K: Floats) -> float:
+    """Return ln Σ e^x."""
+    largest = float(log_K.max())
+    if not math.isfinite(largest):
+        return largest
+    return largest + math.log(float(np.exp(log_K[log_K >= largest - NEGLIGIBLE_NATS] - largest).sum()))
+
+
+@lru_cache(maxsize=1024)
+def log_binomials(n: int) -> Floats:
+    """Return ln C(n, k) for k from 0 to n."""
+    log_factorial_K = np.concatenate(([0.0], np.cumsum(np.log(np.arange(1, n + 1, dtype=np.float64)))))
+    return np.asarray(log_factorial_K[n] - log_factorial_K - log_factorial_K[::-1])
+
+
+def log_gaussian_mean(deviation: float, power: float, log_base: Callable[[Floats], Floats]) -> float:
+    """Return ln E[base(x)^power] for x ~ N(0, σ²), where σ is ``deviation``, by the trapezoidal rule.
+
+    The base must grow no faster than the likelihood ratio of N(1, σ²) to N(0, σ²). The bases used here are analytic
+    within πσ² of the real line, so a step of min(σ, σ²) / 4 is accurate to double precision.
+    """
+    step = min(deviation, deviation**2) / 4
+    x_X = np.arange(-20 * deviation, power + 20 * deviation, step)
+    log_density_X = -0.5 * (x_X / deviation) ** 2 - math.log(deviation) - 0.5 * LOG_TWO_PI
+    return log_sum_exp(power * log_base(x_X) + log_density_X) + math.log(step)
+
+
+def replacement_divergence(noise_multiplier: float, sampling_probability: float, orders: tuple[float, ...]) -> Floats:
+    """Return a bound on the RDP of one Poisson-sampled Gaussian step in which one unit is replaced, at each order.
+
+    A replacement is a removal and an addition, which the weak triangle inequality combines (Mironov 2017, corollary 4).
+    The step also reveals no more than one without sampling, at twice the sensitivity.
+    """
+    removed, added = (
+        np.array(sampled_divergence(noise_multiplier, sampling_probability, tuple(2 * a - less for a in orders)))
+        for less in (0, 1)
+    )
+    alpha = np.array(orders, np.float64)
+    return np.asarray(np.minimum((alpha - 0.5) / (alpha - 1) * removed + added, 2 * alpha / noise_multiplier**2))
+
+
+@lru_cache(maxsize=256)
+def sampled_divergence(
+    noise_multiplier: float, sampling_probability: float, orders: tuple[float, ...]
+) -> tuple[float, ...]:
+    """Return the RDP of one Poisson-sampled Gaussian step at each order α > 1.
+
+    This is D_α of (1 - q) N(0, z²) + q N(1, z²) from N(0, z²); the reverse direction is never larger. Integer orders
+    use the binomial sum (section 3.3), and others numerical integration. Very small z uses the upper bound for q = 1.
+    """
+    z, q = noise_multiplier, sampling_probability
+    if q == 1 or z < MIN_INTEGRABLE_NOISE:
+        return tuple(order / (2 * z * z) for order in orders)
+
+    def log_ratio(x_X: Floats) -> Floats:
+        return np.asarray(np.logaddexp(math.log1p(-q), math.log(q) + (2 * x_X - 1) / (2 * z * z)))
+
+    return tuple(
+        (_log_moment(z, q, int(order)) if order == int(order) else log_gaussian_mean(z, order, log_ratio)) / (order - 1)
+        for order in orders
+    )
+
+
+def _log_moment(z: float, q: float, order: int) -> float:
+    """Return ln Σ_k C(α, k) (1 - q)^(α - k) q^k e^(k(k - 1)/2z²)."""
+    k_K = np.arange(order + 1, dtype=np.float64)
+    log_drawn_K = (order - k_K) * math.log1p(-q) + k_K * math.log(q)
+    return log_sum_exp(log_binomials(order) + log_drawn_K + k_K * (k_K - 1) / (2 * z * z))
+
+
+def fixed_size_divergence(noise_multiplier: float, rate: float, order: int) -> float:
+    """Return an RDP bound at an integer order α > 1 for fixed-size batches, under replace-one adjacency.
+
+    (α - 1) D_α ≤ ln(1 + Σ_{j ≥ 2} C(α, j) q^j min(4 √(χ_{2⌊j/2⌋} χ_{2⌈j/2⌉}), 2 e^((j - 1) G_j))), where q is ``rate``,
+    G_j is the RDP of the plain Gaussian mechanism, and χ_j = E[(L - 1)^j] for its likelihood ratio L.
+    """
+    z = noise_multiplier
+    if rate == 1:
+        return order / (2 * z * z)
+    j_K = np.arange(2, order + 1)
+    log_term_K = math.log(2) + j_K * (j_K - 1.0) / (2 * z * z)
+    if order <= MAX_MOMENTS:
+        log_chi_K = np.array([0.5 * (_log_chi(z, j // 2 * 2) + _log_chi(z, (j + 1) // 2 * 2)) for j in j_K.tolist()])
+        log_term_K = np.minimum(log_term_K, math.log(4) + log_chi_K)
+    log_summand_K = log_binomials(order)[2:] + j_K * math.log(rate) + log_term_K
+    return log_sum_exp(np.append(log_summand_K, 0.0)) / (order - 1)
+
+
+@lru_cache(maxsize=1024)
+def _log_chi(z: float, power: int) -> float:
+    """Return ln E[(N(1, z²)/N(0, z²) - 1)^power] for an even power, at N(0, z²)."""
+
+    def log_distance(x_X: Floats) -> Floats:
+        loss_X = (2 * x_X - 1) / (2 * z * z)
+        larger_X = np.abs(loss_X)
+        with np.errstate(divide="ignore"):  # the ratio is 1 where the loss is 0
+            return np.asarray(np.maximum(loss_X, 0) + np.log(-np.expm1(-larger_X)))
+
+    return log_gaussian_mean(z, power, log_distance)

@@ -5,24 +5,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from ...errors import RoundFailed, TooFewSites
+from ...core.notice import Notice
+from ...core.review_rules import NOTHING_SPENT
+from ...core.site_names import MAX_NAMED
+from ...errors import ConfigError, RoundFailed, TooFewSites
 from ...plan import Protection
+from ...planning.check.duration import describe_run_cost
+from ...planning.outline import outline_round
 from ...planning.sampling import SampledCohort
+from ...protos.objections import AWAITS_APPROVAL
 from ..compat.stated_defaults import omit_defaults_for_older_sites
 from ..compat.whole_models import choose_start
 from ..federation import Federation
+from ..notices import record_notice
 from ..protection.interface import Attempt
-from ..rounds.approvals import describe_awaited_approvals
-from ..rounds.attendance import choose_reconnect_seconds
+from ..rounds.attendance import choose_reconnect_seconds, expects_all
 from ..rounds.compression.choices import adapt_uploads
-from ..rounds.estimate import announce_estimate
 from ..rounds.layers import awaits_choice, settle_layers
 from ..rounds.membership import is_starting, list_sites, record_opening
+from ..rounds.required_sites import list_replaced_suspects
 from ..rounds.retries import announce_wait
 from ..rounds.reviews import ReviewWait, confirm_start
-from ..rounds.shortfall import describe_attestation_refusals
+from ..rounds.shortfall import describe_attestation_refusals, format_reasons
 from ..rounds.structure import settle_structure
 from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
@@ -30,8 +36,10 @@ from ..storage.retries import load_retry_state
 from ..storage.run_sites import SiteStatus
 from ..studies.code import record_opening_code
 from ..studies.consent import EVENTS as DECISION_EVENTS
+from ..studies.consent import TOO_OLD, list_pending, list_unapproved
 from ..studies.reservations import restore_run
-from ..studies.review import REVIEWED
+from ..studies.review import REVIEWED, list_reviews
+from ..studies.verdict import format_objections
 from .asynchronous import cancel_outdated
 from .cohort import Pool, describe_shortage, explain_ineligible, find_pool, sample_cohort
 
@@ -247,3 +255,55 @@ async def _wait_for_change(fed: Federation, run_id: str, seconds: float, num_mis
             await fed.sessions.wait_for_arrivals(num_before, num_missing)
             await fed.sessions.wait_to_scan(len(fed.registry.active_sites()))
     return name
+
+
+def announce_estimate(fed: Federation, run: Run, sites: Collection[str]) -> None:
+    """Record how long a run among ``sites`` will take, if any of them knows its own time."""
+    reviews = list_reviews(fed, run.id)
+    seconds = max((reviews[site].training_seconds for site in sites if site in reviews), default=0)
+    if not seconds:
+        return
+    with suppress(ConfigError):  # the round explains why it cannot run
+        outline = outline_round(run.plan, len(sites), fed.layout(run.initial_sha256))
+        record_notice(fed, run.id, Notice("run_estimate", describe_run_cost(outline, seconds), "info"))
+
+
+def describe_awaited_approvals(fed: Federation, run: Run) -> str:
+    """Return for whom the run must wait, or "" if it may go on.
+
+    It waits for every site that has yet to decide, except one that has appeared since the start. It also waits for a
+    site that has said no, unless the plan sets a quorum or samples its sites, and so allows for absent ones. It
+    waits for a site that must be upgraded, unless the plan says with how few sites it may run.
+    """
+    if not (missing := list_unapproved(fed, run.id)):
+        return ""
+    sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys()
+    if not is_starting(fed, run):
+        sites = {site for site in sites & missing.keys() if fed.participations.has_participated(run.id, site)}
+        sites -= list_replaced_suspects(fed, run)
+    too_old = {site for site in sites if missing.get(site) == TOO_OLD}
+    if not run.waits_for_all:
+        sites -= too_old
+    awaited = missing if expects_all(run.plan.cohort) else list_pending(missing)
+    if not (awaited := {site: reason for site, reason in awaited.items() if site in sites}):
+        return ""
+    text = f"waiting for {format_reasons(awaited)}{_describe_conflicts(fed, run)}"
+    if too_old & sites and is_starting(fed, run):
+        text += f". {NOTHING_SPENT}. To do without an upgrade, stop the run and submit it while all sites are connected"
+    named = sorted(awaited.keys() - list_pending(awaited).keys() or awaited)
+    if len(named) > MAX_NAMED or len(named) == len(list_sites(fed, run)):
+        return text
+    if list_pending(awaited) == awaited and 2 * len(named) > len(list_sites(fed, run)):
+        return text  # most sites have merely not decided yet
+    options = " ".join(f"--remove-site {site}" for site in named)
+    return f"{text}; to go on without {', '.join(named)}, use 'foedus run amend {run.id} {options}'"
+
+
+def _describe_conflicts(fed: Federation, run: Run) -> str:
+    """Return a clause about the objections that no approval will end, so that nobody waits days to learn of them."""
+    reviews = {
+        site: replace(review, objections=tuple(one for one in review.objections if one.rule != AWAITS_APPROVAL))
+        for site, review in list_reviews(fed, run.id).items()
+    }
+    conflicts = format_objections(reviews)
+    return conflicts and f"; there are also objections from {conflicts}"

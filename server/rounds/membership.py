@@ -13,7 +13,7 @@ from ...core.site_names import MAX_NAMED, require_known_sites
 from ...plan import Cohort
 from ...protos.messages import Phase
 from ..federation import Federation
-from ..monitoring.notice_sources.exclusion import check_exclusions
+from ..monitoring.notice_sources.sites import check_exclusions
 from ..notices import record_notice
 from ..storage.records import EXCLUDED, Participation, Round, Run, Verdict
 from ..storage.run_sites import RunSite, SiteStatus

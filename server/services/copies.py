@@ -9,7 +9,7 @@ from urllib.parse import unquote
 from ...errors import ProtocolError, StoreError
 from ...protos.messages import LEDGER_STATES, Ping
 from ..federation import Federation
-from ..monitoring.notice_sources.site_history import warn_of_copy
+from ..monitoring.notice_sources.sites import warn_of_copy
 from ..notices import record_notice
 from ..sessions import LiveSession
 

@@ -40,9 +40,8 @@ from ...protos.messages import (
 from ..coordinators.gossip.relay import Relay
 from ..federation import Federation
 from ..hosting.backup.rollback import RollbackGuard
-from ..monitoring.notice_sources.overlap import warn_of_overlap
 from ..monitoring.notice_sources.private_metrics import warn_of_omitted
-from ..monitoring.notice_sources.site_history import warn_of_lost_charges
+from ..monitoring.notice_sources.sites import warn_of_lost_charges, warn_of_overlap
 from ..notices import record_notice
 from ..protection.committee.key_rotation import accept_new_keys, greet_candidate
 from ..protection.committee.lost_members import report_absence

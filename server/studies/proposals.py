@@ -1,16 +1,21 @@
-"""Messages that describe a run or query to the sites before its first work, and that tell them when it has ended."""
+"""Messages that describe a run or query to the sites before its first work, and that tell them when it has ended.
+
+The sites are also told if an exact query has other sites than earlier ones. A site checks the results that it took part
+in by itself, but only the server can tell a late site of the others.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 
 from ...core import extensions
 from ...core.class_names import format_names
 from ...core.configuration import validate_json
 from ...errors import FoedusError
+from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.features import describe_missing_features
 from ...protos.messages import STUDIES, STUDY_APPROVAL, STUDY_REVIEW, StudyDecision, StudyEnd, StudyProposal
@@ -18,15 +23,15 @@ from ...protos.objections import find_best_numbering, hash_review, is_outranked
 from ..compat.plans import would_misread
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
-from ..storage.queries import StoredQuery
-from ..storage.records import ALIVE, RoundState, Run
-from .cohorts import compare_cohorts
+from ..storage.queries import QueryState, StoredQuery
+from ..storage.records import ALIVE, RoundState, Run, Verdict
 from .consent import TOO_OLD
 from .review import awaits_blocked_sites, list_invited, list_reviews
 from .verdict import is_blocked, list_possible, needs_new_review
 
 RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
 MAX_NAMED_MEMBERS = 500  # every site gets every name, so the traffic grows with the square of their number
+RECENT_QUERIES = 200
 
 
 def greet_site(fed: Federation, session: LiveSession) -> None:
@@ -254,3 +259,34 @@ def _send(fed: Federation, session: LiveSession, id: str, sha256: str, build: Ca
     known = fed.studies.list_decisions(id).get(session.site)
     if known is not None and known.state == "waiting" and STUDY_APPROVAL not in session.hello.features:
         record_decision(fed, session, replace(known, state="approved", reason=""))  # it needs no approval now
+
+
+@dataclass(frozen=True, slots=True)
+class CohortChange:
+    """How a query's sites differ from those of recent exact results.
+
+    Attributes:
+        is_new: Whether there are such results, and none has these sites.
+        added: The sites whose sums the difference from a result on the same columns can reveal.
+    """
+
+    is_new: bool = False
+    added: frozenset[str] = frozenset()
+
+
+def compare_cohorts(fed: Federation, query: extensions.analytics.Query, sites: frozenset[str]) -> CohortChange:
+    """Compare the sites that a query will ask with those of the recent exact results."""
+    if query.noise is not None:
+        return CohortChange()
+    columns, cohorts, related = set(query.columns), set(), set()
+    for earlier in fed.queries.recent(RECENT_QUERIES):
+        if earlier.state is not QueryState.ANSWERED or earlier.query.noise is not None:
+            continue
+        cohort = frozenset(one.site for one in fed.queries.asked(earlier.id) if one.verdict is Verdict.ACCEPTED)
+        cohorts.add(cohort)
+        if columns.intersection(earlier.query.columns):
+            related.add(cohort)
+    if not cohorts or sites in related:
+        return CohortChange()
+    added = frozenset(site for cohort in related if len(sites ^ cohort) < MIN_HONEST for site in sites - cohort)
+    return CohortChange(sites not in cohorts, added)

@@ -23,9 +23,8 @@ from ...models.site_state import NoSiteState, SiteState
 from ...plan import AGREEMENT, Evaluation, EvaluationPrivacy, Plan
 from ...privacy.evaluation import decode_counts, encode_metrics, split_sum
 from ...server.model_update.optimizers import build_optimizer
-from ...server.monitoring.notice_sources.exclusion import check_exclusions
-from ...server.monitoring.notice_sources.overlap import warn_of_overlap
 from ...server.monitoring.notice_sources.private_metrics import warn_of_omitted
+from ...server.monitoring.notice_sources.sites import check_exclusions, warn_of_overlap
 from ...server.monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
 from ...server.rounds.comparison import Score
 from ...server.rounds.convergence import Losses, read_losses

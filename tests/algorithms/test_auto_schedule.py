@@ -14,7 +14,7 @@ from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.runner import train_model
-from foedus.client_sdk.training.damped_adam import DampedAdam
+from foedus.client_sdk.training.optimizer import DampedAdam
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.plan import LocalTraining, Plan
 from foedus.planning.resolver import resolve

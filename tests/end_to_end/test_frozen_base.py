@@ -109,7 +109,7 @@ async def test_download_to_memory_resumes_or_starts_again(case, monkeypatch, fau
             raise ServerUnreachable("the connection was lost")
 
     monkeypatch.setattr(download, "download_to_memory", fail_once)
-    monkeypatch.setattr("foedus.server.services.inline.MAX_INLINE_BYTES", 0)
+    monkeypatch.setattr("foedus.server.services.session.MAX_INLINE_BYTES", 0)
     initial = case.task.initial(0)
     async with one_site(case) as local:
         await finish(local, await start(local, initial, rounds=1), initial, rounds=1)

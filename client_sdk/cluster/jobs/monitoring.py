@@ -1,7 +1,13 @@
-"""Set up a job's training monitor from ``[cluster.observe]``."""
+"""Set up a job's training monitor from ``[cluster.observe]``.
+
+Waiting alone does not justify lossy compression. It may come from latency, tensor parallelism or a pipeline's idle
+time, none of which smaller gradients reduce. The time that bfloat16 gradients would save is therefore measured on the
+links between the replicas.
+"""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -9,20 +15,25 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from ...config.cluster import ObserveSettings
 from ...tasks.torch_task import TorchTask
 from ..elastic.rank import RankContext
+from ..mesh import Mesh
+from ..monitor.breakdown import host_barrier
 from ..monitor.congestion import Footprint
 from ..monitor.devices import peak_flops
 from ..monitor.flops import count_tokens, step_flops
 from ..monitor.history import MonitorHistory
 from ..monitor.sinks import JsonLinesSink, PrometheusFile, Sink, TensorBoard
 from ..monitor.watch import TrainingMonitor, Workload
+from ..parallel.compression import CastingReduceScatter, compress_gradients
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..training.step import list_trainable
-from .link_probe import measure_compression_saving
+
+MAX_VALUES = 1 << 20  # the result for more gradients is extrapolated
 
 
 @contextmanager
@@ -94,3 +105,35 @@ def open_sinks(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink,
     if settings.tensorboard is not None:
         sinks.append(TensorBoard.open(Path(settings.tensorboard)))
     return tuple(sinks)
+
+
+def measure_compression_saving(mesh: Mesh, device: torch.device, num_values: int) -> float:
+    """Return the seconds that compression saves in one reduction of this rank's ``num_values`` float32 gradients.
+
+    Collective. All ranks return the same value, which is that of the slowest group of replicas.
+    """
+    most = torch.tensor(num_values)
+    dist.all_reduce(most, dist.ReduceOp.MAX)
+    num_probed = min(int(most), MAX_VALUES) // mesh.layout.dp * mesh.layout.dp
+    if not num_probed:
+        return 0.0
+    values = torch.zeros(num_probed, dtype=torch.float32, device=device)
+    seconds = torch.tensor([_time_reduction(values, mesh, compress) for compress in (False, True)])
+    dist.all_reduce(seconds, dist.ReduceOp.MAX)
+    plain, compressed = seconds.tolist()
+    return float(max(0.0, plain - compressed) * int(most) / num_probed)
+
+
+def _time_reduction(values: torch.Tensor, mesh: Mesh, compress: bool) -> float:
+    host_barrier()
+    started = time.perf_counter()
+    if mesh.layout.shard:
+        shard = values.new_empty(len(values) // mesh.layout.dp)
+        CastingReduceScatter(compress)(shard, values, mesh.dp_group, dist.ReduceOp.SUM)
+    else:
+        sent = compress_gradients(values) if compress else values
+        dist.all_reduce(sent, group=mesh.dp_group)
+        values.copy_(sent)
+    if values.is_cuda:
+        torch.cuda.synchronize(values.device)
+    return time.perf_counter() - started

@@ -6,6 +6,7 @@ to capture contention for cores. ``ProbedSite`` and ``ProbedBlock`` document the
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,10 +15,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from ....errors import ConfigError
+from ....plan import LocalTraining
 from ...config.devices.memory import free_bytes
 from ...tasks.torch_task import TorchTask
+from ...training.optimizer import make_optimizer
 from ..collective_errors import JobCancelled, check_cancelled, run_on_rank_0
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
@@ -28,15 +32,18 @@ from ..model.partial_forward import PartialForward
 from ..model.split import split_model
 from ..parallel.stage import stage_parameters
 from ..parallel.tensor_check import BlockSharding, probe_tp_degrees
-from ..planner.hardware import fit_link, usable_bytes
+from ..planner.hardware import Link, fit_link, usable_bytes
+from ..torch_versions import SHARDING_VERSION, TORCH_VERSION
 from .probe_blocks import BlockProfiler, ModelProfile, profile_model
-from .probe_overheads import time_dtensor_overhead, time_optimizer
 from .probe_result import ProbedBlock, ProbedSite, write_probe
 from .site_task import load_rank_task, load_sample_batch
-from .timing import time_on_all_ranks
+from .timing import time_on_all_ranks, time_on_rank_0
 
 SMALL_BYTES, LARGE_BYTES = 1 << 14, 1 << 24  # all-reduce sizes for measuring a link
 CPU_SHARE = 0.8  # fraction of a machine's free memory that its ranks may use
+FEW, MANY = 16, 1 << 20  # elements in the small and large test tensors
+NUM_TENSORS = 32
+WIDTH = 16  # features per rank in the test layers
 
 
 def run_probe_job(rank: RankContext) -> None:
@@ -168,3 +175,51 @@ def _probe_memory(device: torch.device, per_machine: int) -> float:
     least = torch.tensor(CPU_SHARE * free_bytes(device) / per_machine, dtype=torch.float64)
     dist.all_reduce(least, op=dist.ReduceOp.MIN)
     return float(least)
+
+
+def time_optimizer(training: LocalTraining, dtype: torch.dtype, device: torch.device) -> tuple[float, float]:
+    """Return the optimizer's seconds per tensor and seconds per parameter. Collective."""
+
+    def seconds(sizes: list[int]) -> float:
+        parameters = [nn.Parameter(torch.zeros(size, dtype=dtype, device=device)) for size in sizes]
+        for parameter in parameters:
+            parameter.grad = torch.ones_like(parameter)
+        optimizer = make_optimizer(parameters, training)
+        optimizer.step()  # allocates the optimizer state
+        return time_on_rank_0(_with_sync(optimizer.step, device))
+
+    each_tensor = seconds([FEW] * NUM_TENSORS) / NUM_TENSORS
+    return each_tensor, max(0.0, seconds([MANY]) - each_tensor) / MANY
+
+
+def time_dtensor_overhead(device: torch.device, per_machine: int, inside: tuple[float, float] | None) -> float:
+    """Return DTensor's overhead in seconds for a forward and backward pass through a colwise/rowwise layer pair.
+
+    Collective. Compute and all-reduce time are excluded. The result is 0 for a single rank. ``per_machine`` is the
+    number of ranks per machine, and ``inside`` is the (bandwidth, latency) between them.
+    """
+    tp = next((degree for degree in range(2, per_machine + 1) if per_machine % degree == 0), 1)
+    if tp == 1 or inside is None or TORCH_VERSION < SHARDING_VERSION:
+        return 0.0
+    mesh = make_device_mesh(device.type, (dist.get_world_size() // tp, tp), ("groups", "tp"))
+    plain = nn.Sequential(nn.Linear(WIDTH * tp, WIDTH * tp), nn.Linear(WIDTH * tp, WIDTH * tp)).to(device)
+    parallel = copy.deepcopy(plain)
+    parallelize_module(parallel, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()}, src_data_rank=None)
+    x = torch.ones(1, WIDTH * tp, device=device, requires_grad=True)
+
+    def seconds(layers: nn.Module) -> float:
+        step = _with_sync(lambda: layers(x).sum().backward(), device)
+        step()
+        return time_on_all_ranks(step)
+
+    all_reduce_seconds = 2 * Link(*inside).all_reduce(tp, x.nbytes)
+    return max(0.0, seconds(parallel) - seconds(plain) - all_reduce_seconds)
+
+
+def _with_sync(action: Callable[[], object], device: torch.device) -> Callable[[], None]:
+    def act() -> None:
+        action()
+        if device.type == "cuda":
+            torch.cuda.synchronize(device)
+
+    return act

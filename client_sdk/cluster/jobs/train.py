@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
+import logging
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import torch
+from pydantic import TypeAdapter, ValidationError
 from torch import nn
 from torch.utils.data import Subset
 
+from .... import __version__
 from ....algorithms.private_training.fixed import calibrate_dp_sgd
 from ....algorithms.private_training.selection import select_private_training
 from ....core.counts.predictions import CountedMetrics
+from ....core.files import private_folder, write_private
+from ....core.logs import log_event
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ....models.modelfile import ModelFile
@@ -20,6 +29,7 @@ from ...dpsgd.calibration import require_charged
 from ...dpsgd.encoder_cache.store import OutputStore
 from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.units import plan_people
+from ...storage.home import SiteHome
 from ...task import DpSgdParameters, TrainingJob, no_check, unpadded_evaluation
 from ...tasks.recipe import apply_schedule
 from ...tasks.torch_task import TorchTask
@@ -28,7 +38,7 @@ from ...training.conversion import module_to_layout
 from ...training.datasets import Data, list_draws
 from ...training.loading import Batches, avoid_single_example
 from ..collective_errors import JobCancelled, run_on_rank_0
-from ..elastic.job_folder import JobResult
+from ..elastic.job_folder import JobResult, LocalJob
 from ..elastic.rank import RankContext
 from ..mesh import make_mesh
 from ..model.meta_init import build_on_meta
@@ -37,7 +47,8 @@ from ..parallel.build import parallelize_model
 from ..parallel.optimizers import add_optimizers, load_weights
 from ..parallel.resident_model import ResidentModel
 from ..parallel.sharded import ShardedModel
-from ..parallel.tensor_check import TensorParallelConfig, find_tp_config
+from ..parallel.tensor_check import TensorParallelConfig, find_tp_config, summarise_sharding
+from ..parallel.tensor_plan import Style
 from ..state.model_io import write_trained
 from ..state.resident_base import identify_base
 from ..state.shard_map import ShardMap
@@ -50,11 +61,12 @@ from .isolation import reload_task
 from .monitoring import monitor_job
 from .resume import open_checkpointer
 from .site_task import load_sample_batch
-from .tp_cache import cached_tp_config
 from .tuning import load_tuning, write_extras
 
 TRIAL_EXAMPLES = 2  # in the batch that validates blocks, pipeline stages and a tensor-parallel plan
 UNTRAINED = LocalTraining(steps=1)  # placeholder settings for evaluation, which takes no optimizer step
+log = logging.getLogger(__name__)
+_STORED = TypeAdapter(tuple[dict[str, Style], bool, list[tuple[tuple[int, int], int]]])
 
 
 def train_or_evaluate(rank: RankContext) -> None:
@@ -293,3 +305,47 @@ def parallelize(
 def commit_result(rank: RankContext, result: JobResult) -> None:
     """Write the result on rank 0. Collective."""
     run_on_rank_0(lambda: rank.folder.commit(result), "writing the result")
+
+
+def cached_tp_config(
+    local: LocalJob, tp: int, model: nn.Module, find: Callable[[], TensorParallelConfig]
+) -> TensorParallelConfig:
+    """Return rank 0's stored configuration for this task and unsharded model, or else ``find`` it. Collective."""
+    path = SiteHome(local.base_folder).cluster / "probes" / f"tp-{_cache_key(local, tp, model)}.json"
+    stored = run_on_rank_0(lambda: _read(path), f"reading {path}")
+    config = stored or find()
+    if stored is None:
+        run_on_rank_0(lambda: _write(path, config), f"writing {path}")
+    share = round(summarise_sharding(model, config.plan).share, 3)
+    log_event(log, "tensor_parallel_planned", task=local.job.task, tp=tp, sharded_share=share, cached=bool(stored))
+    return config
+
+
+def _read(path: Path) -> TensorParallelConfig | None:
+    try:
+        plan, spread_output, dims = _STORED.validate_json(path.read_bytes())
+    except (OSError, ValidationError):
+        return None
+    return TensorParallelConfig(plan, spread_output, dict(dims))
+
+
+def _write(path: Path, config: TensorParallelConfig) -> None:
+    private_folder(path.parent)
+    write_private(path, _STORED.dump_json((config.plan, config.spread_output, list(config.dims.items()))).decode())
+
+
+def _cache_key(local: LocalJob, tp: int, model: nn.Module) -> str:
+    """Hash the inputs of a trial. The model's settings are included because they may come from files, not code."""
+    job = local.job
+    inputs = (
+        (job.code_sha256, local.entry.model_dump_json(), job.training and job.training.parameters, tp, __version__),
+        [getattr(sys.modules.get(name), "__version__", "") for name in ("torch", "transformers", "peft")],
+        [(name, p.shape, p.dtype, p.requires_grad) for name, p in model.named_parameters(remove_duplicate=False)],
+        [(name, type(module).__name__, _settings(module)) for name, module in model.named_modules()],
+        _settings(getattr(model, "config", None)),
+    )
+    return hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
+
+
+def _settings(owner: object) -> list[tuple[str, object]]:
+    return [item for item in getattr(owner, "__dict__", {}).items() if isinstance(item[1], int | float | str)]

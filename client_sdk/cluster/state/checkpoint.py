@@ -13,14 +13,16 @@ from __future__ import annotations
 import logging
 import secrets
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import cache
 from typing import TypeVar, cast
 
+import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from ....core.logs import log_event
 from ....errors import Corrupt, FoedusError, NotFound, StoreError
@@ -28,7 +30,7 @@ from ...training.checkpoint import Progress
 from ..collective_errors import raise_on_all_ranks, run_on_all_ranks, run_on_rank_0
 from .manifest import Manifest, StoredFile, sign_manifest, verify_manifest
 from .shard_io import list_stored_tensors, read_shards, write_shards
-from .snapshot import Snapshot
+from .shards import LocalShard
 from .storage import Storage
 from .train_state import ShardDict, TrainState
 
@@ -233,3 +235,24 @@ class CheckpointManager:
 
     def _run_on_rank_0(self, action: Callable[[], T], doing: str) -> T:
         return run_on_rank_0(action, doing, self._group)
+
+
+class Snapshot:
+    """Staging buffers that are reused between saves, because allocation takes longer than copying."""
+
+    def __init__(self) -> None:
+        self._buffers: dict[str, Tensor] = {}
+
+    def take(self, live: Mapping[str, LocalShard]) -> ShardDict:
+        """Copy the shards to the CPU. The copies stay valid until the next call."""
+        taken = {key: replace(shard, tensor=self._copy(key, shard.tensor)) for key, shard in live.items()}
+        self._buffers = {key: shard.tensor for key, shard in taken.items()}
+        if any(shard.tensor.is_cuda for shard in live.values()):
+            torch.cuda.synchronize()  # copies to pinned memory are asynchronous
+        return taken
+
+    def _copy(self, key: str, value: Tensor) -> Tensor:
+        buffer = self._buffers.get(key)
+        if buffer is None or buffer.shape != value.shape or buffer.dtype != value.dtype:
+            buffer = torch.empty(value.shape, dtype=value.dtype, pin_memory=value.is_cuda)
+        return buffer.copy_(value, non_blocking=True)

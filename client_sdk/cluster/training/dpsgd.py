@@ -1,9 +1,13 @@
-"""The collectives with which the ranks of a cluster take the step of ``DpSgd`` together."""
+"""The collectives with which the ranks of a cluster take the step of ``DpSgd`` together.
+
+The noise is divided among the ranks, so that each value of the summed gradient is noised exactly once.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
@@ -21,6 +25,7 @@ from ...dpsgd.checks.probe import Runner
 from ...dpsgd.checks.validation import infer_example_losses
 from ...dpsgd.encoder_cache.store import OutputStore
 from ...dpsgd.loss.losses import Losses
+from ...dpsgd.noise.buckets import Partition
 from ...dpsgd.paths.clipper import Clipper, trainable_parameters
 from ...dpsgd.ranks import Ranks
 from ...dpsgd.step import DpSgd
@@ -31,15 +36,15 @@ from ...tasks.huggingface.independence import clamps_in_float16
 from ...tasks.torch_task import TorchTask
 from ...training.loading import CPU, Batches
 from ..collective_errors import run_on_rank_0
+from ..mesh import Mesh
 from ..model.meta_init import build_on_meta
 from ..model.randomness import seed_process
-from ..parallel.dp_clipping import ShardedClipper, ShardedVmapClipper
+from ..parallel.dp_clipping import ShardedClipper, ShardedVmapClipper, tp_shard_dim
 from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..parallel.single_stage import SingleStageEngine
 from ..state.shards import to_shard
-from .noise import partition_noise
 from .step import any_rank
 
 
@@ -187,3 +192,41 @@ class RankRunner(Runner):
     def sum(self, values: Tensor) -> Tensor:
         dist.all_reduce(values)
         return values
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaPartition(Partition):
+    """A ``Partition`` among replicas, which adds the noise between the two halves of an all-reduce.
+
+    Noise is thus added to the complete sum, which keeps the result on the mechanism's grid.
+    """
+
+    replicas: dist.ProcessGroup
+
+    def reduce_scatter(self, bucket: Tensor) -> Tensor:
+        if bucket.is_cpu:  # gloo's reduce-scatter sends as much as an all-reduce
+            terms = torch.empty_like(bucket)
+            dist.all_to_all_single(terms, bucket, group=self.replicas)
+            return terms.view(self.num_parts, -1).sum(0)
+        part = bucket.new_empty(len(bucket) // self.num_parts)
+        dist.reduce_scatter(part, list(bucket.chunk(self.num_parts)), group=self.replicas)
+        return part
+
+    def all_gather(self, part: Tensor) -> Tensor:
+        bucket = part.new_empty(self.num_parts * len(part))
+        dist.all_gather(list(bucket.chunk(self.num_parts)), part, group=self.replicas)
+        return bucket
+
+
+def partition_noise(parameters: Mapping[str, nn.Parameter], mesh: Mesh) -> Partition:
+    """Return this rank's part of the noise.
+
+    Under FSDP, that is its shard, which has already been summed over the replicas. Tensor-parallel ranks add identical
+    noise to the parameters that they replicate.
+    """
+    layout, shard = mesh.layout, mesh.dp_rank
+    split = {name for name, parameter in parameters.items() if tp_shard_dim(parameter) is not None}
+    split_shard = mesh.rank("tp") * layout.dp + shard
+    if layout.shard or layout.dp == 1:
+        return Partition(1, shard, split, split_shard)
+    return ReplicaPartition(layout.dp, shard, split, split_shard, replicas=mesh.dp_group)

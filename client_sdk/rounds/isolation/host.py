@@ -17,7 +17,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
+import psutil
+
 from ....core.class_names import use_labels
+from ....core.memory import trim_heap
 from ....core.supervision.stacks import dump_stacks_on_signal
 from ....errors import FoedusError, TaskFailed
 from ....models.base_state import use_base_state
@@ -29,12 +32,12 @@ from .call import Control, Interrupted, decode_call, encode_result
 from .channel import Channel, Message, Slot, map_slots
 from .environment import apply_changes
 from .failures import encode_error, redact_error
-from .garbage import GarbageLimit
 from .gpu_memory import release_gpu_memory
 from .log_forwarding import ForwardingHandler
 from .task_spec import LoadTask
 
 OOM_SCORE = "500"  # makes the kernel's out-of-memory killer prefer the worker to the site
+MAX_GROWTH_BYTES = 8 << 20
 
 
 class Host:
@@ -152,3 +155,30 @@ def _release_resources() -> None:
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()
     release_gpu_memory()
+
+
+class GarbageLimit:
+    """Frees memory between calls, with a full garbage collection if the process has grown.
+
+    Hooks and optimizers keep a round's model alive in reference cycles. Python schedules full collections by the number
+    of objects, not by their size, so with PyTorch loaded it would keep these models for hundreds of rounds. Collecting
+    after every call would slow down short rounds.
+    """
+
+    def __init__(self) -> None:
+        self._lowest_bytes = _measure_resident()  # since the last collection
+
+    def release(self) -> None:
+        """Return unused memory to the operating system."""
+        trim_heap()  # freed activations would otherwise add to the next call's peak
+        resident = _measure_resident()
+        if resident > self._lowest_bytes + MAX_GROWTH_BYTES:
+            gc.collect()
+            trim_heap()
+            self._lowest_bytes = _measure_resident()
+        else:
+            self._lowest_bytes = min(self._lowest_bytes, resident)
+
+
+def _measure_resident() -> int:
+    return int(psutil.Process().memory_info().rss)

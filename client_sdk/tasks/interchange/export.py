@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import os
+import re
 import secrets
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -15,24 +18,28 @@ import numpy as np
 import safetensors.numpy
 from safetensors import SafetensorError
 
+from .... import __version__
 from ....core import extensions
-from ....core.files import storage_errors
+from ....core.files import sha256_file, storage_errors, write
 from ....errors import ConfigError, StoreError
+from ....models.card import ModelCard, Sections, Table, extend_card, locate_card, read_card, tabulate_classes
 from ....models.head_only import thaw_body
 from ....models.interchange.adapted import mark_folder
 from ....models.kinds import PREPROCESSING, read_class_names
 from ....models.layout import Role
-from ....models.modelfile import Model, ModelFile
+from ....models.modelfile import NOT_PRIVATE, Model, ModelFile
 from ...task import Task
 from ..column_check import list_column_names
-from .folder_card import write_folder_card
-from .library_files import write_lightning_checkpoint, write_transformers_config
 from .modules import find_torch_task, is_instance
+
+CHECKPOINT = "model.ckpt"
 
 log = logging.getLogger(__name__)
 
 WEIGHTS = "model.safetensors"
 LABELS = "labels.json"
+README = "README.md"
+UNKNOWN = "This model was exported without a run's record, so this card states no sites, metrics or privacy guarantee."
 
 
 def export_model(
@@ -221,3 +228,95 @@ def _write_arrays(model: Model, path: Path) -> None:
         path,
         metadata={"format": "pt"},  # transformers 4 requires it
     )
+
+
+def write_folder_card(
+    folder: Path,
+    source: Path | None,
+    name: str,
+    labels: Sequence[str],
+    warn: Callable[[str], None],
+    is_adapted: bool = False,
+    columns: Sequence[str] = (),
+) -> None:
+    """Write a new folder's README: the card of the model file ``source``, if it has one, and the files' digests."""
+    text = ""
+    if source is not None and locate_card(source).exists():
+        text = read_card(source)
+        if not text:
+            warn(f"{locate_card(source)} does not name the digest of {source}, so it is not used for {README}")
+    if not text:
+        origin = NOT_PRIVATE if is_adapted else UNKNOWN
+        text = ModelCard(name=name, sections={"Origin": [origin], "Classes": [tabulate_classes(labels)]}).render()
+    (folder / README).unlink(missing_ok=True)  # peft's empty template
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    digests = Table(("File", "SHA-256"), [(path.relative_to(folder).as_posix(), sha256_file(path)) for path in files])
+    sections: Sections = {
+        "Input columns": [tabulate_classes(columns)],
+        "Exported files": (f"Exported by foedus {__version__}.", digests),
+    }
+    write(folder / README, extend_card(text, _describe_library(folder), sections), durable=False)
+
+
+def _describe_library(folder: Path) -> dict[str, str]:
+    """Return the keys that tell the Hub how to load the folder. It rejects a base that is a local path."""
+    if (folder / "adapter_config.json").exists():
+        base = json.loads((folder / "adapter_config.json").read_bytes()).get("base_model_name_or_path") or ""
+        if re.fullmatch(r"(\w[\w.-]*/)?\w[\w.-]*", base) and not Path(base).exists():
+            return {"library_name": "peft", "base_model": base}
+        return {"library_name": "peft"}
+    if (folder / "model.onnx").exists():
+        return {"library_name": "onnx"}
+    if (folder / "config.json").exists():
+        return {"library_name": "transformers"}
+    return {}
+
+
+def write_lightning_checkpoint(module: Any, folder: Path, warn: Callable[[str], None] = log.warning) -> None:
+    """Write a checkpoint without optimizer state for ``load_from_checkpoint``, if the module is Lightning's."""
+    libraries = ("lightning.pytorch", "pytorch_lightning")
+    library = next((name for name in libraries if is_instance(module, name, "LightningModule")), None)
+    if library is None:
+        return
+    import torch
+
+    try:
+        checkpoint = _build_checkpoint(module, library)
+        with (folder / CHECKPOINT).open("wb") as file:
+            torch.save(checkpoint, file)
+    except OSError:
+        raise
+    except Exception as error:  # noqa: BLE001  (the module's hook may need a trainer, and the weights are still of use)
+        (folder / CHECKPOINT).unlink(missing_ok=True)
+        warn(f"{CHECKPOINT} is not written ({error}); load model.safetensors with load_state_dict instead")
+
+
+def _build_checkpoint(module: Any, library: str) -> dict[str, Any]:
+    checkpoint = {
+        "epoch": 0,
+        "global_step": 0,
+        "pytorch-lightning_version": import_module(library).__version__,
+        "state_dict": module.state_dict(),
+    }
+    if module.hparams:
+        parameters = copy.copy(module.hparams)
+        if isinstance(parameters, dict):
+            import_module(f"{library}.utilities.parsing").clean_namespace(parameters)  # drops what cannot be pickled
+            parameters = dict(parameters)
+        else:  # an OmegaConf container
+            checkpoint[module.CHECKPOINT_HYPER_PARAMS_TYPE] = type(parameters)
+        checkpoint[module.CHECKPOINT_HYPER_PARAMS_KEY] = parameters
+        checkpoint[module.CHECKPOINT_HYPER_PARAMS_NAME] = getattr(module, "_hparams_name", None)
+    module.on_save_checkpoint(checkpoint)
+    return checkpoint
+
+
+def write_transformers_config(module: Any, folder: Path) -> None:
+    """Write the configuration with which ``from_pretrained`` reads a whole ``state_dict``, if the module has one."""
+    if not is_instance(module, "transformers", "PreTrainedModel"):
+        return
+    config = copy.deepcopy(module.config)
+    config.architectures = [type(module).__name__]
+    config.save_pretrained(folder)
+    if module.can_generate():
+        module.generation_config.save_pretrained(folder)

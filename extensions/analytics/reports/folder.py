@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import tomlkit
+
 from .... import __version__
+from ....core.columns.dictionary import Variable
 from ....core.files import storage_errors, write
 from ....core.spreadsheet import write_csv
 from ....errors import ConfigError
@@ -18,7 +23,6 @@ from ..analyses.results import Results, Table
 from .cells import format_rows, list_notes
 from .forest import draw_forest
 from .performance import draw_calibration, draw_roc
-from .provenance import describe_dictionary, format_query, list_facts
 from .survival import draw_survival
 from .text import describe_privacy
 
@@ -126,3 +130,27 @@ def _add(files: _Files, stem: str, suffix: str, content: Table | str) -> str:
         name = f"{stem}-{number}.{suffix}"
     files[name] = content
     return name
+
+
+def list_facts(results: Results) -> list[str]:
+    """Return a line each for the purpose, the approval and the date, if they are known."""
+    facts = {"Purpose": results.purpose, "Approval": results.approval_reference}
+    if results.finished:
+        facts["Date"] = f"{datetime.fromtimestamp(results.finished, UTC):%Y-%m-%d %H:%M} UTC"
+    return [f"{label}: {text}" for label, text in facts.items() if text]
+
+
+def describe_dictionary(results: Results) -> dict[str, str]:
+    """Return the definition of each column in the query's dictionary."""
+    dictionary = json.loads(results.query_json or "{}").get("dictionary", {})
+    return {name: Variable.model_validate(one).describe() for name, one in dictionary.items()}
+
+
+def format_query(results: Results) -> str:
+    """Return the query as a TOML file, or "" if it is unknown."""
+    values = json.loads(results.query_json or "{}", object_hook=_drop_empty)
+    return tomlkit.dumps(values)
+
+
+def _drop_empty(table: dict[str, object]) -> dict[str, object]:
+    return {key: value for key, value in table.items() if value not in (None, "", {})}

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection
+from contextlib import aclosing, suppress
 from functools import partial
 
 from ....errors import TooFewSites
@@ -13,13 +13,15 @@ from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....server.compat.analytics import describe_outdated
 from ....server.federation import Federation
 from ....server.rounds.objections import is_permanent
-from ....server.rounds.shortfall import describe_attestation_refusals, describe_silence
+from ....server.rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ....server.storage.queries import StoredQuery
 from ....server.storage.records import Verdict
-from .approvals import wait_for_approvals
+from ....server.studies.consent import EVENTS, list_missing, list_pending
+from ....server.studies.proposals import propose_query
 from .descriptor import count_required_sites
 
 GATHER_SECONDS = 5.0  # the wait for disconnected sites when enough others are connected
+_SITE_EVENTS = ("site_connected", "site_disconnected", "site_revoked", "site_suspended", "roster_published")
 
 
 async def open_attempt(fed: Federation, stored: StoredQuery) -> StoredQuery:
@@ -108,3 +110,26 @@ def _make_shortage_error(fed: Federation, stored: StoredQuery, number: int) -> T
         colluders = "" if fits else f" and colluders = {number - MIN_HONEST}"
         message += f"; to ask only these, set min_sites = {number}{colluders} in the query"
     return TooFewSites(message + describe_attestation_refusals(fed, list_wanted(fed, stored)))
+
+
+async def wait_for_approvals(fed: Federation, stored: StoredQuery, list_sites: Callable[[], list[str]]) -> bool:
+    """Wait without a deadline until all sites have decided, or too many have declined. Return whether it has waited."""
+    propose_query(fed, stored)
+    has_waited = False
+    while pending := _list_awaited(fed, stored, list_sites()):
+        has_waited = True
+        fed.queries.set_reason(stored.id, f"waiting for {format_reasons(pending)}")
+        async with aclosing(fed.feed.watch()) as events:
+            async for event in events:
+                if event.name in _SITE_EVENTS or (event.name in EVENTS and event.run == stored.id):
+                    break
+    if has_waited or stored.reason:
+        fed.queries.set_reason(stored.id, "")
+    return has_waited
+
+
+def _list_awaited(fed: Federation, stored: StoredQuery, sites: list[str]) -> dict[str, str]:
+    missing = list_missing(fed, stored.id, set(sites))
+    pending = list_pending(missing)
+    num_willing = len(sites) - len(missing) + len(pending)
+    return pending if pending and num_willing >= count_required_sites(stored.query, num_willing) else {}

@@ -1,9 +1,17 @@
-"""Read a worksheet of an Excel or OpenDocument workbook with calamine."""
+"""Read a worksheet of an Excel or OpenDocument workbook with calamine.
+
+calamine returns error cells and formulas without a result as blank cells, so the XML of an .xlsx worksheet is inspected
+too. It also allocates the whole rectangle between a sheet's outermost cells, so the extent is checked first.
+"""
 
 from __future__ import annotations
 
+import html
+import posixpath
+import re
 from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
+from functools import reduce
 from itertools import islice
 from typing import IO
 from zipfile import ZipFile
@@ -13,12 +21,19 @@ from python_calamine import CalamineError, CalamineWorkbook, PasswordError, Shee
 from ....client_sdk.policy.tables.options import ReadOptions, fold_name
 from ....errors import ConfigError
 from ..dates import format_date
-from ..grid import HEAD_ROWS, STORED_NUMBER, Block, damaged, flag, make_block, name_column
+from ..grid import HEAD_ROWS, STORED_NUMBER, Block, damaged, flag, make_block, name_column, too_large
 from ..header import find_header_row, score_header
-from .xlsx import find_hidden_faults
+from ..numbers import NO_SAVED_RESULT
 
 _MAX_HEADER_LINES = 3
 _BLOCK_ROWS = 20_000
+MAX_SHEET_CELLS = 50_000_000
+_CHUNK_BYTES = 1 << 22
+_REFERENCE = re.compile(rb"""\sr=["']([A-Za-z]+)(\d+)["']""")
+_SPECIAL = re.compile(rb"""\st=["']e["']|<(?:\w+:)?f[\s>/]""")
+_CELL = re.compile(rb"<(?:\w+:)?c(\s[^>]*)?(?<!/)>(.*?)</(?:\w+:)?c>", re.DOTALL)
+_VALUE = re.compile(rb"<(?:\w+:)?v(?:\s[^>]*)?>([^<]+)<")
+_ROW_END = re.compile(rb".*</(?:\w+:)?row>", re.DOTALL)
 
 
 class Worksheet:
@@ -150,3 +165,67 @@ def _to_text(cell: object) -> str:
     if isinstance(cell, int | float):
         return STORED_NUMBER + repr(cell).removesuffix(".0")
     return format_date(cell) if isinstance(cell, datetime) else str(cell)
+
+
+def find_hidden_faults(archive: ZipFile, sheet: str) -> dict[tuple[int, int], str]:
+    """Return the text that stands for each error cell and unsaved formula, by row and column counted from 0.
+
+    Raises:
+        ConfigError: the sheet's extent is too large.
+        KeyError: a part of the workbook is absent.
+    """
+    workbook = archive.read("xl/workbook.xml").decode(errors="replace")
+    # Libraries that cannot calculate store 0 as each result, and ask the spreadsheet program to recalculate.
+    stale = re.search(r"""fullCalcOnLoad=["'](1|true)""", workbook) is not None
+    faults: dict[tuple[int, int], str] = {}
+    height = width = 0
+    with archive.open(_find_part(archive, workbook, sheet)) as file:
+        pending = b""
+        while data := file.read(_CHUNK_BYTES):
+            end = found.end() if (found := _ROW_END.match(data)) else 0
+            if not end:
+                pending += data
+                if len(pending) > 16 * _CHUNK_BYTES:
+                    raise too_large(f"{16 * _CHUNK_BYTES >> 20} MiB in one row")
+                continue
+            rows, pending = pending + data[:end], data[end:]
+            # A self-closing cell has only a style, and calamine ignores it.
+            if cells := re.findall(rb"""\sr=["']([A-Za-z]+)(\d{1,9})["'][^>]*(?<!/)>""", rows):
+                letters, numbers = zip(*cells, strict=True)
+                height = max(height, *map(int, set(numbers)))
+                width = max(width, *(_index_column(one[:8]) + 1 for one in set(letters)))
+            if height * width > MAX_SHEET_CELLS:
+                raise too_large(f"{MAX_SHEET_CELLS:,} cells between A1 and the last cell of a worksheet")
+            if _SPECIAL.search(rows):
+                faults.update(_list_faults(rows, stale))
+    return faults
+
+
+def _list_faults(rows: bytes, stale: bool) -> dict[tuple[int, int], str]:
+    faults = {}
+    for cell in _CELL.finditer(rows):
+        if not _SPECIAL.search(cell[0]) or not (reference := _REFERENCE.search(cell[1] or b"")):
+            continue
+        position, value = (int(reference[2]) - 1, _index_column(reference[1])), _VALUE.search(cell[2])
+        if value and re.search(rb"""\st=["']e["']""", cell[1]):
+            faults[position] = value[1].decode(errors="replace")
+        elif (stale and value[1] == b"0") if value else not re.search(rb"""\st=["'](str|inlineStr)["']""", cell[1]):
+            faults[position] = NO_SAVED_RESULT
+    return faults
+
+
+def _index_column(letters: bytes) -> int:
+    return reduce(lambda number, letter: 26 * number + letter - ord("A") + 1, letters.upper(), 0) - 1
+
+
+def _list_elements(xml: str, tag: str) -> list[dict[str, str]]:
+    elements = re.findall(rf"""<(?:\w+:)?{tag}\s((?:[^>"']|"[^"]*"|'[^']*')*)>""", xml)
+    attribute = re.compile(r"""(\w+)=(["'])(.*?)\2""")
+    return [{key: html.unescape(value) for key, _, value in attribute.findall(one)} for one in elements]
+
+
+def _find_part(archive: ZipFile, workbook: str, sheet: str) -> str:
+    relations = archive.read("xl/_rels/workbook.xml.rels").decode(errors="replace")
+    ids = {one["name"]: one["id"] for one in _list_elements(workbook, "sheet")}
+    targets = {one["Id"]: one["Target"] for one in _list_elements(relations, "Relationship")}
+    return posixpath.normpath(posixpath.join("/xl", targets[ids[sheet]])).lstrip("/")

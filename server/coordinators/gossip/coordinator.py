@@ -8,29 +8,34 @@ In a global merge (``Phase.UNITE``), an elected leader site combines all models 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from ....aggregators.gossip.topology import build_graph
 from ....algorithms.private_training.selection import select_private_training
+from ....core.counts.labels import name_classes
+from ....core.metrics import CONSENSUS_DISTANCE
 from ....planning.byzantine import count_outvoting
-from ....protos.messages import Delivery, Outcome, Phase, Release, Work
+from ....planning.notices.evaluation import check_bounds
+from ....protos.messages import Delivery, Evaluation, Outcome, Phase, Release, Work
 from ...collection import LENIENCE, CollectionState, count_half, limit_stragglers
 from ...federation import Federation
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
-from ...rounds.metrics import combine_training
+from ...rounds.comparison import score_reports
+from ...rounds.metrics import combine_answers, combine_evaluation, combine_training
 from ...rounds.model_selection import SelectionStep, has_reached_target
 from ...rounds.peers import list_assigned, list_departed, list_leader_candidates
 from ...rounds.pooling.outcome import EvaluationOutcome
 from ...rounds.responses import collect_responses, find_start
 from ...rounds.retries import fail_attempt, lacks_required, pause_run, retry_attempt, wait_for_required, wait_to_retry
+from ...rounds.sampling import aggregate_metrics
 from ...rounds.selection_state import judge_evaluation, load_selection
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_absent, describe_timeout, format_list
 from ...storage.records import Participation, Round, Run, Verdict
 from ...studies.review import list_reviews
-from .evaluation import combine_metrics, list_answers
 from .exchange import ExchangeCollection
 from .global_merge import MergeCollection
 from .tuning import Measured, choose_settings
@@ -270,3 +275,44 @@ def _finish_round(fed: Federation, run: Run, round: Round, detail: str) -> None:
     for site in trained - {part.site for _, part in mixing}:
         fed.sessions.send(site, Release(Work(run.id, round.number, Phase.TRAIN), Outcome.COUNTED))
     fed.feed.publish("round_evaluated", run=run.id, round=round.number, metrics=round.evaluation_metrics, detail=detail)
+
+
+def combine_metrics(fed: Federation, run: Run, number: int, answers: Sequence[Participation]) -> EvaluationOutcome:
+    """Combine the reports, and record the notices. A site that did not evaluate still reports how far it moved."""
+    plan = run.plan
+    has_planned_noise = plan.evaluation.privacy is not None and any(part.num_examples for part in answers)
+    if has_planned_noise or any(part.privacy_json for part in answers):
+        return _combine_private(fed, run, number, answers)
+    reports = [(part.site, part.num_examples, part.metrics) for part in answers]
+    metrics = combine_evaluation(fed, run, number, reports, least_weight=1)
+    score = score_reports(plan, number, metrics, [(site, count or 1, values) for site, count, values in reports])
+    return EvaluationOutcome(metrics, score, None, ())
+
+
+def list_answers(fed: Federation, work: Work, reports: Mapping[str, Evaluation]) -> list[Participation]:
+    """Return the participations as they will be once these reports are stored."""
+    parts = {part.site: part for part in fed.participations.in_phase(work.run, work.round, work.phase)}
+    return [
+        replace(
+            parts[site],
+            num_examples=one.num_examples,
+            metrics=one.metrics,
+            counts=one.counts,
+            privacy_json=one.privacy_json,
+        )
+        for site, one in reports.items()
+    ]
+
+
+def _combine_private(fed: Federation, run: Run, number: int, answers: Sequence[Participation]) -> EvaluationOutcome:
+    evaluations, distances = [], []
+    for part in answers:
+        metrics = dict(part.metrics)
+        if CONSENSUS_DISTANCE in metrics:
+            distances.append((1, {CONSENSUS_DISTANCE: metrics.pop(CONSENSUS_DISTANCE)}))
+        evaluations.append(replace(part, metrics=metrics))
+    outcome = combine_answers(fed, run, number, evaluations)
+    for notice in (*outcome.notices, *check_bounds(run.plan, outcome.metrics)):
+        record_notice(fed, run.id, notice, number)
+    pooled = name_classes(outcome.pooled, fed.studies.find_labels(run.id))
+    return replace(outcome, metrics=outcome.metrics | aggregate_metrics(run.plan, distances), pooled=pooled)

@@ -14,7 +14,7 @@ import shutil
 import sqlite3
 import tempfile
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
@@ -28,13 +28,14 @@ from ...storage.audit_log import verify_audit_log
 from ...storage.database import Store
 from ...storage.database.migrations import MIGRATIONS
 from ...storage.database.tables import copy_tables
+from ...storage.objects.bulk import download_state, locate
+from ...storage.objects.catalog import Catalog, Entry
 from ...storage.objects.client import ObjectClient
 from ...storage.records import ALIVE
 from ...storage.runs import RunRecords
 from ..binding import open_bound_store, require_binding, require_database_file
 from ..config_file import strip_urls
 from .archive import BLOBS, DATABASE, REQUIRED, Header, disk_errors, is_archived, read_archive, write_archive
-from .objects import ObjectCopies
 
 MAX_ATTEMPTS = 20  # an attempt fails if a model is created and deleted between two listings of its folder
 _LOCATION_TABLES = ("binding", "objects", "object_namespace")
@@ -239,3 +240,38 @@ def _list_blobs(database: Path, clock: Clock) -> tuple[set[str], set[str]]:
         runs = RunRecords(store, clock)
         essential = {sha256 for run in runs.all(ALIVE) for sha256 in runs.blobs_in_use(run.id)}
         return {f"{BLOBS}/{sha256}" for sha256 in runs.blobs_in_use()}, {f"{BLOBS}/{sha256}" for sha256 in essential}
+
+
+@dataclass(slots=True)
+class ObjectCopies:
+    """Local copies of a catalog's objects in ``folder``. Each call of ``update`` downloads only what is new.
+
+    Attributes:
+        lost: The error for each object that was missing or damaged at the last update, by its path in a home.
+    """
+
+    client: ObjectClient
+    folder: Path
+    lost: dict[str, Corrupt] = field(default_factory=dict)
+    _copied: dict[str, Entry] = field(default_factory=dict)
+    _failed: dict[str, Entry] = field(default_factory=dict)
+
+    @property
+    def paths(self) -> dict[str, Path]:
+        """The copies, by their path in a home."""
+        return {f"state/{name}": locate(self.folder, name) for name in self._copied}
+
+    def update(self, snapshot: Store) -> bool:
+        """Match a snapshot's catalog. Return False if the server may have deleted an object since the snapshot."""
+        entries = {name: entry for name, entry in Catalog(snapshot).read().items() if is_archived(f"state/{name}")}
+        new = {name: entry for name, entry in entries.items() if self._copied.get(name) != entry}
+        errors = download_state(new, self.client, self.folder)
+        for name in self._copied.keys() - entries.keys():
+            with suppress(FileNotFoundError):
+                locate(self.folder, name).unlink()
+        # An object is deleted after its row, so one that was already missing before this snapshot is really lost.
+        is_settled = all(self._failed.get(name) == entries[name] for name in errors)
+        self._copied = {name: entry for name, entry in entries.items() if name not in errors}
+        self._failed = {name: entries[name] for name in errors}
+        self.lost = {f"state/{name}": error for name, error in errors.items()}
+        return is_settled

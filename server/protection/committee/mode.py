@@ -1,22 +1,31 @@
-"""Rounds in which a committee of four evaluates the aggregation rule on secret-shared updates."""
+"""Rounds in which a committee of four evaluates the aggregation rule on secret-shared updates.
+
+The uploads are called contributions. The server checks their headers, and only the members can check their content.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from ....errors import FoedusError, TooFewUpdates
+from ....errors import FoedusError, InvalidUpdate, ProtocolError, StaleRound, TooFewUpdates
+from ....models.layout import Layout
 from ....plan import Cohort, Plan
 from ....planning.sampling import SampledCohort
 from ....privacy.committee.limits import count_replaceable, is_weighted, resolve_quorum
+from ....privacy.committee.protocol.contribution import contribution_bytes
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS
-from ....protos.messages import Assignment, CommitteeOffer, Phase, UploadHeader
+from ....privacy.committee.protocol.header import ContributionHeader
+from ....privacy.committee.protocol.job import CHECKED_VERSION
+from ....privacy.secagg.crypto.signing import site_id
+from ....protos.messages import Assignment, CommitteeOffer, Phase, Receipt, UploadHeader
 from ...compat.committee import describe_outdated, is_outdated
+from ...federation import Federation
 from ...model_update.aggregate import Aggregate
 from ...monitoring.notice_sources.ranges import check_missing, check_ranged
 from ...rounds.admission import Upload
 from ...rounds.closed_round import ClosedRound
-from ...storage.records import Round, Run
+from ...storage.records import Participation, Round, RoundState, Run, Verdict
 from ...storage.retries import list_culprits
 from ..interface import Attempt, CohortRequest, OnFailure, ServerProtection
 from ..roster import NOT_IN_ROSTER, describe_roster_gaps, list_roster_sites, require_in_roster
@@ -25,7 +34,6 @@ from .collection import collect_contributions, discard_uploads
 from .jobs import release_rounds
 from .lost_members import CommitteeLost, abort_round
 from .step import aggregate_by_committee
-from .uploads import Contribution
 
 
 class CommitteeProtection(ServerProtection):
@@ -138,3 +146,58 @@ def _shrink_cohort(plan: Plan, num_available: int) -> list[Cohort]:
     if not 0 < needed - num_available <= count_replaceable(plan, needed, resolve_quorum(plan, needed)):
         return []
     return [plan.cohort.model_copy(update={"count": None, "minimum": num_available})]
+
+
+class Contribution(Upload):
+    """A site's secret-shared input to one stage. ``header.masked`` is its signed header."""
+
+    def find_receipt(self, round: Round, part: Participation) -> Receipt | None:
+        if round.state is RoundState.COLLECTING and (receipt := find_contribution_receipt(self.fed, part, self.header)):
+            return receipt
+        return super().find_receipt(round, part)
+
+    def check_header(self, run: Run, round: Round, layout: Layout) -> None:
+        if round.state is RoundState.COLLECTING:
+            require_valid_contribution(self.fed, self.site, self.header)
+
+    def record(self, verdict: Verdict) -> None:
+        header = self.header
+        self.fed.participations.settle(header.work, self.site, verdict, upload=header, contribution=header.masked)
+
+
+def find_contribution_receipt(fed: Federation, part: Participation, header: UploadHeader) -> Receipt | None:
+    """Return a receipt if the site has already contributed to the open stage, otherwise None.
+
+    Raises:
+        StaleRound: The stage does not await this contribution. Nothing is recorded, so the site can answer the next.
+    """
+    stage = fed.committee.find(header.run, header.round)
+    try:
+        signed = ContributionHeader.from_bytes(header.masked)
+        digest, version = signed.descriptor_digest, 1 if signed.limits is None else CHECKED_VERSION
+    except ProtocolError:  # ``require_valid_contribution`` rejects it
+        digest, version = None, 1
+    if stage is None or digest not in (None, stage.descriptor.digest) or version > stage.version:
+        raise StaleRound("the contribution is for another stage of this round, or for another attempt")
+    if part.verdict is Verdict.ACCEPTED and digest is not None:
+        return Receipt(True)
+    if part.verdict is Verdict.ABSENT or (part.verdict is Verdict.ASKED and stage.uploads is not None):
+        raise StaleRound("this stage of the round continues without the site's contribution")
+    return None
+
+
+def require_valid_contribution(fed: Federation, site: str, header: UploadHeader) -> None:
+    """Check a contribution's signed header and size against the open stage, or raise InvalidUpdate."""
+    stage = fed.committee.current(header.run, header.round)
+    try:
+        signed = ContributionHeader.from_bytes(header.masked)
+    except ProtocolError as error:
+        raise InvalidUpdate(f"the upload is not a contribution to the committee: {error}") from None
+    signed.verify(stage.descriptor, fed.rosters.roster(stage.roster_version))
+    key = fed.registry.signing_keys().get(site)
+    if key is None or signed.site != site_id(key):
+        raise InvalidUpdate(f"the contribution of {site} is signed by another site")
+    if signed.sha256.hex() != header.sha256:
+        raise InvalidUpdate("the contribution's signed header names another file than the one uploaded")
+    if header.num_bytes != (expected := contribution_bytes(stage.descriptor)):
+        raise InvalidUpdate(f"the contribution has {header.num_bytes} bytes, expected {expected}")

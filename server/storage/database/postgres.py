@@ -2,26 +2,31 @@
 
 The writing session holds an advisory lock until it ends, so a database has at most one writer. A transaction's
 statements are queued, and sent in one round trip when a result is read or the transaction commits.
+
+Parameters and rows are converted, so that PostgreSQL stores and returns the same values as SQLite.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Final
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, ClassVar, Final
 
 import psycopg
 from psycopg.pq import TransactionStatus
+from psycopg.types.numeric import Int8
 
 from ....core.files import is_fsync_enabled
 from ....errors import ConfigError, Corrupt, DatabaseInUse, DatabaseUnavailable, DiskFull, StoreError
 from ..durability.postgres_log import PostgresLog
-from .backend import Backend, Row
+from .backend import Backend, Row, replace_surrogates
 from .dialect import translate_migration, translate_statement
 from .postgres_checks import require_grants
 from .postgres_connection import connect
 from .postgres_url import Address, parse_url
-from .postgres_values import decode_rows, encode_values
 
 WRITER_LOCK: Final = (0x666F6564, 1)  # key of the advisory lock
 SERVER_NAME: Final = "foedus server"  # application_name of a running server's writing session
@@ -36,6 +41,8 @@ _TABLES: Final = """
     WHERE relkind IN ('r', 'p') AND relpersistence <> 't' AND pg_table_is_visible(oid)
         AND relnamespace <> CAST('pg_catalog' AS regnamespace)
 """
+# PostgreSQL's text cannot hold NUL. This escaping is reversible and preserves the order of strings.
+_ESCAPE, _ESCAPED_NUL, _ESCAPED_ESCAPE = "\x01", "\x01\x02", "\x01\x03"
 
 
 class _Statement:
@@ -252,3 +259,59 @@ class PostgresBackend(Backend):
         if is_first and self.on_lost is not None:
             self.on_lost(error)
         return error
+
+
+class _Row(tuple[Any, ...]):
+    __slots__ = ()
+    positions: ClassVar[dict[str, int]]
+
+    def __getitem__(self, key: Any, /) -> Any:
+        return tuple.__getitem__(self, self.positions[key] if type(key) is str else key)
+
+    def keys(self) -> list[str]:
+        return list(self.positions)
+
+
+def encode_values(values: Sequence[object]) -> list[object]:
+    """Convert a statement's parameters. As in SQLite, an enum or a bool is its value, and NaN is NULL."""
+    return [_encode(value) for value in values]
+
+
+def decode_rows(cursor: psycopg.RawCursor[Any]) -> list[Row]:
+    """Return the rows of a finished statement."""
+    result = cursor.pgresult
+    if result is None or not result.ntuples:
+        return []
+    row_type = _make_row_type(tuple(map(result.fname, range(result.nfields))))
+    return [row_type(map(_decode, row)) for row in cursor.fetchall()]
+
+
+def _encode(value: object) -> object:
+    if isinstance(value, str):
+        text = str.__str__(value)
+        if _ESCAPE in text or "\0" in text:
+            text = text.replace(_ESCAPE, _ESCAPED_ESCAPE).replace("\0", _ESCAPED_NUL)
+        return text if text.isascii() else replace_surrogates(text)
+    if isinstance(value, int):
+        if not -(1 << 63) <= value < 1 << 63:
+            raise OverflowError("Python int too large to convert to BIGINT")
+        return Int8(value)
+    if isinstance(value, float):
+        return None if math.isnan(value) else float(value)
+    return value
+
+
+def _decode(value: object) -> object:
+    if type(value) is str:
+        return value.replace(_ESCAPED_NUL, "\0").replace(_ESCAPED_ESCAPE, _ESCAPE) if _ESCAPE in value else value
+    if type(value) is Decimal:  # the type of sum() and avg() over integers
+        return int(value) if value.as_tuple().exponent == 0 else float(value)
+    return int(value) if type(value) is bool else value
+
+
+@lru_cache(maxsize=256)
+def _make_row_type(names: tuple[bytes | None, ...]) -> type[_Row]:
+    positions: dict[str, int] = {}
+    for position, name in enumerate(names):
+        positions.setdefault((name or b"").decode(), position)
+    return type("Row", (_Row,), {"__slots__": (), "positions": positions})

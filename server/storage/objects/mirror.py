@@ -14,15 +14,20 @@ inputs. Members' outputs are not stored, because an interrupted job is repeated.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import os
 import secrets
+import threading
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Set
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
 
 from ....aggregators.compute.object_ranges import ObjectLink
 from ....core.clock import Clock
@@ -34,9 +39,11 @@ from .catalog import Catalog, Entry, InlineFile
 from .client import ObjectClient, StoredObject
 from .files import StateFiles
 from .outages import Retrier
-from .threads import RequestThreads
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
+MAX_REQUESTS = 8
+IDLE_SECONDS = 5.0  # a thread without work ends after this long
 
 
 class MirroredFiles(StateFiles):
@@ -260,3 +267,44 @@ class MirroredFiles(StateFiles):
         del self._downloads[key]
         if not task.cancelled():
             task.exception()  # it may have no caller left
+
+
+class RequestThreads:
+    """Runs a bounded number of requests at a time, in daemon threads.
+
+    The loop's default executor would let a store that hangs block all hashing and aggregation, and any executor would
+    let it delay the exit of the process.
+    """
+
+    def __init__(self) -> None:
+        self._slots, self._idle = asyncio.Semaphore(MAX_REQUESTS), threading.Semaphore(0)
+        self._queue: SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = SimpleQueue()
+
+    async def run(self, request: Callable[[], T], undo: Callable[[], object] | None = None) -> T:
+        """Return ``request()``. If the call is cancelled, the request runs to its end, and ``undo`` follows it."""
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+        async with self._slots:
+            if not self._idle.acquire(blocking=False):
+                threading.Thread(target=self._work, name="objects", daemon=True).start()
+            self._queue.put((partial(contextvars.copy_context().run, request), future))
+            try:
+                return await asyncio.wrap_future(future)
+            except asyncio.CancelledError:
+                if undo is not None:
+                    future.add_done_callback(lambda _: undo())
+                raise
+
+    def _work(self) -> None:
+        while True:
+            try:
+                request, future = self._queue.get(timeout=IDLE_SECONDS)
+            except Empty:
+                if self._idle.acquire(blocking=False):  # otherwise a request for this thread is on its way
+                    return
+                continue
+            try:
+                future.set_result(request())
+            except BaseException as error:  # noqa: BLE001  (raised by the caller)
+                future.set_exception(error)
+            self._idle.release()

@@ -111,7 +111,7 @@ def sending():
 
 async def test_a_call_that_is_broken_off_here_is_made_again(tmp_path, monkeypatch):
     """The worker survives a download whose channel was closed under it."""
-    monkeypatch.setattr("foedus.server.services.inline.MAX_INLINE_BYTES", 0)  # the toy model is downloaded
+    monkeypatch.setattr("foedus.server.services.session.MAX_INLINE_BYTES", 0)  # the toy model is downloaded
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")
         broken = []

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 from foedus.errors import ConfigError
 from foedus.privacy.accounting.accountant import compute_privacy_loss, epsilon
-from foedus.privacy.accounting.renyi import ORDERS, divergence
-from foedus.privacy.accounting.subsampling import sampled_divergence
+from foedus.privacy.accounting.renyi import ORDERS, divergence, sampled_divergence
 from foedus.privacy.events import (
     Event,
     FixedSizeGaussian,

@@ -18,7 +18,7 @@ from foedus.protos.v1 import common_pb2, transfer_pb2, transfer_pb2_grpc
 from foedus.protos.wire import upload_header_from_pb
 from foedus.server.api import operator
 from foedus.server.api.credentials import OperatorHome
-from foedus.server.flow_control.stripes import StripeMerger
+from foedus.server.flow_control.transfers import StripeMerger
 from foedus.server.services import permissions
 from loopback import loopback, plan, typed, until
 

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from foedus.errors import Corrupt, StoreError
 from foedus.server.config import ServerHome
-from foedus.server.hosting.backup import objects
+from foedus.server.hosting.backup import snapshot
 from foedus.server.storage.database import open_store
 from foedus.server.storage.objects.catalog import Catalog
 from foedus.server.storage.objects.client import ObjectClient
@@ -30,7 +30,7 @@ def store(home):
 
 @pytest.mark.parametrize("num_changes", [3, 100])
 def test_the_files_match_the_database_or_the_backup_fails(home, store, storage_url, tmp_path, monkeypatch, num_changes):
-    catalog, client, download = Catalog(store), ObjectClient.from_url(storage_url), objects.download_state
+    catalog, client, download = Catalog(store), ObjectClient.from_url(storage_url), snapshot.download_state
     keys, versions = catalog.start_generation(), iter(range(num_changes))
 
     def replace_update_first(*arguments):
@@ -43,7 +43,7 @@ def test_the_files_match_the_database_or_the_backup_fails(home, store, storage_u
             client.delete([old.key])
         return download(*arguments)
 
-    monkeypatch.setattr(objects, "download_state", replace_update_first)
+    monkeypatch.setattr(snapshot, "download_state", replace_update_first)
     if num_changes == 100:
         with pytest.raises(StoreError, match="faster than"):
             server("backup", tmp_path / "b.tar", home.folder)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from foedus.server.monitoring.systemd import Notifier, from_environment
+from foedus.server.monitoring.service import Notifier, from_environment
 from linux import needs_linux
 
 

@@ -52,7 +52,7 @@ def describe(content: bytes) -> UploadHeader:
 
 @pytest.fixture
 def fed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr("foedus.server.protection.plain.uploads.scan_upload", lambda *_: None)
+    monkeypatch.setattr("foedus.server.protection.plain.mode.scan_upload", lambda *_: None)
     monkeypatch.setattr(uploads, "limit_report", lambda _, header: header)
     plan = SimpleNamespace(
         training=LocalTraining(steps=1),

@@ -12,7 +12,7 @@ from foedus.protos.messages import INLINE_MODELS, Hello, InlineReceipt, Publishe
 from foedus.protos.v1 import session_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.rounds.assignments import list_outstanding
-from foedus.server.services import inline, session, transfer
+from foedus.server.services import session, transfer
 from loopback import CODE, TASK, loopback, plan, update_bytes
 from real_sites import enrolled, serving
 
@@ -30,14 +30,14 @@ async def send_whole(site, assignment, announced, content=None):
 
 @pytest.mark.parametrize("damaged", [False, True])
 async def test_real_site_downloads_only_if_the_inline_model_is_damaged(tmp_path, monkeypatch, damaged):
-    streamed = []
+    streamed, attach_model = [], session.attach_model
 
     def record(name):
         function = getattr(transfer, name)
         monkeypatch.setattr(transfer, name, lambda *arguments: streamed.append(name) or function(*arguments))
 
     def attach_damaged(*arguments):
-        assignment = inline.attach_model(*arguments)
+        assignment = attach_model(*arguments)
         return replace(assignment, model_content=assignment.model_content[::-1])
 
     record("read_chunks")
@@ -112,7 +112,7 @@ async def test_inline_update_is_checked_like_a_streamed_one(tmp_path):
 
 
 def test_batches_keep_the_order_and_exclude_large_messages():
-    rosters = [b"a", b"b", bytes(inline.BATCH_BYTES), b"c", b"d", b"e"]
-    batches = inline.encode_messages([PublishedRoster(roster) for roster in rosters])
+    rosters = [b"a", b"b", bytes(session.BATCH_BYTES), b"c", b"d", b"e"]
+    batches = session.encode_messages([PublishedRoster(roster) for roster in rosters])
     split = [[message.roster for message in (first, *first.following)] for first in batches]
     assert split == [rosters[:2], rosters[2:3], rosters[3:]]

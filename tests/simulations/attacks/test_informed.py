@@ -15,7 +15,7 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.errors import ConfigError
 from foedus.plan import LocalTraining
 from foedus.simulations.attacks import Informed
-from foedus.simulations.attacks.evasion import Evasion, frame_site
+from foedus.simulations.attacks.informed import Evasion, frame_site
 from foedus.simulations.task_wrapper import TaskWrapper
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
 from tuning_site import CENTRE, WIDTH, make_unequal, score

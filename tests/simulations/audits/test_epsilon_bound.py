@@ -7,7 +7,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from foedus.simulations.audits.epsilon_bound import Guesses, epsilon_lower_bound, guess_membership, p_value
+from foedus.simulations.audits.canaries import Guesses, epsilon_lower_bound, guess_membership, p_value
 
 
 def test_guesses_that_are_all_right_prove_what_a_coin_s_bias_does() -> None:

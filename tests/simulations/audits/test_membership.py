@@ -9,11 +9,14 @@ import pytest
 import torch
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.privacy.accounting.accountant import epsilon
-from foedus.simulations.audits.membership import RocSummary, run_calibrated_attack, run_loss_attack, summarise_roc
-from foedus.simulations.audits.shadow_models import (
+from foedus.simulations.audits.membership import (
+    RocSummary,
     make_records,
     private_terms,
+    run_calibrated_attack,
+    run_loss_attack,
     sample_members,
+    summarise_roc,
     train_private_shadows,
     train_shadows,
 )

@@ -14,8 +14,7 @@ from foedus.models.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, ExamplePrivacy, LocalTraining
 from foedus.simulations.attacks import Malicious
 from foedus.simulations.scenarios.settings import Case
-from foedus.simulations.scenarios.sites import build_sites
-from foedus.simulations.scenarios.stragglers import add_stragglers
+from foedus.simulations.scenarios.sites import add_stragglers, build_sites
 from foedus.simulations.task_wrapper import TaskWrapper
 
 

@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from cluster_cases import TRAINING
 from foedus.client_sdk.cluster.collective_errors import JobCancelled, check_cancelled
+from foedus.client_sdk.cluster.jobs.probe import time_dtensor_overhead, time_optimizer
 from foedus.client_sdk.cluster.jobs.probe_blocks import BlockProfiler, ModelProfile, profile_model
-from foedus.client_sdk.cluster.jobs.probe_overheads import time_dtensor_overhead, time_optimizer
 from foedus.client_sdk.cluster.model import meta_init
 from foedus.client_sdk.cluster.model.partial_forward import PartialForward
 from foedus.client_sdk.cluster.model.split import split_model

@@ -1,4 +1,7 @@
-"""``foedus.from_flower``: run a Flower client, with its own training loop, as a task."""
+"""``foedus.from_flower``: run a Flower client, with its own training loop, as a task.
+
+Such code reports no progress, so a thread does it instead. A long call would otherwise exceed the run's deadline.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,17 @@ import hashlib
 import logging
 import os
 import sys
-from collections.abc import Callable, Mapping
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
+import psutil
 
 from .....core.parameters import current_parameters
 from .....errors import ConfigError
@@ -23,7 +30,6 @@ from .....models.site_state import SiteState
 from .....planning.ported_training import PortedTraining
 from ....task import JobOrigin, LocalResult, Measurement, TrainingJob, current_evaluation, no_check
 from ...array_task import ArrayTask
-from .activity import report_activity
 from .arrays import Arrays, infer_roles, seed_generators, to_arrays
 from .config import ROUNDS_KEY, find_project, load_run_config, set_rounds
 from .telemetry import disable_telemetry
@@ -36,6 +42,8 @@ log = logging.getLogger(__name__)
 STATE_GROUP = "flower-context"
 
 Config = Mapping[str, Any] | Callable[[int], Mapping[str, Any]]
+INTERVAL_SECONDS = 1.0
+BUSY_SHARE = 0.01  # of one CPU
 
 
 def from_flower(
@@ -259,3 +267,39 @@ def _read_state(state: SiteState) -> bytes:
 
 def _to_id(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big") >> 1
+
+
+@contextmanager
+def report_activity(report: Callable[[int], None]) -> Iterator[None]:
+    """Call ``report`` from a thread with the number of seconds in which this process or its children have computed.
+
+    Blocked code makes no reports, so the site still detects a hang. The thread ends when ``report`` raises.
+    """
+    done = threading.Event()
+
+    def watch() -> None:
+        seconds, before = 0, time.process_time()
+        with suppress(Exception):  # a cancellation, which the caller notices once the block ends
+            while not done.wait(INTERVAL_SECONDS):
+                used = _measure_cpu_seconds()
+                if abs(used - before) >= BUSY_SHARE * INTERVAL_SECONDS:  # it falls when a child exits
+                    seconds += 1
+                    report(seconds)
+                before = used
+
+    thread = threading.Thread(target=watch, name="foedus-activity", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def _measure_cpu_seconds() -> float:
+    """Return the CPU time of this process and its children, without that of the calling thread."""
+    total = 0.0
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            total += sum(child.cpu_times()[:2])
+    return total + time.process_time() - time.thread_time()

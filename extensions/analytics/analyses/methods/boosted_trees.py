@@ -2,6 +2,8 @@
 
 The stages are "outcome", then "quantiles" and "categories" to choose the bins, "histograms" for each level of each
 tree, and "evaluation".
+
+The depth and the number of bins are chosen so that every request and every sum fits in a message.
 """
 
 from __future__ import annotations
@@ -14,14 +16,15 @@ from pydantic import Field
 
 from .....core.columns.dictionary import Column, Variable
 from .....errors import AnalysisFailed
+from .....protos.bounds import MAX_QUERY_BYTES
 from ...answer import Integers
+from ...shape import MAX_COUNTERS
 from ..boosting import quantiles
-from ..boosting.binning import BOOLEAN_EDGES, MAX_CATEGORY_BINS, Binning, group_categories
-from ..boosting.ensemble import GRADIENT_SCALE, Ensemble, Objective, sum_squares
+from ..boosting.binning import BOOLEAN_EDGES, MAX_CATEGORY_BINS, Binning, count_max_bins, group_categories
+from ..boosting.ensemble import FEATURE_BITS, GRADIENT_SCALE, MAX_LEAF, MAX_SPLIT_CODE, Ensemble, Objective, sum_squares
 from ..boosting.export import export_model
 from ..boosting.growing import Growth, Tree, grow_tree
 from ..boosting.histograms import BinnedRecords, read_level
-from ..boosting.limits import choose_size
 from ..boosting.outcome import (
     OUTCOME_VALUES,
     Performance,
@@ -35,6 +38,7 @@ from ..boosting.outcome import (
     sum_errors,
     sum_outcomes,
 )
+from ..boosting.quantiles import KEY_BITS, NUM_PARTS
 from ..boosting.tables import list_warnings, tabulate_importance, tabulate_statistics
 from ..method import Context, Exposure, Fit, Mask, OutcomeMethod, Records, Request, Sums
 from ..results import Cell, Result
@@ -42,6 +46,8 @@ from ..results import Cell, Result
 MAX_PREDICTORS = 500
 MIN_DEFAULT_DEPTH = 3
 DEEPER_FROM = (400, 2000, 10_000)  # the effective sample sizes at which the default depth grows by one
+DEFAULT_SIZES = ((6, 64), (6, 32), (5, 32), (4, 32), (4, 16), (3, 16), (3, 8))  # depth and bins, the best first
+RESERVED_BYTES = 24 << 10  # for the query's other keys and analyses
 
 
 class BoostedTrees(OutcomeMethod):
@@ -294,3 +300,50 @@ class BoostedTrees(OutcomeMethod):
             warnings=list_warnings(sample, performance, constants, is_held_out=self.test_share > 0),
             model_json=export_model(ensemble, trees, variables, growth, max_bins),
         )
+
+
+def choose_size(
+    variables: Sequence[Variable], context: Context, *, num_trees: int, max_depth: int | None, max_bins: int | None
+) -> tuple[int, int]:
+    """Return the largest depth and number of bins that fit, keeping those that are given, or raise ``ValueError``."""
+    # A name is in the dictionary and among the predictors.
+    dictionary = sum(
+        2 * len(name.encode()) + 8 + len(one.model_dump_json().encode()) for name, one in context.variables.items()
+    )
+    for default_depth, default_bins in DEFAULT_SIZES:
+        depth, bins = max_depth or default_depth, max_bins or default_bins
+        num_counters = _count_counters(variables, depth, bins)
+        num_bytes = RESERVED_BYTES + dictionary + _count_bytes(variables, num_trees, depth, bins)
+        if num_counters <= MAX_COUNTERS and num_bytes <= MAX_QUERY_BYTES:
+            return depth, bins
+    if num_counters > MAX_COUNTERS:
+        raise ValueError(
+            f"the histograms need {num_counters} counters, at most {MAX_COUNTERS} are allowed: "
+            "lower max_depth or max_bins, or remove predictors"
+        )
+    raise ValueError(
+        f"the query and its trees can take {num_bytes} bytes, at most {MAX_QUERY_BYTES} are allowed: "
+        "lower num_trees, max_depth or max_bins, or remove predictors"
+    )
+
+
+def _count_counters(variables: Sequence[Variable], depth: int, max_bins: int) -> int:
+    """Return the length of the largest sum."""
+    quantiles = NUM_PARTS * max_bins * sum(one.type == "number" for one in variables)
+    categories = 2 * sum(len(one.categories) for one in variables)
+    num_nodes = 1 << max(depth - 2, 0)  # half of the last level that is split
+    return 1 + max(quantiles, categories, 3 * num_nodes * sum(count_max_bins(one, max_bins) + 1 for one in variables))
+
+
+def _count_bytes(variables: Sequence[Variable], num_trees: int, depth: int, max_bins: int) -> int:
+    """Return an upper bound on the JSON of a request's arrays."""
+    num_bytes = len(variables) * _measure_number(1000)
+    for variable in variables:
+        bins = count_max_bins(variable, max_bins)
+        num_bytes += len(variable.categories) * _measure_number(bins) or bins * _measure_number(1 << KEY_BITS)
+    largest_code = MAX_SPLIT_CODE if any(one.categories for one in variables) else max_bins << (FEATURE_BITS + 1)
+    return num_bytes + (num_trees << depth) * (_measure_number(largest_code) + _measure_number(-MAX_LEAF))
+
+
+def _measure_number(number: int) -> int:
+    return len(f"{number}.0,")

@@ -10,7 +10,7 @@ import stat
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.diagnostics.pages.budget_chart import BudgetChart, draw_budget
+from foedus.client_sdk.diagnostics.pages.rendering import BudgetChart, draw_budget
 from foedus.client_sdk.studies import intake
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import Budget, BudgetPoint, read_record_sha256

@@ -16,7 +16,7 @@ from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.members import name_split
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.task import no_check
-from foedus.client_sdk.tasks.torch_split import fingerprint_people
+from foedus.client_sdk.tasks.torch_data import fingerprint_people
 from foedus.extensions.no_code.site.split import split_rows
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from torch.utils.data import TensorDataset

@@ -1,0 +1,90 @@
+"""The warnings that a simulation gives in place of a real site's checks of its task and data.
+
+One user holds all sites' records, so the checks of the columns are exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from ..algorithms.scaling.comparison import warn_of_mismatch
+from ..client_sdk.rounds.isolation.call import NO_CONTROL
+from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
+from ..client_sdk.task import Task
+from ..client_sdk.tasks.column_check import compare_task, describe_padding
+from ..client_sdk.tasks.placement import find_torch_task
+from ..client_sdk.tasks.survey import find_equal_rows
+from ..core.notice import Notice
+from ..models.modelfile import Model
+from ..plan import Plan
+from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
+from ..planning.resolver import RunSpec
+from .inprocess.cohort import make_job
+from .notices import log_warnings
+
+
+def report_doubts(spec: RunSpec, tasks: Mapping[str, Task]) -> RunSpec:
+    """Rehearse DP-SGD at the first site, log its doubts, and return the spec with them among its notices."""
+    if spec.plan.example_privacy is None:
+        return spec
+    for torch_task in filter(None, map(find_torch_task, tasks.values())):
+        from ..client_sdk.tasks.torch_dp_sgd import TaskDpSgd  # needs PyTorch
+
+        TaskDpSgd(torch_task).begin_run(spec.plan.name)  # simulations share that name, and a site may skip round 1
+    site, task = next(iter(tasks.items()))
+    doubts: tuple[str, ...] = ()
+    with suppress(Exception):  # the site's first job reports the error
+        doubts = ListDoubts(JobSettings.from_job(make_job(spec.plan, 1, site))).perform(task, NO_CONTROL)
+    if not doubts:
+        return spec
+    log_warnings(build_notices(TrainingChanges(doubts)))
+    (warning,) = build_notices(TrainingChanges(doubts + list_changes(spec.plan, describe_ported(task)).warnings))
+    others = [notice for notice in spec.recorded_notices if notice.code != warning.code]
+    return replace(spec, recorded_notices=(*others, warning))
+
+
+def report_equal_rows(plan: Plan, tasks: Mapping[str, Task]) -> list[Notice]:
+    """Return a warning for the first site of a private plan whose task leaves open what its equal rows are."""
+    if plan.example_privacy is None and plan.evaluation.privacy is None:
+        return []
+    for site, task in tasks.items():
+        count, are_copies = _find_undeclared(task)
+        if count:
+            assumed = "copies" if are_copies else "patients"
+            text = (
+                f"At {site}, the measurements of {count:,} of the rows equal those of an earlier row. The simulation "
+                "counts them as different patients; if they are copies, their ε is higher than stated. A site with a "
+                f'budget assumes {assumed}. Decide with equal_rows="patients" or equal_rows="copies" in the task.'
+            )
+            return [Notice("equal_rows", text)]
+    return []
+
+
+def _find_undeclared(task: Task) -> tuple[int, bool]:
+    torch_task = find_torch_task(task)
+    if torch_task is None or torch_task.equal_rows is not None:
+        return 0, False
+    with suppress(Exception):  # the site's first job reports the error
+        return find_equal_rows(torch_task)
+    return 0, False
+
+
+def report_padding(tasks: Mapping[str, Task]) -> list[Notice]:
+    """Return a warning for the first site whose series seem to be padded with zeros."""
+    for site, task in tasks.items():
+        with suppress(Exception):  # the site's first job reports the error
+            for question in describe_padding(task).questions:
+                return [Notice("zero_padding", f"At {site}: {question}")]
+    return []
+
+
+def report_mismatches(tasks: Mapping[str, Task], model: Model) -> list[Notice]:
+    """Return a warning for each site whose columns differ grossly from the scale of the run's model."""
+    notices = []
+    for site, task in tasks.items():
+        with suppress(Exception):  # a site that cannot be read has not taken part
+            if sentences := compare_task(task, model).sentences:
+                notices.append(warn_of_mismatch(site, list(sentences), " ".join(sentences.values())))
+    return notices
