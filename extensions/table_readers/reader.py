@@ -7,9 +7,8 @@ import gzip
 import os
 import stat
 import zlib
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -36,7 +35,6 @@ from .grid import MAX_BYTES, Grid, Indices, Mask, Strings, damaged, name_column,
 from .header import list_names, locate_columns, require_header_row
 from .numbers import find_mark, looks_numeric
 from .parallel import use_threads
-from .plain_numbers import NumberBuffer, ReducedColumn, TextNeeded, complete_columns
 from .rows import RecordScanner
 from .strings import find_among, find_other_bytes
 from .table import Table
@@ -57,7 +55,6 @@ class _Request:
     original: bool
     spellings: bool
     isolated: bool
-    needs_text: bool = False  # set after TextNeeded
 
     def is_plain(self, name: str) -> bool:
         """Return whether no option gives the numbers of a column another meaning."""
@@ -104,12 +101,7 @@ def read_table(
         options = options.model_copy(update={"types": options.types | {person: "text"}})
     sources = None if columns is None else list_sources(options, [*columns, *filter(None, [person])])
     wanted = None if sources is None else {name: get_setting(options.rename, name) or name for name in sources}
-    request = _Request(wanted, options, original, spellings, isolated)
-    table = None
-    with suppress(TextNeeded):
-        table = _read(path, request)
-    if table is None:
-        table = _read(path, replace(request, needs_text=True))
+    table = _read(path, _Request(wanted, options, original, spellings, isolated))
     if not len(table):
         raise ConfigError("the table is empty", hint="it has a header, but no records")
     _refuse_unlabelled_total(table)
@@ -210,27 +202,17 @@ def _read_grid(grid: Grid, request: _Request) -> Table:
         grid.resolve_merged_cells(header_row, positions.values(), options)
     named, used = list_names(header) if request.original else {}, set(positions.values())
     buffers = {index: ColumnBuffer() for index in used | set(named.values())}
-    if isinstance(grid, DelimitedFile) and not (request.needs_text or request.original or request.spellings):
-        names = Counter(positions.values())
-        buffers |= {at: NumberBuffer() for name, at in positions.items() if names[at] == 1 and request.is_plain(name)}
     scanner = RecordScanner(header, used, buffers, options, bounded=bool(grid.delimiter))
     rows, cells = scanner.scan(grid.read_blocks(header_row))
     original = {name: cells[index].to_strings() for name, index in named.items()}
     legacy = grid.text.legacy_sample if isinstance(grid, DelimitedFile) else b""
-    reduced = {name: raw for name, at in positions.items() if isinstance(raw := cells[at], ReducedColumn)}
-    try:
-        columns = convert_columns(
-            _prepare(positions, cells, rows, options, legacy),
-            options,
-            grid.delimiter,
-            other_mark="" if request.isolated else _find_other_mark(grid, header_row, used),
-            spellings=request.spellings,
-        )
-    except ConfigError:
-        if reduced:  # a plain number may settle it, or be the first cell that the message should quote
-            raise TextNeeded from None
-        raise
-    columns = complete_columns(columns, reduced)
+    columns = convert_columns(
+        _prepare(positions, cells, rows, options, legacy),
+        options,
+        grid.delimiter,
+        other_mark="" if request.isolated else _find_other_mark(grid, header_row, used),
+        spellings=request.spellings,
+    )
     columns = _add_captions(columns, header, {at: f"({unit})" for at, unit in scanner.units.items()})
     description = f"{grid.describe()}, header in row {header_row}"
     return Table(columns, rows, description, tuple(scanner.notes), options, grid.delimiter, original=original)
@@ -243,10 +225,9 @@ def _prepare(
     last_use = {position: name for name, position in positions.items()}
 
     def prepare(name: str, column: RawColumn) -> Cells:
-        its_rows = rows[column.find_text()] if isinstance(column, ReducedColumn) else rows
         if legacy:
-            _refuse_garbled(name, positions[name], column, its_rows, legacy)
-        return prepare_cells(name, positions[name], column, its_rows, options)
+            _refuse_garbled(name, positions[name], column, rows, legacy)
+        return prepare_cells(name, positions[name], column, rows, options)
 
     for name, at in positions.items():
         yield partial(prepare, name, cells.pop(at) if last_use[at] == name else cells[at])
