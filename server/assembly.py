@@ -20,13 +20,13 @@ from .model_update.combine import make_workers
 from .monitoring.activity.recorder import ActivityRecorder
 from .monitoring.events import EventFeed
 from .monitoring.metrics import new_metrics
-from .protection.committee.identity import ServerIdentity
 from .protection.committee.key_rotation import recover_server_keys
-from .protection.committee.relay import CommitteeRelay
 from .protection.registry import build_protections
-from .protection.session.sessions import SecAggSessions
 from .run_files import list_live_blobs
 from .runs import verify_inbox
+from .secagg_state.committee_relay import CommitteeRelay
+from .secagg_state.identity import ServerIdentity
+from .secagg_state.sessions import SecAggSessions
 from .sessions import Sessions
 from .storage.blobs import Blobs, Inbox
 from .storage.committee import CommitteeRecords

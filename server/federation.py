@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 from ..aggregators.compute.workers import Threads, Workers
 from ..core import extensions
@@ -29,6 +29,9 @@ from .monitoring.activity.recorder import ActivityRecorder
 from .monitoring.codec_changes import UPLOADS, find_codec
 from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
+from .secagg_state.committee_relay import CommitteeRelay
+from .secagg_state.identity import ServerIdentity
+from .secagg_state.sessions import SecAggSessions
 from .sessions import LiveSession, Sessions
 from .storage.blobs import Blobs, Inbox
 from .storage.committee import CommitteeRecords
@@ -44,12 +47,6 @@ from .storage.runs import RunRecords
 from .storage.signatures import SignatureRecords
 from .storage.studies import StudyRecords
 
-if TYPE_CHECKING:  # the modes are built on this class
-    from .protection.committee.identity import ServerIdentity
-    from .protection.committee.relay import CommitteeRelay
-    from .protection.interface import ServerProtection
-    from .protection.session.sessions import SecAggSessions
-
 
 def _ignore_hold(_run: str, _reason: str) -> None: ...
 
@@ -60,7 +57,7 @@ class Federation:
 
     Attributes:
         identity: The server's keys as a committee member.
-        protections: Returns the object of each secure aggregation mode.
+        protections: Returns the object of each secure aggregation mode. Read it with ``get_protection``.
         split_relay: The open links of split learning, once there has been one.
         query_runner: Runs the analytics queries, once there has been one.
         attestation: The admission of attested sites, if the federation requires it.
@@ -100,7 +97,7 @@ class Federation:
     metrics: Metrics
     activity: ActivityRecorder
     secagg: SecAggSessions
-    protections: dict[str, Callable[[], ServerProtection]] = field(default_factory=dict)
+    protections: dict[str, Callable[[], Any]] = field(default_factory=dict)
     split_relay: extensions.split_learning.SplitRelay | None = None
     query_runner: extensions.analytics.QueryRunner | None = None
     attestation: extensions.attestation.AttestationGate | None = None
@@ -144,10 +141,6 @@ class Federation:
         if (codec := find_codec(self.runs.store, run, UPLOADS, site)) is None or plan.compression is None:
             return None
         return Compression(name=codec, error_feedback=None if codec == "none" else plan.compression.error_feedback)
-
-    def protection(self, name: str) -> ServerProtection:
-        """Return a secure aggregation mode. Name that of the round where there is one, since it can be a fallback."""
-        return self.protections[name]()
 
     def open_split_relay(self) -> extensions.split_learning.SplitRelay:
         """Return ``split_relay``, which the first call creates."""

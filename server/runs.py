@@ -28,6 +28,7 @@ from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_m
 from .rounds.membership import describe_missed, record_round, warn_of_exclusions
 from .rounds.pausing import pause_if_futile, warn_of_divergence
 from .rounds.peers import describe_unmerged
+from .rounds.protection import get_protection
 from .rounds.shortening import KEEPS_MODEL
 from .rounds.stopping import check_privacy_budget, is_last_round
 from .run_files import fetch_models, fetch_received
@@ -230,7 +231,7 @@ class RunManager:
         with fed.blobs.pin() as pins:
             await fetch_models(fed, pins, run)
         if lost := await fetch_received(fed, run):
-            if not fed.protection(run.plan.protection).can_resend(run, fed.rounds.last(run.id)):
+            if not get_protection(fed, run.plan.protection).can_resend(run, fed.rounds.last(run.id)):
                 raise next(iter(lost.values()))
             fed.inbox.remove(lost)
             _verify_updates(fed, run)
@@ -262,10 +263,10 @@ class RunManager:
         self._fed.inbox.forget_run(run.id)
         self._fed.blobs.keep_only(self._fed.runs.blobs_in_use())  # frees the older models that sites were training from
         if round is not None:
-            self._fed.protection(round.protection).forget(run, round.number)
+            get_protection(self._fed, round.protection).forget(run, round.number)
         for number, part in (*list_training(self._fed, run), *list_buffered(self._fed, run)):
             self._fed.sessions.send(part.site, Release(make_training_work(run, number), outcome, reason))
-        pooling = self._fed.protection(run.plan.evaluation.protection)
+        pooling = get_protection(self._fed, run.plan.evaluation.protection)
         for number in range(1, round.number + 1 if round else 1):  # also what a crash left behind
             pooling.forget_evaluation(Work(run.id, number, Phase.EVALUATE))
         works = list_open_work(self._fed, run)
@@ -312,7 +313,7 @@ def _verify_updates(fed: Federation, run: Run) -> set[tuple[str, int]]:
             path = fed.inbox.update(run.id, round.number, part.site)
             if not part.sha256 or fed.inbox.files.has_digest(path, part.sha256):
                 continue
-            if not fed.protection(run.plan.protection).can_resend(run, round):
+            if not get_protection(fed, run.plan.protection).can_resend(run, round):
                 fed.inbox.remove([path])  # it was fsynced, so the disk is at fault; the run will be held
             elif open and part.verdict is Verdict.ACCEPTED:
                 fed.rounds.ask_again(work, part.site)

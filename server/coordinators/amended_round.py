@@ -16,6 +16,7 @@ from ...plan import Plan
 from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..rounds.buffer import list_buffered, list_training, make_training_work
+from ..rounds.protection import get_protection
 from ..storage.amendments import RoundChange
 from ..storage.records import Round, RoundState, Run, Verdict
 
@@ -65,7 +66,7 @@ def _amend_open_round(
     fed: Federation, run: Run, round: Round, amended: Plan, involved: set[str]
 ) -> tuple[RoundChange | None, set[str]]:
     """Return the change to the round, and which of the removed sites that are ``involved`` in it are dropped."""
-    work, protection = Work(run.id, round.number, Phase.TRAIN), fed.protection(round.protection)
+    work, protection = Work(run.id, round.number, Phase.TRAIN), get_protection(fed, round.protection)
     if round.state is RoundState.CLOSED or protection.has_fixed_uploads(round):
         return RoundChange(round.number, opened_with=round.opened_with or run.plan.cohort), set()
     if round.reason:  # the next attempt follows the amended plan

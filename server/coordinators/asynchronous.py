@@ -39,6 +39,7 @@ from ..rounds.evaluation import (
     evaluates_in_background,
 )
 from ..rounds.membership import drop_backing_off
+from ..rounds.protection import get_protection
 from ..rounds.retries import fail_attempt, retry_attempt, wait_for_sites
 from ..rounds.shortfall import diagnose, list_training_parts
 from ..rounds.summaries import describe_shortfall
@@ -161,7 +162,7 @@ def _assign_idle_sites(
     if len(collection.accepted) >= collection.target:
         return  # a newer model is about to be committed
     training, now = collection.open_sites, fed.clock.monotonic()
-    eligible = fed.protection(round.protection).list_eligible(run, round.number)
+    eligible = get_protection(fed, round.protection).list_eligible(run, round.number)
     others = {*drop_backing_off(fed, run, round.number, eligible)} - training - collection.accepted
     idle = {site for site in others if site not in last_assignments or last_assignments[site].round < round.number}
     if not idle:

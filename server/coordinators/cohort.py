@@ -14,9 +14,9 @@ from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probabi
 from ...protos.features import mixes_by_agreement
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import format_choices
-from ..protection.interface import Attempt
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
+from ..rounds.protection import Attempt, get_protection
 from ..rounds.required_sites import list_required
 from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ..rounds.site_sizes import fit_size
@@ -57,7 +57,7 @@ def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
     """
     plan, number, removed = run.plan, attempt.number, fed.run_sites.list_removed(run.id)
     connected = [site for site in fed.available(plan.task) if plan.cohort.admits(site) and site not in removed]
-    request = fed.protection(plan.protection).shape_cohort(run, attempt, fed.available_to(run))
+    request = get_protection(fed, plan.protection).shape_cohort(run, attempt, fed.available_to(run))
     eligible, obstacle, settings = request.eligible, request.obstacle, [plan.cohort]
     if plan.buffer is not None:
         settings = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
@@ -124,7 +124,7 @@ def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Sa
             return sample_poisson(pool.available, sampling_probability(plan), secrets.SystemRandom())
         num_expected = len(selection.cohort) - len(list_optional(fed, run, selection.cohort))
         required = min(selection.target, max(cohort.sites_needed, num_expected))  # the default quorum
-        return fed.protection(plan.protection).fit_quorum(plan, cohort, selection, required)
+        return get_protection(fed, plan.protection).fit_quorum(plan, cohort, selection, required)
     return None
 
 
@@ -135,7 +135,7 @@ def explain_ineligible(fed: Federation, run: Run, attempt: Attempt, pool: Pool) 
     ineligible = sorted(absent - known.keys())
     if not ineligible or run.plan.gossip is not None:
         return dict.fromkeys(ineligible, "gossip is disabled in its policy.toml") | known
-    return {**fed.protection(run.plan.protection).explain_ineligible(run, attempt.number, ineligible), **known}
+    return {**get_protection(fed, run.plan.protection).explain_ineligible(run, attempt.number, ineligible), **known}
 
 
 def describe_shortage(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> str:
@@ -149,7 +149,9 @@ def describe_shortage(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -
         text += f"; {format_reasons(pool.too_few)}"
     if unapproved := list_missing(fed, run.id, connected):
         text += f"; not approved by {format_reasons(unapproved)}"
-    for clause in fed.protection(plan.protection).describe_shortage(run, attempt.number, connected - {*unapproved}):
+    for clause in get_protection(fed, plan.protection).describe_shortage(
+        run, attempt.number, connected - {*unapproved}
+    ):
         text += f"; {clause}"
     if plan.gossip is not None and (disabled := sorted(connected - {*pool.eligible, *pool.too_few, *unapproved})):
         text += f"; gossip is disabled at {', '.join(disabled)} ([peers] in a site's policy.toml)"

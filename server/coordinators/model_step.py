@@ -16,6 +16,7 @@ from ..model_update.step import advance_model
 from ..notices import record_notice
 from ..rounds.closed_round import ClosedRound, TemporaryRows
 from ..rounds.dp_step import load_central_dp_round
+from ..rounds.protection import get_protection
 from ..rounds.site_scores import load_scores
 from ..rounds.stopping import read_convergence
 from ..storage.records import Participation, Round, Run, UpdateScore
@@ -32,7 +33,9 @@ async def run_model_step(
     context = load_step_context(fed, run, round)
     temporary = TemporaryRows(context.scratch)
     try:
-        result = await fed.protection(round.protection).aggregate(ClosedRound(run, round, parts, context, temporary))
+        result = await get_protection(fed, round.protection).aggregate(
+            ClosedRound(run, round, parts, context, temporary)
+        )
         if isinstance(result, EncryptedAggregate):
             return result.scores, StepFiles(result.model, state=None)
         step = await asyncio.to_thread(advance_model, run.plan, context, result)

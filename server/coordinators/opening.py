@@ -20,11 +20,11 @@ from ..compat.stated_defaults import omit_defaults_for_older_sites
 from ..compat.whole_models import choose_start
 from ..federation import Federation
 from ..notices import record_notice
-from ..protection.interface import Attempt
 from ..rounds.attendance import choose_reconnect_seconds, expects_all
 from ..rounds.compression.choices import adapt_uploads
 from ..rounds.layers import awaits_choice, settle_layers
 from ..rounds.membership import is_starting, list_sites, record_opening
+from ..rounds.protection import Attempt, get_protection
 from ..rounds.required_sites import list_replaced_suspects
 from ..rounds.retries import announce_wait
 from ..rounds.reviews import ReviewWait, confirm_start
@@ -68,7 +68,7 @@ async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round
         run = fed.runs.find(run.id)
     number = previous.number + 1 if previous else 1
     protection = (
-        fed.protection(previous.protection).choose_next_mode(run, previous) if previous else run.plan.protection
+        get_protection(fed, previous.protection).choose_next_mode(run, previous) if previous else run.plan.protection
     )
     base = previous.latest if previous else (run.initial_sha256, None, None)
     if previous and run.plan.training.measured_columns and fed.layout(base[0]).needs_scale:

@@ -14,6 +14,7 @@ from ...errors import SecureSumFailed
 from ...protos.messages import Phase
 from ..federation import Federation
 from ..rounds.buffer import check_staleness, list_buffered, make_training_work
+from ..rounds.protection import get_protection
 from ..storage.records import Participation, Round, Run, Verdict
 from .asynchronous import cancel_training, gather_updates
 
@@ -30,7 +31,7 @@ async def aggregate_ready_sites(fed: Federation, run: Run, round: Round) -> Roun
             return round
         ready = list_buffered(fed, run)[: round.target]
         fed.rounds.ask_prepared(run.id, round.number, [(number, part.site) for number, part in ready])
-    return await fed.protection(round.protection).collect(run, round, partial(_cancel_dropouts, fed, run, round))
+    return await get_protection(fed, round.protection).collect(run, round, partial(_cancel_dropouts, fed, run, round))
 
 
 def _cancel_dropouts(fed: Federation, run: Run, round: Round, silent: Collection[str]) -> None:
@@ -55,7 +56,7 @@ def _cancel_dropouts(fed: Federation, run: Run, round: Round, silent: Collection
 async def _wait_for_ready(fed: Federation, run: Run, round: Round) -> Round:
     """Wait until enough sites are ready and connected. Return the round, with a reason if the attempt failed."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
-    protection = fed.protection(round.protection)
+    protection = get_protection(fed, round.protection)
     while True:
         connected, eligible = set(fed.available(run.plan.task)), set(protection.list_eligible(run, round.number))
         for number, part in list_buffered(fed, run):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..federation import Federation
 from ..rounds.buffer import list_training, make_training_work
+from ..rounds.protection import get_protection
 from ..storage.records import RoundState, Run, Verdict
 from ..storage.retries import list_past_uploaders
 
@@ -51,4 +52,4 @@ def prepare_resume(fed: Federation, run: Run) -> None:
     """
     round = fed.rounds.last(run.id)
     if round is not None:
-        fed.protection(round.protection).prepare_resume(run, round)
+        get_protection(fed, round.protection).prepare_resume(run, round)

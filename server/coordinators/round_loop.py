@@ -19,6 +19,7 @@ from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..rounds.evaluation import evaluate_model, evaluates_in_background, finish_evaluation
 from ..rounds.evaluation_retries import retry_failures
+from ..rounds.protection import get_protection
 from ..rounds.responses import collect_responses
 from ..rounds.retries import wait_to_retry
 from ..rounds.selection_state import will_refuse
@@ -37,7 +38,7 @@ Step: TypeAlias = Callable[[Federation, Run, Round], Awaitable[Round]]
 async def evaluate_submitted_model(fed: Federation, run: Run, round: Round) -> Round:
     """Have the cohort evaluate the model, and wait for its quorum as a round of training would."""
     work = Work(run.id, round.number, Phase.EVALUATE)
-    if not fed.protection(run.plan.evaluation.protection).is_pooling(work):
+    if not get_protection(fed, run.plan.evaluation.protection).is_pooling(work):
         await _collect(fed, run, round, work)
     return await finish_evaluation(fed, run, round)
 

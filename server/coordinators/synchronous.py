@@ -16,6 +16,7 @@ from ..model_update.combine import StepFiles
 from ..rounds.buffer import delete_aggregated, list_aggregated
 from ..rounds.compression.patches import compress_step
 from ..rounds.metrics import combine_training
+from ..rounds.protection import get_protection
 from ..rounds.summaries import describe_commit
 from ..rounds.suspension import suspend_distrusted
 from ..storage.records import Participation, Round, Run, UpdateScore, Verdict
@@ -26,7 +27,7 @@ TRIM_HEAP_ABOVE_BYTES = 1 << 20  # the heap is trimmed only after aggregating a 
 
 async def collect_updates(fed: Federation, run: Run, round: Round) -> Round:
     """Have the round's mode collect the cohort's updates and close the round."""
-    return await fed.protection(round.protection).collect(run, round, on_failure=lambda _: None)
+    return await get_protection(fed, round.protection).collect(run, round, on_failure=lambda _: None)
 
 
 async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
@@ -38,7 +39,7 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
     try:
         scores, step = await run_model_step(fed, run, round, parts)
     except FoedusError as error:
-        return await fed.protection(round.protection).recover(run, round, error)
+        return await get_protection(fed, round.protection).recover(run, round, error)
     return await store_model(fed, run, round, parts, scores, step)
 
 
@@ -78,7 +79,7 @@ async def store_model(
         fed.sessions.send(part.site, Release(Work(run.id, number, Phase.TRAIN), outcome, scores[part.site].reason))
     fed.metrics.count_excluded(run.plan.aggregator.name, len(excluded))
     fed.blobs.keep_only(fed.runs.blobs_in_use())
-    fed.protection(round.protection).forget(run, round.number)
+    get_protection(fed, round.protection).forget(run, round.number)
     if run.plan.buffer is not None and not run.plan.mode.hides_updates:
         delete_aggregated(fed, run, round, run.plan.buffer)
     else:

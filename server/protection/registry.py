@@ -8,8 +8,8 @@ from functools import cache, partial
 from ...core import extensions
 from ...core.protections import MODES
 from ..federation import Federation
+from ..rounds.protection import ServerProtection
 from .committee.mode import CommitteeProtection
-from .interface import ServerProtection
 from .plain.mode import PlainProtection
 from .session.mode import SessionProtection
 

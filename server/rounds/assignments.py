@@ -32,6 +32,7 @@ from ..studies.code import find_required_code
 from .buffer import list_buffered, list_training, make_training_work
 from .compression.patches import list_patches
 from .peers import build_peers
+from .protection import get_protection
 
 RECENT_RUNS = 20  # number of latest runs checked for missed releases
 UNWEIGHTED_ASSIGNMENTS = "secagg_assignment_changed"  # code of the notice after which assignments ask for no weights
@@ -77,7 +78,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
     )
     if assignment.examples_per_weight and fed.runs.has_notice(run.id, UNWEIGHTED_ASSIGNMENTS):
         assignment = replace(assignment, examples_per_weight=0)
-    return fed.protection(round.protection).complete_assignment(round, assignment)
+    return get_protection(fed, round.protection).complete_assignment(round, assignment)
 
 
 def find_algorithm_state(fed: Federation, run: Run, round: Round) -> AlgorithmState | None:
@@ -114,7 +115,7 @@ def list_outstanding(fed: Federation, site: str) -> Iterator[Assignment]:
         except FoedusError as error:
             fed.hold(run.id, str(error))
             continue
-        if fed.protection(round.protection).is_sendable(assignment):
+        if get_protection(fed, round.protection).is_sendable(assignment):
             yield assignment
 
 

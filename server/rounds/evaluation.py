@@ -23,6 +23,7 @@ from .evaluation_retries import is_awaited, retry_failures
 from .metrics import combine_answers
 from .model_selection import follow_losses
 from .pooling.outcome import EvaluationOutcome
+from .protection import get_protection
 from .required_sites import list_required
 from .responses import send_assignments
 from .selection_state import drop_departed, judge_evaluation
@@ -94,7 +95,7 @@ async def _collect_metrics(
     fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True
 ) -> Round:
     work = Work(run.id, round.number, Phase.EVALUATE)
-    if not fed.protection(run.plan.evaluation.protection).is_pooling(work):
+    if not get_protection(fed, run.plan.evaluation.protection).is_pooling(work):
         await fed.collector.collect(work, collection, delays_run=run.plan.buffer is None)
         if by_all:
             await retry_failures(fed, run, round, work)
@@ -103,7 +104,7 @@ async def _collect_metrics(
 
 async def finish_evaluation(fed: Federation, run: Run, round: Round, *, by_all: bool = True) -> Round:
     """Sum the masked metrics, if the plan has them, and store the evaluation with the answers so far."""
-    pooled = await fed.protection(run.plan.evaluation.protection).pool_metrics(run, round)
+    pooled = await get_protection(fed, run.plan.evaluation.protection).pool_metrics(run, round)
     return _finish(fed, run, round, by_all=by_all, pooled=pooled)
 
 
@@ -143,7 +144,7 @@ def _finish(
     round = fed.rounds.finish_evaluation(
         run.id, round.number, metrics=metrics, pooled=tables, absent=absent, best=best, selection=selection
     )
-    fed.protection(plan.protection).forget_evaluation(work)
+    get_protection(fed, plan.protection).forget_evaluation(work)
     for site in absent:
         fed.sessions.send(site, Release(work, Outcome.LATE, late))
     fed.feed.publish(
@@ -172,7 +173,7 @@ def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
     if is_awaited(run, round):
         contributed |= list_required(fed, run, Phase.EVALUATE)
     sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)} - list_not_evaluating(fed, run.id)
-    return fed.protection(round.protection).filter_evaluators(run, sites)
+    return get_protection(fed, round.protection).filter_evaluators(run, sites)
 
 
 def _assign_evaluation(fed: Federation, run: Run, round: Round, sites: set[str]) -> Collection:

@@ -16,6 +16,7 @@ from ..storage.run_sites import SiteStatus
 from ..studies.review import list_reviews
 from ..studies.verdict import refuses
 from .membership import is_starting, list_sites
+from .protection import get_protection
 from .shortfall import Shortfall, diagnose
 
 _TIME_LIMITS = ("reconnect_seconds", "patience_seconds", "round_seconds", "straggler_factor")
@@ -104,6 +105,6 @@ def describe_required(fed: Federation, run: Run, absent: Collection[str]) -> str
     last = fed.rounds.last(run.id)
     command = ""
     if last is not None and (last.number < run.plan.rounds or last.state is not RoundState.COMMITTED):
-        command = fed.protection(run.plan.protection).describe_replacement(run)
+        command = get_protection(fed, run.plan.protection).describe_replacement(run)
     command = command or describe_removal(fed, run, absent, list_sites(fed, run))
     return f"The run waits up to {run.plan.retry_seconds / 86400:g} days, because budgets do not renew. {command}"

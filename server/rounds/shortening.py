@@ -13,6 +13,7 @@ from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run
 from .objections import is_permanent
+from .protection import get_protection
 from .required_sites import list_required
 
 MAX_SHARE = 0.1  # of the rounds, so that a site cannot end a study by claiming that its budget is spent
@@ -59,6 +60,6 @@ def keep_model(fed: Federation, run: Run, failed: Round) -> Round | None:
     )
     for site in round.available:
         fed.sessions.send(site, Release(Work(run.id, round.number, Phase.TRAIN), Outcome.CANCELLED, KEEPS_MODEL))
-    fed.protection(round.protection).forget(run, round.number)
+    get_protection(fed, round.protection).forget(run, round.number)
     fed.inbox.forget_round(run.id, round.number)
     return round

@@ -18,6 +18,7 @@ from ..studies.verdict import refuses
 from .cohort_size import NEVER, CohortSize, choose_size, count_largest_round, select_compatible
 from .membership import list_sites, record_need
 from .objections import count_sites_needed, is_policy_refusal, needs_only_equal_weights
+from .protection import get_protection
 from .shortfall import Shortfall, describe_silence, format_reasons
 
 
@@ -107,4 +108,4 @@ def _list_possible(fed: Federation, run: Run, number: int) -> set[str]:
     unapproved = list_unapproved(fed, run.id)
     declined = unapproved.keys() - list_pending(unapproved).keys()
     sites = {*offline, *fed.available_to(run), *list_reviewing(fed, run.id)} - declined
-    return set(fed.protection(run.plan.protection).filter_eligible(run, number, sites))
+    return set(get_protection(fed, run.plan.protection).filter_eligible(run, number, sites))

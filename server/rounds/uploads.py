@@ -22,6 +22,7 @@ from ..federation import Federation
 from ..storage.records import Participation, Round
 from .admission import Upload, process_bytes
 from .metrics import limit_report
+from .protection import get_protection
 
 DISK_RESERVE_BYTES = 64 << 20  # free space to leave after an upload
 
@@ -73,7 +74,7 @@ class UploadReceiver:
             async with deciding:  # a new stream could otherwise replace a file that has passed its checks
                 pass
         _, round = self._find_assignment(site, header)
-        upload = self._fed.protection(round.protection).open_upload(site, header)
+        upload = get_protection(self._fed, round.protection).open_upload(site, header)
         admitted = self._admit(upload)
         return admitted if isinstance(admitted, Receipt) else await self._open(upload)
 

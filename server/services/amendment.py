@@ -16,6 +16,7 @@ from ..monitoring.notice_sources.metrics import format_choices
 from ..protection.session.eligibility import find_fixed_members
 from ..rounds.membership import announce_amendment, is_starting, list_sites
 from ..rounds.peers import find_cyclic_holder
+from ..rounds.protection import get_protection
 from ..run_files import fetch_models
 from ..runs import RunManager
 from ..storage.amendments import REMOVED_REASON, AmendmentRecord, save_amendment
@@ -120,7 +121,7 @@ def _require_eligible(fed: Federation, run: Run, site: str, states: Mapping[str,
     if plan.gossip is not None and fed.sessions.get(site) and site not in fed.available(plan.task, peers=True):
         raise ConfigError(f"gossip is disabled at {site}", hint="the site enables it with [peers] in its policy.toml")
     for name in (plan.protection, plan.evaluation.protection):
-        fed.protection(name).require_can_join(run, site)
+        get_protection(fed, name).require_can_join(run, site)
 
 
 def _count_sites(fed: Federation, run: Run, amendment: Amendment) -> int:
@@ -172,7 +173,7 @@ def _describe_amendment(
     if last is not None and effect.kept:
         names = ", ".join(sorted(effect.kept))
         sentences.append(f"Round {last.number} is already under way with {names}, whose update may still count in it.")
-    sentences += fed.protection(run.plan.protection).describe_removal(amendment.remove_sites)
+    sentences += get_protection(fed, run.plan.protection).describe_removal(amendment.remove_sites)
     sentences += [*amended.notes, *amended.warnings]
     number = 1 + sum(notice.code.startswith(NOTICE_PREFIX) for notice in fed.runs.list_notices(run.id))
     # Notices are listed in the order of their codes.

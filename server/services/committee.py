@@ -19,7 +19,7 @@ from ...protos.chunks import ChunkView, decode_link_message, decode_member_messa
 from ...protos.incoming import receive_next
 from ...protos.v1 import committee_pb2
 from ..federation import Federation
-from ..protection.committee.relay import Events, MemberState, RunningJob
+from ..secagg_state.committee_relay import Events, MemberState, RunningJob
 from .access import AccessControl, Caller, Context, caller
 
 SERVICE = committee_pb2.DESCRIPTOR.services_by_name["Committee"].full_name

@@ -52,6 +52,7 @@ from ..rounds.assignments import list_outstanding, list_releases
 from ..rounds.metrics import limit_report
 from ..rounds.objections import describe_refusal
 from ..rounds.peers import handle_member_report
+from ..rounds.protection import get_protection
 from ..rounds.queued_sites import record_queue_state
 from ..rounds.site_sizes import record_size_needed
 from ..sessions import LiveSession
@@ -236,7 +237,7 @@ class SessionHandler:
         if is_weight_refusal_settled(fed, message):
             return
         if part.verdict is Verdict.ASKED:
-            protection = fed.protection(fed.runs.find(work.run).plan.protection)
+            protection = get_protection(fed, fed.runs.find(work.run).plan.protection)
             invalid = message.code == InvalidUpdate.__name__ and protection.sites_detect_invalid
             verdict = Verdict.REJECTED if invalid and work.phase is Phase.TRAIN else Verdict.REFUSED
             fed.participations.settle(

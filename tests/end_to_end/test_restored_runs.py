@@ -16,7 +16,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api import operator
 from foedus.server.commands.run_format import format_run
-from foedus.server.protection.session.sessions import SecAggSessions
+from foedus.server.secagg_state.sessions import SecAggSessions
 from loopback import plan
 from peer_sites import EVERYBODY
 from query_federation import POLICY, QueryTrial, add_records, asked

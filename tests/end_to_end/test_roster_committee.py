@@ -17,7 +17,7 @@ from foedus.privacy.secagg.crypto.keys import public_key
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.protos.v1 import operations_pb2
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
-from foedus.server.protection.committee.identity import ServerIdentity
+from foedus.server.secagg_state.identity import ServerIdentity
 from loopback import loopback
 
 

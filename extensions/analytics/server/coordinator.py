@@ -19,10 +19,10 @@ from ....server.compat.analytics import asks_site_without_flow, describe_rules
 from ....server.federation import Federation
 from ....server.protection.session.phases import collect_phase, run_phases
 from ....server.protection.session.queries import build_query_request
-from ....server.protection.session.sessions import SecAggSession
 from ....server.protection.session.site_limits import count_assumed_colluders
-from ....server.protection.session.state import snapshot_state
 from ....server.rounds.shortfall import format_reasons
+from ....server.secagg_state.session_state import snapshot_state
+from ....server.secagg_state.sessions import SecAggSession
 from ....server.storage.queries import StoredQuery
 from ....server.storage.records import Verdict
 from ..query import Query

@@ -17,8 +17,8 @@ from ....privacy.secagg.server.unmasking import UnmaskedSum
 from ....server.model_update.combine import map_trainable_rows
 from ....server.model_update.selection import draw_seed, explain_exclusion, get_score
 from ....server.model_update.update_file import UpdateFile
-from ....server.protection.session.state import uses_shares
 from ....server.protection.session.unmasking import UnmaskedAggregate
+from ....server.secagg_state.session_state import uses_shares
 from ....server.storage.records import Notice, UpdateScore
 from .groups import GroupServer, recover_group_masks, unmask_groups
 from .selection import apply_session_f, compute_site_weights, evaluate_rule, make_group_combination

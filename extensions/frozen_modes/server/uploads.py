@@ -19,9 +19,9 @@ from ....privacy.secagg.abort import AbortCode, Rejection, abort
 from ....privacy.secagg.crypto.signing import Kind, SignedMessage
 from ....privacy.secagg.crypto.stream_encryption import ciphertext_size
 from ....protos.messages import Receipt
-from ....server.protection.session.state import matches_session
 from ....server.protection.session.uploads import require_current_session
 from ....server.rounds.admission import Upload
+from ....server.secagg_state.session_state import matches_session
 from ....server.storage.records import Participation, Round, RoundState, Run
 from ..protocol.share_messages import Deal, SumDigest
 from ..sharing.field import ELEMENT_BYTES, Elements, P

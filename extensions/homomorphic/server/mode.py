@@ -11,11 +11,11 @@ from ....models.layout import Layout
 from ....privacy.secagg.crypto.signing import site_id
 from ....protos.messages import UploadHeader
 from ....server.model_update.aggregate import EncryptedAggregate
-from ....server.protection.interface import Attempt, CohortRequest
 from ....server.protection.plain.mode import PlainCollection
 from ....server.protection.roster import require_in_roster
 from ....server.rounds.admission import Upload
 from ....server.rounds.closed_round import ClosedRound
+from ....server.rounds.protection import Attempt, CohortRequest
 from ....server.storage.blobs import WrittenFile, hashed_file
 from ....server.storage.records import Round, Run, UpdateScore
 from ..encoding import MAX_SITES, count_ciphertexts

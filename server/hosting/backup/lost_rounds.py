@@ -24,6 +24,7 @@ from ....protos.messages import Phase, Work
 from ...federation import Federation
 from ...rounds.buffer import make_training_work
 from ...rounds.dp_step import find_secagg_event
+from ...rounds.protection import get_protection
 from ...storage.audit_log import append_event
 from ...storage.database import Connection
 from ...storage.noise import forget_secrets, load_accounts
@@ -106,7 +107,7 @@ def skip_rounds(fed: Federation, run: Run, lost: range, loss: Loss) -> str:
                 "UPDATE runs SET plan_json = ?, calibrated_rounds = ? WHERE id = ?",
                 (plan.model_dump_json(), run.announced_rounds if has_site_target(plan) else 0, run.id),
             )
-    fed.protection(plan.protection).forget(run, lost[-1])
+    get_protection(fed, plan.protection).forget(run, lost[-1])
     fed.inbox.forget_run(run.id)
     return reason
 

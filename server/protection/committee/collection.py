@@ -29,13 +29,13 @@ from ...federation import Federation
 from ...monitoring.notice_sources.ranges import check_ranges
 from ...notices import record_notice
 from ...rounds.closing import close_round, explain_pending
+from ...rounds.protection import OnFailure
 from ...rounds.responses import send_assignments
 from ...rounds.retries import fail_attempt, lacks_required, retry_attempt, wait_for_sites
 from ...rounds.shortfall import Shortfall, diagnose, format_reasons, list_training_parts
 from ...rounds.summaries import describe_shortfall
 from ...storage.committee import CommitteeStage
 from ...storage.records import Notice, Round, Run, Verdict
-from ..interface import OnFailure
 from ..repeated_starts import (
     find_strict_newcomers,
     require_no_repeat_refused,

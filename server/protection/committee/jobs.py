@@ -27,9 +27,9 @@ from ....privacy.peers.records import SERVER_NAME
 from ....protos.bounds import MAX_SILENCE_SECONDS
 from ....protos.messages import CommitteeRelease, CommitteeRequest
 from ...federation import Federation
+from ...secagg_state.committee_relay import MemberState, RunningJob
 from ...sessions import LiveSession
 from .key_rotation import erase_unused_keys, rotate_used_keys
-from .relay import MemberState, RunningJob
 
 SILENCE_SECONDS: Final = 120.0
 RECONNECT_SECONDS: Final = 45.0  # a site needs up to 30 s to notice that its connection is dead

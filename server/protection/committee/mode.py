@@ -25,9 +25,9 @@ from ...model_update.aggregate import Aggregate
 from ...monitoring.notice_sources.ranges import check_missing, check_ranged
 from ...rounds.admission import Upload
 from ...rounds.closed_round import ClosedRound
+from ...rounds.protection import Attempt, CohortRequest, OnFailure, ServerProtection
 from ...storage.records import Participation, Round, RoundState, Run, Verdict
 from ...storage.retries import list_culprits
-from ..interface import Attempt, CohortRequest, OnFailure, ServerProtection
 from ..roster import NOT_IN_ROSTER, describe_roster_gaps, list_roster_sites, require_in_roster
 from .candidates import describe_missing_committee
 from .collection import collect_contributions, discard_uploads

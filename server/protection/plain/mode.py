@@ -27,13 +27,13 @@ from ...rounds.admission import Upload, process_bytes
 from ...rounds.closed_round import ClosedRound
 from ...rounds.closing import close_round, explain_pending
 from ...rounds.compression.updates import open_update, scan_upload
+from ...rounds.protection import OnFailure, ServerProtection
 from ...rounds.responses import collect_responses
 from ...rounds.retries import fail_attempt, lacks_required, retry_attempt
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_shortfall
 from ...storage.amendments import RoundChange
 from ...storage.records import Round, Run, Verdict
-from ..interface import OnFailure, ServerProtection
 
 
 class PlainCollection(ServerProtection):

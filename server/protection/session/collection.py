@@ -26,20 +26,21 @@ from ...rounds.buffer import weigh_by_staleness
 from ...rounds.compression.choices import adapt_words
 from ...rounds.dp_step import account_secagg_release, new_noise_secret
 from ...rounds.membership import drop_backing_off
+from ...rounds.protection import OnFailure
 from ...rounds.responses import find_start
 from ...rounds.retries import fail_attempt, lacks_required, retry_attempt
 from ...rounds.shortfall import diagnose
 from ...rounds.summaries import describe_absent
 from ...rounds.suspension import suspend_distrusted
+from ...secagg_state.session_state import get_contributors, snapshot_state, uses_files
+from ...secagg_state.sessions import SecAggSession
 from ...storage.records import Round, Run, Verdict
-from ..interface import OnFailure
 from ..repeated_starts import require_no_repeat_refused, require_no_strict_site_exposed, warn_of_changed_cohort
 from .descriptor import build_descriptor
 from .dropouts import count_required_sites, is_past_upload, is_upload_phase, wait_for_dropouts
 from .eligibility import find_fixed_members, list_eligible
 from .phases import collect_phase, run_phases
 from .recovery import find_exclusions, reduce_plan
-from .sessions import SecAggSession
 from .site_limits import (
     drop_assigned_weights,
     fall_back_to_equal_weights,
@@ -49,7 +50,6 @@ from .site_limits import (
     raise_colluders,
     uses_equal_weights,
 )
-from .state import get_contributors, snapshot_state, uses_files
 from .unmasking import require_unmaskable
 
 # These codes mean that the sum is unusable and may already have been revealed.

@@ -17,9 +17,9 @@ from ...rounds.membership import are_dispensable
 from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import Shortfall, diagnose
+from ...secagg_state.session_state import is_sharing, uses_shares
+from ...secagg_state.sessions import SecAggSession
 from ...storage.records import Participation, Round, Run, Verdict
-from .sessions import SecAggSession
-from .state import is_sharing, uses_shares
 
 _BEFORE_UPLOAD = (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.READY, MaskingPhase.VOTES)
 

@@ -7,8 +7,8 @@ from collections.abc import Collection
 from ....errors import ConfigError, SecureSumFailed
 from ....plan import Cohort
 from ...federation import Federation
+from ...rounds.protection import Attempt
 from ...storage.records import Run
-from ..interface import Attempt
 from ..roster import list_roster_sites
 from .recovery import RESTART_HINT, Exclusions, find_exclusions, reduce_plan
 

@@ -36,12 +36,12 @@ from ...rounds.pooling.private import apply_choices, estimate_sum_errors, label_
 from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import diagnose
+from ...secagg_state.session_state import snapshot_state
+from ...secagg_state.sessions import SecAggSession
 from ...storage.records import ALIVE, Notice, Participation, Round, Run, Verdict
 from .descriptor import build_integer_descriptor
 from .phases import collect_phase, run_phases
-from .sessions import SecAggSession
 from .site_limits import raise_colluders
-from .state import snapshot_state
 
 MAX_ATTEMPTS = 2
 

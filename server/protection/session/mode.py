@@ -13,9 +13,9 @@ from ...model_update.aggregate import Aggregate
 from ...rounds.admission import Upload
 from ...rounds.closed_round import ClosedRound
 from ...rounds.pooling.outcome import EvaluationOutcome
+from ...rounds.protection import Attempt, CohortRequest, OnFailure, ServerProtection
 from ...storage.amendments import RoundChange
 from ...storage.records import Round, RoundState, Run
-from ..interface import Attempt, CohortRequest, OnFailure, ServerProtection
 from ..roster import NOT_IN_ROSTER, describe_roster_gaps, list_roster_sites, require_in_roster
 from .collection import ABORTS_AFTER_UNMASKING, abort_after_unmasking, collect_masked_updates
 from .dropouts import leave_session

@@ -8,8 +8,8 @@ from typing import Protocol
 from ....protos.messages import SecureMessage, Work
 from ...collection import Collection, CollectionDecision, StragglerLimit
 from ...federation import Federation
+from ...secagg_state.sessions import SecAggSession
 from ...storage.records import Verdict
-from .sessions import SecAggSession
 
 
 class Participant(Protocol):

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from ....protos.messages import Outcome, Question, Release
 from ...federation import Federation
+from ...secagg_state.sessions import SecAggSession
 from ...storage.queries import StoredQuery
-from .sessions import SecAggSession
 
 RECENT_QUERIES = 20  # number of latest queries checked for missed releases and leftover sessions
 

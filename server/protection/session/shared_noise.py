@@ -29,8 +29,8 @@ from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ...model_update.algorithm_state import AlgorithmState
 from ...model_update.update_file import UpdateFile
 from ...rounds.closed_round import ClosedRound
+from ...secagg_state.session_state import get_uploaders
 from ...storage.records import UpdateScore
-from .state import get_uploaders
 from .unmasking import UnmaskedAggregate, read_vector
 
 

@@ -19,9 +19,9 @@ from ...rounds.buffer import weigh_by_staleness
 from ...rounds.closed_round import ClosedRound
 from ...rounds.compression.updates import open_update
 from ...rounds.dp_step import account_secagg_release
+from ...secagg_state.session_state import SecAggState, get_contributors, snapshot_state
 from ...storage.records import UpdateScore
 from .shared_noise import unmask_gradient_step
-from .state import SecAggState, get_contributors, snapshot_state
 from .unmasking import unmask_means
 
 

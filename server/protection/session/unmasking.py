@@ -26,8 +26,8 @@ from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 from ...model_update.update_file import UpdateFile
 from ...monitoring.notice_sources.precision import COUNTERS_KEPT, check_sum
+from ...secagg_state.session_state import SecAggState, get_uploaders, is_sharing
 from ...storage.records import Notice, UpdateScore
-from .state import SecAggState, get_uploaders, is_sharing
 
 BLOCK_VALUES = 1 << 18
 

@@ -19,8 +19,8 @@ from ....privacy.secagg.crypto.signing import Kind, SignedMessage
 from ....protos.messages import Receipt, UploadHeader
 from ...federation import Federation
 from ...rounds.admission import Upload
+from ...secagg_state.session_state import compute_upload_size, matches_session, uses_files, uses_shares
 from ...storage.records import Participation, Round, RoundState, Run
-from .state import compute_upload_size, matches_session, uses_files, uses_shares
 
 
 def is_sum_shares_upload(header: UploadHeader) -> bool:

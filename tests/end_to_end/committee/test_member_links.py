@@ -36,7 +36,7 @@ from foedus.protos.v1.common_pb2 import Chunk
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.protection.committee import jobs as server_jobs
 from foedus.server.protection.committee.jobs import release_rounds
-from foedus.server.protection.committee.relay import RunningJob
+from foedus.server.secagg_state.committee_relay import RunningJob
 from loopback import RawSite, until
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from foedus.client_sdk.protection.committee import upload_cache
 from foedus.client_sdk.protection.committee.attendance import Attendance
 from foedus.privacy.committee.member.cipher import FrameCipher, Handshake
 from foedus.privacy.committee.protocol.output import max_output_bytes
-from foedus.server.protection.committee.relay import RunningJob
+from foedus.server.secagg_state.committee_relay import RunningJob
 from foedus.server.services.committee import CommitteeService
 from loopback import until
 from services import reserve_port

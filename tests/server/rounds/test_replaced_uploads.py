@@ -74,7 +74,7 @@ def fed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         num_columns=0,
         with_needs_scale=lambda _: fed.layout(),
     )
-    fed.protection.return_value = PlainProtection(fed)
+    fed.protections = {"none": lambda: PlainProtection(fed)}
     return fed
 
 

@@ -17,9 +17,9 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Receipt, UploadHeader, Work
 from foedus.server.protection.registry import build_protections
-from foedus.server.protection.session.sessions import SecAggSession, SecAggSessions
 from foedus.server.rounds import uploads as intake_module
 from foedus.server.rounds.uploads import IncomingUpdate, UploadReceiver
+from foedus.server.secagg_state.sessions import SecAggSession, SecAggSessions
 from foedus.server.storage.blobs import Inbox
 from foedus.server.storage.records import RoundState
 from masked_sessions import federation
@@ -61,8 +61,7 @@ class Server:
             metrics=SimpleNamespace(count_bytes=lambda *_: None),
             hold=lambda run, _: self.held.append(run),
         )
-        modes = build_protections(fed)
-        fed.protection = lambda name: modes[name]()
+        fed.protections = build_protections(fed)
         self.intake = UploadReceiver(fed)  # type: ignore[arg-type]
 
     async def begin(self, site: str, data: bytes, masked: bytes = b"") -> IncomingUpdate | Receipt:

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from foedus.privacy.committee.mpc import compiled
-from foedus.privacy.committee.mpc import party as gates
+from foedus.privacy.committee.mpc import compiled, gates
 from foedus.privacy.committee.mpc.chunked_distances import sum_products
 from foedus.privacy.committee.mpc.planes import pack, planes_to_words, unpack
 

@@ -11,7 +11,7 @@ from foedus.privacy.secagg.crypto.keys import public_key
 from foedus.privacy.secrets import Secret
 from foedus.protos.v1 import operations_pb2
 from foedus.server.protection.committee import substitution
-from foedus.server.protection.committee.identity import ServerIdentity
+from foedus.server.secagg_state.identity import ServerIdentity
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from foedus.errors import AccessDenied, ConnectionFailed
 from foedus.plan import AggregatorPlan
 from foedus.protos.v1.committee_pb2 import JobEvent
 from foedus.server.protection.committee.jobs import drop_disconnected
-from foedus.server.protection.committee.relay import RunningJob
+from foedus.server.secagg_state.committee_relay import RunningJob
 from local_committee import LocalCommittee, create_layout
 
 

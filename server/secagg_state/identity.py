@@ -13,15 +13,15 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ....core.clock import Clock, SystemClock
-from ....core.inputs import read_pem
-from ....errors import NotFound
-from ....privacy.committee.member.exchange_keys import ExchangeKeys
-from ....privacy.peers.records import SERVER_NAME, PeerRecord, sign_peer_record
-from ....privacy.secagg.crypto.keys import public_key
-from ....privacy.secrets import Secret
-from ...config import ServerHome
-from ...storage.objects.files import StateFiles
+from ...core.clock import Clock, SystemClock
+from ...core.inputs import read_pem
+from ...errors import NotFound
+from ...privacy.committee.member.exchange_keys import ExchangeKeys
+from ...privacy.peers.records import SERVER_NAME, PeerRecord, sign_peer_record
+from ...privacy.secagg.crypto.keys import public_key
+from ...privacy.secrets import Secret
+from ..config import ServerHome
+from ..storage.objects.files import StateFiles
 
 
 class _ServerKeys(ExchangeKeys):

@@ -1,7 +1,7 @@
 """Server-side interface of a secure aggregation mode.
 
 The coordinators open, retry, commit and evaluate rounds in the same way for all modes, and call the mode's object
-(``Federation.protection``) where they differ. A mode must implement ``collect``, ``open_upload`` and ``aggregate``.
+(``get_protection``) where they differ. A mode must implement ``collect``, ``open_upload`` and ``aggregate``.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from ...planning.sampling import SampledCohort
 from ...protos.messages import Assignment, UploadHeader, Work
 from ..federation import Federation
 from ..model_update.aggregate import Aggregate, EncryptedAggregate
-from ..rounds.admission import Upload
-from ..rounds.closed_round import ClosedRound
-from ..rounds.pooling.outcome import EvaluationOutcome
 from ..storage.amendments import RoundChange
 from ..storage.records import Round, RoundState, Run
+from .admission import Upload
+from .closed_round import ClosedRound
+from .pooling.outcome import EvaluationOutcome
 
 OnFailure: TypeAlias = Callable[[Collection[str]], None]  # receives the sites that timed out in a failed attempt
 
@@ -187,3 +187,9 @@ class ServerProtection(ABC):
         """Make a failed run's last round start another attempt, or raise RunStateError if that is unsafe."""
         if round.state is RoundState.COLLECTING and not round.reason:
             self.fed.rounds.fail(run.id, round.number, run.reason)
+
+
+def get_protection(fed: Federation, name: str) -> ServerProtection:
+    """Return a secure aggregation mode. Name that of the round where there is one, since it can be a fallback."""
+    protection: ServerProtection = fed.protections[name]()
+    return protection

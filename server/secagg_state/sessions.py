@@ -10,22 +10,22 @@ from functools import partial
 
 import numpy as np
 
-from ....core import extensions
-from ....errors import AccessDenied, SecureSumFailed, StaleRound, StoreError
-from ....privacy.secagg.abort import Rejection, to_rejection
-from ....privacy.secagg.crypto.encoding import Reader
-from ....privacy.secagg.crypto.prg import Words
-from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.crypto.signing import Kind, SignedMessage, site_id
-from ....privacy.secagg.parameters.descriptor import SessionDescriptor
-from ....privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
-from ....privacy.secrets import Secret
-from ....protos.messages import SecureMessage, Work
-from ...storage.blobs import FileSlice, Inbox
-from ...storage.registry import Registry
-from ...storage.rosters import Rosters
-from ...storage.secagg import SecAggRecords, StoredSession
-from .state import SecAggState, apply_message, compute_upload_size, get_uploaders, is_sharing, new_state
+from ...core import extensions
+from ...errors import AccessDenied, SecureSumFailed, StaleRound, StoreError
+from ...privacy.secagg.abort import Rejection, to_rejection
+from ...privacy.secagg.crypto.encoding import Reader
+from ...privacy.secagg.crypto.prg import Words
+from ...privacy.secagg.crypto.roster import Roster
+from ...privacy.secagg.crypto.signing import Kind, SignedMessage, site_id
+from ...privacy.secagg.parameters.descriptor import SessionDescriptor
+from ...privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
+from ...privacy.secrets import Secret
+from ...protos.messages import SecureMessage, Work
+from ..storage.blobs import FileSlice, Inbox
+from ..storage.registry import Registry
+from ..storage.rosters import Rosters
+from ..storage.secagg import SecAggRecords, StoredSession
+from .session_state import SecAggState, apply_message, compute_upload_size, get_uploaders, is_sharing, new_state
 
 SECRET_BYTES = 32  # size of the seed for the server's private randomness in a session
 

@@ -1,4 +1,4 @@
-"""``client_sdk`` has no import cycle between modules or folders. Unlike lint-imports, this counts type-only imports."""
+"""There is no import cycle between modules or folders. Unlike lint-imports, this counts type-only imports."""
 
 from graphlib import TopologicalSorter
 
@@ -12,11 +12,11 @@ def to_siblings(importer, imported):
     return ".".join(ours[:depth]), ".".join(theirs[:depth])
 
 
-def test_client_sdk_has_no_import_cycle():
+def test_the_package_has_no_import_cycle():
     graph, sorter = grimp.build_graph("foedus", cache_dir=None), TopologicalSorter()
-    modules = graph.find_descendants("foedus.client_sdk")
-    for importer in modules:
+    modules = graph.find_descendants("foedus")
+    for importer in modules - {"foedus.core.extensions"}:  # it names the extensions' types, and loads them on demand
         for imported in graph.find_modules_directly_imported_by(importer) & modules:
             sorter.add(*to_siblings(importer, imported))
     order = list(sorter.static_order())  # raises CycleError with the cycle
-    assert order.index("foedus.client_sdk.task") < order.index("foedus.client_sdk.training.algorithm")
+    assert order.index("foedus.client_sdk.task") < order.index("foedus.client_sdk.training")

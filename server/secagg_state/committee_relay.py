@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ....errors import AccessDenied, FoedusError, StoreError
-from ....privacy.committee.member.links import PipeEnd, open_pipe
-from ....privacy.committee.protocol.job import CommitteeJob
-from ....privacy.committee.protocol.report import MemberReport
-from ....privacy.peers.records import SERVER_NAME
-from ....protos.messages import Phase, Work
-from ....protos.v1.committee_pb2 import JobEvent
+from ...errors import AccessDenied, FoedusError, StoreError
+from ...privacy.committee.member.links import PipeEnd, open_pipe
+from ...privacy.committee.protocol.job import CommitteeJob
+from ...privacy.committee.protocol.report import MemberReport
+from ...privacy.peers.records import SERVER_NAME
+from ...protos.messages import Phase, Work
+from ...protos.v1.committee_pb2 import JobEvent
 
 Events = asyncio.Queue[JobEvent | None]
 

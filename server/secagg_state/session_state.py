@@ -6,13 +6,13 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
-from ....core import extensions
-from ....errors import StaleRound
-from ....privacy.secagg.abort import Rejection
-from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ....privacy.secagg.server.state_machine import MaskingServer
-from ....privacy.secrets import Secret
+from ...core import extensions
+from ...errors import StaleRound
+from ...privacy.secagg.abort import Rejection
+from ...privacy.secagg.crypto.roster import Roster
+from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ...privacy.secagg.server.state_machine import MaskingServer
+from ...privacy.secrets import Secret
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs

@@ -1,0 +1,1 @@
+"""The server's keys, open committee jobs and masking sessions. ``Federation`` holds them for ``server.protection``."""
