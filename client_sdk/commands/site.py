@@ -16,7 +16,7 @@ import click
 from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.output import echo, emit, escape, format_time, json_option, print_warning
-from ...errors import EXIT_FAILED, ConfigError
+from ...errors import EXIT_FAILED, ConfigError, FoedusError
 from .adaptation import adapt, evaluate
 from .approve import approve, format_data_notes, read_data_notes
 from .cluster import cluster_agent, plan, profile
@@ -24,6 +24,9 @@ from .options import home_option, port_option, profile_option
 from .pages import dashboard, report
 from .results import model, predict
 from .studies import studies
+
+if TYPE_CHECKING:
+    from ..storage.home import SiteHome
 
 if TYPE_CHECKING:
     from ..storage.home import SiteHome
@@ -324,7 +327,7 @@ def status(home: Path, as_json: bool) -> None:
     data["fingerprint"] = _read_fingerprint(site_home)
     data["answers"], data["epsilon"] = _summarise_queries(site_home)
     data["changed_tasks"] = list_changed_tasks(site_home)
-    data["tables"], table_lines = extensions.table_readers.summarise_tables(site_home)
+    data["tables"], table_lines = summarise_tables(site_home)
     data["role"] = _find_role(site_home, has_tables=bool(table_lines))
     lines = [
         f"running: {'yes' if data['running'] else 'no'}, last updated {format_time(data['unix_seconds'])}",
@@ -480,3 +483,37 @@ def _describe_keys(home: SiteHome) -> str:
 def _print_pending(home: SiteHome) -> None:
     echo(f"read this fingerprint to the operator, for example by telephone: {_read_fingerprint(home)}", err=True)
     echo("waiting for the operator to run 'foedus roster sign --admit' or 'foedus server sites approve'", err=True)
+
+
+def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
+    """Return the registered tables for ``site status``, as JSON and as lines. The files are not read."""
+    from ...core.configuration import load
+    from ..config import SiteConfig
+    from ..policy import Policy
+    from ..policy.ledger.balance import describe_exact_queries, summarise_dataset
+    from ..rounds.budget import open_ledger
+
+    try:
+        policy = load(Policy, home.policy)
+        if not policy.data.tables:
+            return [], []
+        entries = open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
+        statement = summarise_dataset(entries, policy.data.dataset, policy.limits_of(policy.data.dataset))
+    except FoedusError as error:
+        return [], [f"tables: unknown, because {error}"]
+    spent, limit = statement.price.epsilon, statement.max_epsilon
+    budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit, "unit": statement.unit}
+    budget["num_exact_queries"] = statement.num_exact_queries
+    tables = [
+        {"name": name, "columns": entry.columns, "file_exists": (home.path / entry.path).is_file()} | budget
+        for name, entry in policy.data.tables.items()
+    ]
+    lines = [
+        f"table {name}: {', '.join(entry.columns)}" + ("" if table["file_exists"] else f"; {entry.path} is gone")
+        for table, (name, entry) in zip(tables, policy.data.tables.items(), strict=True)
+    ]
+    total = "no limit" if limit is None else f"a budget of {limit:g}"
+    lines.append(f"spent on tables: ε = {spent:.4g} per {statement.unit}, with {total}")
+    if statement.num_exact_queries:
+        lines.append(describe_exact_queries(statement.num_exact_queries))
+    return tables, lines

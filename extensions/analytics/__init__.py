@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from .misfits import add_misfit_counts, make_misfit_count, read_misfit_counts
     from .query import Profile, Quantile, Query, Question, compute_shape
     from .reports import check_report_folder, format_results, write_report
-    from .reports.performance import plot_calibration, plot_roc
     from .selection import select_records
     from .server.analyses import describe_progress
     from .server.runner import QueryRunner

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ...core.extensions import export_lazily
 
 if TYPE_CHECKING:
-    from .commands import data, summarise_tables
+    from .commands import data
     from .reader import list_columns
     from .registration import describe_file, read_entry, read_simulated
     from .table import Table

@@ -14,7 +14,7 @@ from ...client_sdk.commands.data_options import read_options
 from ...client_sdk.commands.options import home_option, profile_option
 from ...core.output import emit, escape, json_option, print_warning
 from ...core.output import table as format_table
-from ...errors import ConfigError, FoedusError
+from ...errors import ConfigError
 
 if TYPE_CHECKING:
     from ...client_sdk.policy import Policy
@@ -253,40 +253,6 @@ def remove(name: str, home: Path, as_json: bool) -> None:
 
     unregister_table(_open_home(home)[0], name)
     emit({"name": name}, f"{name} is no longer used; privacy budget that has been spent stays spent", as_json=as_json)
-
-
-def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the registered tables for ``site status``, as JSON and as lines. The files are not read."""
-    from ...client_sdk.config import SiteConfig
-    from ...client_sdk.policy import Policy
-    from ...client_sdk.policy.ledger.balance import describe_exact_queries, summarise_dataset
-    from ...client_sdk.rounds.budget import open_ledger
-    from ...core.configuration import load
-
-    try:
-        policy = load(Policy, home.policy)
-        if not policy.data.tables:
-            return [], []
-        entries = open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
-        statement = summarise_dataset(entries, policy.data.dataset, policy.limits_of(policy.data.dataset))
-    except FoedusError as error:
-        return [], [f"tables: unknown, because {error}"]
-    spent, limit = statement.price.epsilon, statement.max_epsilon
-    budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit, "unit": statement.unit}
-    budget["num_exact_queries"] = statement.num_exact_queries
-    tables = [
-        {"name": name, "columns": entry.columns, "file_exists": (home.path / entry.path).is_file()} | budget
-        for name, entry in policy.data.tables.items()
-    ]
-    lines = [
-        f"table {name}: {', '.join(entry.columns)}" + ("" if table["file_exists"] else f"; {entry.path} is gone")
-        for table, (name, entry) in zip(tables, policy.data.tables.items(), strict=True)
-    ]
-    total = "no limit" if limit is None else f"a budget of {limit:g}"
-    lines.append(f"spent on tables: ε = {spent:.4g} per {statement.unit}, with {total}")
-    if statement.num_exact_queries:
-        lines.append(describe_exact_queries(statement.num_exact_queries))
-    return tables, lines
 
 
 def _open_home(home: Path) -> tuple[SiteHome, Policy]:

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 
 from ....web.axes import Axis, fit_axis
+from ....web.canvas import GREY, LINE_HEIGHT, MARGIN, Canvas, Frame, measure, wrap
 from ..analyses.results import Figure, Table
-from .canvas import GREY, LINE_HEIGHT, MARGIN, Canvas, Frame, measure, wrap
 from .cells import GAP, choose_decimals, format_cell
 from .series import read_labels, read_numbers
 

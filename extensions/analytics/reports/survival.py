@@ -8,8 +8,8 @@ from itertools import groupby
 from typing import NamedTuple
 
 from ....web.axes import Axis, fit_axis
+from ....web.canvas import LINE_HEIGHT, MARGIN, Canvas, Frame, Point, measure, wrap
 from ..analyses.results import Figure, Table
-from .canvas import LINE_HEIGHT, MARGIN, Canvas, Frame, Point, measure, wrap
 from .cells import format_cell
 from .series import read_labels, read_numbers
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from ....core import extensions
 from ....core.metric_direction import POOLED_PREFIX
+from ....web.performance import plot_calibration, plot_roc
 from ...api import performance as tables
 
 
@@ -22,7 +22,7 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
             curves.append(
                 (
                     name,
-                    extensions.analytics.plot_roc(points[::-1], f"ROC curve of {name}", auc),
+                    plot_roc(points[::-1], f"ROC curve of {name}", auc),
                     tables.tabulate_thresholds(row),
                 )
             )
@@ -35,8 +35,7 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
         "risks": tables.tabulate_risks(performance),
         "is_noisy": performance.get("noisy", False),
         "curves": curves,
-        "calibration": rates
-        and extensions.analytics.plot_calibration(rates, "Calibration", "", "Predicted probability", "Observed rate"),
+        "calibration": rates and plot_calibration(rates, "Calibration", "", "Predicted probability", "Observed rate"),
     }
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from xml.etree.ElementTree import Element, SubElement, tostring
 
-from ....core.output import escape
-from ....web.axes import Axis
+from ..core.output import escape
+from .axes import Axis
 
 FONT_SIZE = 12
 LINE_HEIGHT = 15
