@@ -28,9 +28,6 @@ from .studies import studies
 if TYPE_CHECKING:
     from ..storage.home import SiteHome
 
-if TYPE_CHECKING:
-    from ..storage.home import SiteHome
-
 CHECK_LABELS = {"secure sums": "signing keys"}  # the names in ``doctor --json`` are a stable interface
 
 
