@@ -42,7 +42,7 @@ JOB = foedus.TrainingJob(
 )
 FAST_PATH = re.compile(
     r"client_sdk/(tasks/mapped_evaluation|dpsgd/(vmap|encoder_cache/(runner|resident|recording|replay|tracing)"
-    r"|hooks|layer_rules|convolution|fallback|provenance|frozen_linear|stacking))"
+    r"|paths/(vmap|hooks|frozen_linear)|gradients/(layer_rules|convolution|fallback|provenance)|loading/stacking))"
 )
 MAX_LINES = 5_600
 IMPORT_HOOK = (
