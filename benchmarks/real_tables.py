@@ -39,7 +39,7 @@ from support.real_data.metrics import SCORE_NAMES, compute_metrics
 from support.real_data.pooled_network import predict_pooled_network
 from support.real_data.study import Study
 from support.real_data.tasks import HELD_OUT, SIZES, TASKS, Task, load_task
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 
 Predictor = Callable[..., np.ndarray | Study]
@@ -150,7 +150,7 @@ def format_table(rows: list[dict[str, Any]], title: str, template: str) -> str:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("folder", type=Path, help="has the files that docs/results/tabular.md lists")
     parser.add_argument("--split", choices=("validation", "test"), default="test", help="the records to score on")
     parser.add_argument("--held-out", action="store_true", help=f"use the reserved tasks: {', '.join(HELD_OUT)}")
@@ -189,8 +189,7 @@ def main() -> None:
                 rows.append(row)
                 cells = " | ".join(format_cell(row, one) for one in TABLES.values())
                 print(row["name"], cells, row.get("error", ""), file=sys.stderr, flush=True)
-    marker = "held-out-tables" if options.held_out else "real-tables"
-    publish(options, marker, "\n\n".join(format_table(rows, title, template) for title, template in TABLES.items()))
+    print_table(options, "\n\n".join(format_table(rows, title, template) for title, template in TABLES.items()))
     if options.json:
         epsilons = [str(epsilon) for epsilon in options.epsilons]  # JSON has no infinity
         print_json("real_tables", vars(options) | {"epsilons": epsilons}, machine(), rows)
