@@ -13,7 +13,6 @@ NEVER_SAMPLED = (
     "tests/client_sdk/cluster/state/",
     "tests/client_sdk/dpsgd/test_operator_sweep.py",
     "tests/client_sdk/dpsgd/test_sensitivity.py",
-    "tests/client_sdk/policy/ledger/",
     "tests/client_sdk/policy/",
     "tests/client_sdk/storage/",
     "tests/end_to_end/objects/",

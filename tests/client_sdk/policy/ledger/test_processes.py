@@ -10,7 +10,7 @@ import pytest
 
 
 def printed(scenario, folder):
-    script = Path(__file__).parents[2] / "support" / "ledger_processes.py"
+    script = Path(__file__).parents[3] / "support" / "ledger_processes.py"
     done = subprocess.run([sys.executable, script, scenario, folder], capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stderr
     return done.stdout.split()
