@@ -18,6 +18,7 @@ def test_the_table_lists_every_extension():
     assert {file.parent.name for file in FOLDER.glob("*/README.md")} == extensions.EXTENSIONS.keys()
 
 
+@pytest.mark.middle  # the ONNX export needs more than `make test` installs
 @pytest.mark.parametrize("name", extensions.EXTENSIONS)
 def test_every_listed_name_loads(name):
     nodes = ast.walk(ast.parse((FOLDER / name / "__init__.py").read_text()))
