@@ -16,6 +16,7 @@ from foedus.extensions.frozen_modes.client.share_files import ANSWER, DEAL, list
 from foedus.extensions.frozen_modes.client.share_update import share_update
 from foedus.extensions.frozen_modes.protocol import dealing
 from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
+from foedus.extensions.frozen_modes.protocol.share_messages import share_offset
 from foedus.extensions.frozen_modes.server.share_files import DealInfo, read_deal
 from foedus.extensions.frozen_modes.server.share_phases import SelectionRule, SharingServer
 from foedus.extensions.frozen_modes.sharing.field import from_bytes
@@ -91,6 +92,11 @@ class ApartServer(ShareServer):
         self.seen[site] = seen
         if refusal := self.collection.receive(seen.signed, boxes=seen.boxes):
             self.refusals.append(refusal)
+
+    def box_at(self, dealer: bytes, place: int) -> tuple[int, int]:
+        """Return the offset and the length of one encrypted share in a dealer's file."""
+        count = self.collection.dealing.num_elements(dealer)
+        return share_offset(len(self.collection.survivors), count, place), sealed.ciphertext_size(8 * count)
 
     def deal(self, absent: Collection[bytes] = ()) -> None:
         for site in self.sites.values():

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
+from collections.abc import Callable, Collection
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from foedus.errors import Corrupt, InvalidUpdate, SecureSumFailed
 from foedus.extensions.frozen_modes.client.share_files import ANSWER, DEAL, OWN, SUMMED, VECTOR, list_needed_files
+from foedus.extensions.frozen_modes.protocol.share_messages import Deal
 from foedus.extensions.frozen_modes.server.share_phases import SharingServer
 from foedus.extensions.frozen_modes.sharing.field import from_bytes
 from foedus.extensions.frozen_modes.sharing.sums import make_column_reader
 from foedus.privacy.secagg.abort import AbortCode
 from foedus.privacy.secagg.client.state import serialise_state
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
-from masked_sessions import federation
+from masked_sessions import Site, federation
 from out_of_band_sessions import ApartServer, apart_server, deal_apart, files_of, short_messages
 from shared_sums import PHASES, share_server, shared
 from sketched_sums import SECRET
@@ -184,3 +187,48 @@ def test_a_file_that_is_no_deal_is_refused_and_not_read_into_memory(change) -> N
         run.take_deal(LIAR, change(data))
         assert [refusal.code for refusal in run.refusals] == [AbortCode.BAD_MESSAGE]
     assert LIAR not in run.collection.deals
+
+
+def resealed(run: ApartServer, site: Site, holders: Collection[bytes], change: Callable[[bytes], bytes]) -> None:
+    """Let a dealer have dealt other bytes than it should to some holders, all of it signed."""
+    data, deal = files_of(site).held[run.described.sid, DEAL], SignedMessage.from_bytes(site.state.sharing.deal)
+    digests = dict(Deal.from_bytes(deal.body).digests)
+    for place, holder in enumerate(sorted(digests)):
+        if holder in holders:
+            start, size = run.box_at(site.id, place)
+            box = change(data[start : start + size])
+            assert len(box) == size
+            data = data[:start] + box + data[start + size :]
+            digests[holder] = hashlib.sha256(box).digest()
+    signed = sign(site.member.key, Kind.DEAL, deal.sid, Deal(run.collection.view, digests).to_bytes()).to_bytes()
+    site.stored = serialise_state(replace(site.state, sharing=replace(site.state.sharing, deal=signed)))
+    run.take_deal(site.id, signed + data[len(signed) :])
+
+
+def swap_chunks(box: bytes) -> bytes:
+    return box[ONE : 2 * ONE] + box[:ONE] + box[2 * ONE :]
+
+
+@pytest.mark.adversarial
+@pytest.mark.parametrize("holders", [TEN.ids[:4], TEN.ids[6:7]], ids=["four", "one"])
+def test_a_dealer_whose_chunks_do_not_open_is_left_out(holders) -> None:
+    run = apart_server(TEN, shared(TEN))
+    run.to(MaskingPhase.KEYS)
+    run.send()
+    deal_apart(run.sites[LIAR], run.updates[LIAR])
+    run.plain[LIAR] = np.zeros(run.described.num_coordinates, np.int64)  # it is not in the sum
+    resealed(run, run.sites[LIAR], holders, swap_chunks)
+    assert not run.refusals
+    run.deal({LIAR})
+    with suppress(SecureSumFailed) if LIAR in run.collection.dealing.mask_dealers else nullcontext():
+        run.to(MaskingPhase.SUMS)
+    if run.collection.candidates is None:  # masks are wrong as well, so that the attempt starts anew without it
+        with pytest.raises(SecureSumFailed, match="masks") as found:
+            run.collection.close()
+        assert found.value.reason == AbortCode.BAD_DEALER
+        assert LIAR in found.value.blamed
+        return
+    assert run.collection.candidates is not None
+    assert LIAR in run.collection.candidates.refused
+    assert LIAR not in run.collection.weights
+    run.require_exact()
