@@ -1,1 +1,1 @@
-"""What a site shows its administrator: ``foedus site doctor``, ``preview``, the dashboard and Prometheus metrics."""
+"""Diagnostics for the site administrator: ``foedus site doctor``, ``preview``, the dashboard and Prometheus metrics."""

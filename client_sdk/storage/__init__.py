@@ -1,1 +1,1 @@
-"""What a site keeps on disk: its home, updates awaiting upload (the outbox), results, and its tasks' source files."""
+"""Persistent state of a site: its home folder, pending uploads (the outbox), results and task source files."""
