@@ -112,7 +112,7 @@ class CannotLearn(ConfigError):
 class EnrolmentError(FoedusError):
     """Joining the federation failed.
 
-    Ask the operator for a new invitation.
+    Ask the federation administrator for a new invitation.
     """
 
     exit_status = EXIT_UNREACHABLE
@@ -127,17 +127,17 @@ class TokenRefused(EnrolmentError):
 
 
 class NotApproved(EnrolmentError):
-    """The operator has not approved this site yet, or has suspended or revoked it.
+    """The federation administrator has not approved this site yet, or has suspended or revoked it.
 
-    Ask the operator to approve the site. Joining again with the same key is safe.
+    Ask the federation administrator to approve the site. Joining again with the same key is safe.
     """
 
 
 class CertificateExpired(EnrolmentError):
     """The caller's certificate has expired, or the machine's clock is wrong.
 
-    Have an operator approve the renewal with ``foedus server sites approve``. If the message names the clock, correct
-    it.
+    Have the federation administrator approve the renewal with ``foedus server sites approve``. If the message
+    names the clock, correct it.
     """
 
     grpc_status = "UNAUTHENTICATED"
@@ -163,8 +163,8 @@ class ServerUnreachable(ConnectionFailed):
 class PeerUntrusted(ConnectionFailed):
     """The peer's certificate was not issued by this federation's authority.
 
-    Do not continue. Verify the authority's fingerprint with the operator out of band, and exempt the connection from
-    TLS inspection.
+    Do not continue. Verify the authority's fingerprint with the federation administrator out of band, and exempt the
+    connection from TLS inspection.
     """
 
     grpc_status = "UNAUTHENTICATED"

@@ -32,7 +32,7 @@ class Reference(Settings):
     """One allowed combination of boot measurements and code, as 'foedus site attestation' prints it.
 
     Attributes:
-        name: A label, which operators see for the sites that match.
+        name: A label, which the server's users see for the sites that match.
         pcrs: The SHA-256 value of each platform configuration register (PCR) to check, by index from 0 to 15.
         tasks: The code digest of each allowed task, by name. A site may have fewer tasks, but no others.
         records: The code digest of the allowed ``[records]`` function, if any.

@@ -29,7 +29,7 @@ MAX_JSON_BYTES: Final = 32 * 1024  # after decompression
 MAX_EXPIRY: Final = 1e11  # upper bound on the expiry time, in Unix seconds
 _ROSTER_KEY: Final = re.compile("([0-9a-f]{64})?")
 _MAX_CANDIDATES: Final = 100  # occurrences of ``PREFIX`` to try in one text
-_HINT = "copy the whole line that 'foedus server invite' printed, or ask the operator for a new one"
+_HINT = "copy the whole line that 'foedus server invite' printed, or ask the federation administrator for a new one"
 
 
 @dataclass(frozen=True, slots=True)

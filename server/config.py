@@ -114,8 +114,8 @@ class ServerConfig(Settings):
     Attributes:
         federation: Name of the federation, included in every certificate.
         listen: ``HOST:PORT`` that the gRPC server binds, for both sites and operators.
-        address: ``HOST:PORT`` that sites and operators connect to, included in invitations.
-        other_addresses: ``HOST:PORT`` of each standby. Sites and operators learn them from the server.
+        address: ``HOST:PORT`` that sites and users connect to, included in invitations.
+        other_addresses: ``HOST:PORT`` of each standby. Sites and users learn them from the server.
         hostnames: Additional DNS names or IP addresses for the server's certificate.
         web: ``HOST:PORT`` for ``/livez``, ``/readyz`` and ``/metrics``. These use plain HTTP, so keep it on loopback.
         heartbeat_seconds: Interval between a site's heartbeats.

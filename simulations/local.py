@@ -130,12 +130,12 @@ class LocalFederation:
 
     @property
     def client(self) -> Client:
-        """The operator's client, as from ``foedus.connect``."""
+        """A client of the server, as from ``foedus.connect``."""
         return Client(self.operator)
 
     @property
     def roster_key(self) -> Path:
-        """The operator's key that signs rosters (lists of site keys), outside the server's home."""
+        """The key that signs rosters (lists of site keys), outside the server's home."""
         return self.folder / "roster.key"
 
     def start_server(self, command: list[str] | None = None) -> None:
@@ -230,7 +230,7 @@ class LocalFederation:
         Args:
             members: Committee members to name, as for ``foedus roster sign``. By default they are proposed.
             substitutes: Substitutes to name.
-            as_submitter: List this federation's operator as a submitter, which homomorphic runs need.
+            as_submitter: List this federation's first user as a submitter, which homomorphic runs need.
         """
         key, home = read_roster_key(self.roster_key), OperatorHome(self.operator)
         write(home.pinned_roster_key, f"{key.public_key().public_bytes_raw().hex()}\n")

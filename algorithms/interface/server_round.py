@@ -57,13 +57,13 @@ class ServerRound:
         max_weight: A site's weight is its number of examples, up to this cap. It is 1 for equal weights.
         clipped: Some site scaled its update down to fit secure aggregation or its own policy.
         training: The plan's local training settings.
-        notify: Shows the operator a warning about the run.
-        admits: Returns whether a site may still take part. It is false once an operator has removed the site.
-        inform: Shows the operator a statement about the run. Only the first is kept.
+        notify: Shows the researcher a warning about the run.
+        admits: Returns whether a site may still take part. It is false once a user has removed the site.
+        inform: Shows the researcher a statement about the run. Only the first is kept.
         layout: The model's layout.
         num_updates: The number of updates, including those that the rule left out.
         is_robust: The aggregation rule tolerates Byzantine sites.
-        pause: Shows the operator a warning, and pauses the run after this round. A run is paused only once for this.
+        pause: Shows the researcher a warning, and pauses the run after this round. A run is paused only once for this.
         is_buffered: The updates are those of the first sites to finish, in an asynchronous run.
         server_learning_rate: The learning rate of the server optimizer, which receives the algorithm's update.
         sites_choose_steps: Automatic DP-SGD settings let a site take a multiple of ``training.steps``.

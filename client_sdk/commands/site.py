@@ -345,7 +345,10 @@ def status(home: Path, as_json: bool) -> None:
     if data["running"] and data.get("connection_problem"):
         lines.insert(2, f"connection problem: {data['connection_problem']}")
     elif expiry <= time.time() and not (data["running"] and data["connected"]):
-        lines.insert(2, "the certificate has expired; 'foedus site up' requests a renewal, which the operator approves")
+        lines.insert(
+            2,
+            "the certificate has expired; 'foedus site up' asks the federation administrator for a renewal",
+        )
     lines += [
         f"the code of task {name} has changed, so its work is refused: review it with 'foedus site approve {name}'"
         for name in data["changed_tasks"]
@@ -362,10 +365,10 @@ def status(home: Path, as_json: bool) -> None:
 @home_option
 @json_option
 def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
-    """Pin the operator's roster key.
+    """Pin the federation's roster key.
 
-    The site then accepts only rosters signed by KEY, the output of 'foedus roster key'. Get KEY from the operator
-    through a channel that the server does not control.
+    The site then accepts only rosters signed by KEY, the output of 'foedus roster key'. Get KEY from the federation
+    administrator through a channel that the server does not control.
     """
     from ..storage.home import SiteHome
 
@@ -393,7 +396,7 @@ def leave(home: Path, yes: bool) -> None:
     if not yes:
         click.confirm("Without the key this site can only return with a new invitation. Leave?", abort=True, err=True)
     remove(home)
-    echo("this site has left; the operator can now revoke its name")
+    echo("this site has left; the federation administrator can now revoke its name")
 
 
 def parse_parameter(text: str) -> tuple[str, Any]:
@@ -478,8 +481,14 @@ def _describe_keys(home: SiteHome) -> str:
 
 
 def _print_pending(home: SiteHome) -> None:
-    echo(f"read this fingerprint to the operator, for example by telephone: {_read_fingerprint(home)}", err=True)
-    echo("waiting for the operator to run 'foedus roster sign --admit' or 'foedus server sites approve'", err=True)
+    echo(
+        f"read this fingerprint to the federation administrator, for example by telephone: {_read_fingerprint(home)}",
+        err=True,
+    )
+    echo(
+        "waiting for the federation administrator to run 'foedus roster sign --admit' or 'foedus server sites approve'",
+        err=True,
+    )
 
 
 def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:

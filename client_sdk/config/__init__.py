@@ -104,7 +104,7 @@ class AttestationEntry(Settings):
             site creates a key and proves that it is in the same TPM as the endorsement key.
         certificate: The certificate of ``key``, or else of the RSA endorsement key: an index of the TPM's
             non-volatile memory, or a PEM or DER file.
-        intermediates: A PEM file with the certificates between that one and the operator's root.
+        intermediates: A PEM file with the certificates between that one and the server administrator's root.
     """
 
     tpm: str

@@ -218,7 +218,8 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
         raise ConfigError(
             f"the invitation names the roster key {invitation.roster_key.hex()}, "
             f"but {home.path} has pinned {pinned.hex()}",
-            hint=f"confirm the new key with the operator by telephone, then delete {home.roster_key} and try again",
+            hint=f"confirm the new key with the federation administrator by telephone, "
+            f"then delete {home.roster_key} and try again",
         )
     if home.certificate.exists():
         identity = read_identity(home.certificate.read_bytes())

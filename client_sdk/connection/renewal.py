@@ -143,13 +143,13 @@ def describe_expiry(credentials: Credentials, response: str | FoedusError) -> Ce
     name = read_identity(credentials.certificate_pem).name
     message = f"this site's certificate expired on {format_time(expires(credentials.certificate_pem))}"
     approve = (
-        f"ask the operator to run 'foedus server sites approve {name}' (key {key_sha256(credentials.key_pem)[:16]}); "
-        "'foedus site up' then connects by itself"
+        f"ask the federation administrator to run 'foedus server sites approve {name}' "
+        f"(key {key_sha256(credentials.key_pem)[:16]}); 'foedus site up' then connects by itself"
     )
     if isinstance(response, UNSUPPORTED):
         return CertificateExpired(
             f"{message}, and the server's version cannot renew it",
-            hint=f"ask the operator to upgrade the server, or to revoke and invite {name} again; "
+            hint=f"ask the server administrator to upgrade the server, or to revoke and invite {name} again; "
             "'foedus site join' in this home keeps the keys, policy and ledger",
         )
     if isinstance(response, ConnectionFailed):

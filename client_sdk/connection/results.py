@@ -140,7 +140,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
             "Classes": [tabulate_classes(read_class_names(fetched.path))],
             "Input columns": [tabulate_classes(survey.columns if survey else ())],
             **describe_tabular_model(fetched.path),
-            "Evaluation": ["Sites do not receive the run's metrics or verdict. The operator's report has them."],
+            "Evaluation": ["Sites do not receive the run's metrics or verdict. The researcher's report has them."],
             "Privacy": privacy,
             "Warnings": fetched.warnings,
             "Methods": [methods],

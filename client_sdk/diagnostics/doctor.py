@@ -373,7 +373,7 @@ def check_signing(home: SiteHome, *, required: bool) -> Finding:
     The roster key verifies the operator's list of sites. Both may be missing unless the policy makes them ``required``.
     """
     name = "secure sums"  # stable name in the JSON output; displayed as "signing keys"
-    rejoin = "ask the operator to run 'foedus roster key', and join again with a new invitation"
+    rejoin = "ask the federation administrator to run 'foedus roster key', and join again with a new invitation"
     try:
         signer, roster_key = home.signer(), home.pinned_roster_key()
     except FoedusError as error:
@@ -482,7 +482,9 @@ async def check_server(address: str, credentials: Credentials, clock: Clock) -> 
                 answered = clock.now()
                 skew = estimate_skew(dict(await call.trailing_metadata()).get(TIME_KEY), asked, answered)
     except FoedusError as error:
-        return fail_check("server", error, "" if isinstance(error, ConnectionFailed) else "ask the operator"), None
+        return fail_check(
+            "server", error, "" if isinstance(error, ConnectionFailed) else "ask the server administrator"
+        ), None
     if reply != _SERVING:
         hint = "the server is starting or shutting down; try again later"
         return Finding("server", False, "reachable, but not accepting requests", hint), skew

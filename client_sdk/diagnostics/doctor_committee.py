@@ -37,7 +37,9 @@ async def examine_committee(home: SiteHome, policy: Policy, address: str, creden
             verify_rosters(home, None, policy, Roster.from_bytes(reply.roster), committee)
         verified = home.pinned_roster_key() is not None
     except FoedusError as error:
-        return [fail_check(_NAME, error, "compare the pinned key with the operator's 'foedus roster key'")]
+        return [
+            fail_check(_NAME, error, "compare the pinned key with the federation administrator's 'foedus roster key'")
+        ]
     return [check_committee(policy, committee, signer.public_key().public_bytes_raw(), verified=verified)]
 
 
@@ -46,7 +48,7 @@ def check_committee(policy: Policy, committee: CommitteeRoster, signing_key: byt
     is_candidate = any(candidate.signing_key == signing_key for candidate in committee.candidates)
     role = "this site is a candidate" if is_candidate else "this site is not a candidate"
     if is_candidate and (refusal := check_membership(policy)):
-        role = f"warning: {role}, so tell the operator that {refusal.reason}"
+        role = f"warning: {role}, so tell the federation administrator that {refusal.reason}"
     if "committee" not in policy.protections:
         return Finding(_NAME, True, f'the policy refuses committee runs, as protections omits "committee"; {role}')
     refused = [candidate.name for candidate in committee.candidates if not policy.committee.allows(candidate)]
@@ -54,6 +56,9 @@ def check_committee(policy: Policy, committee: CommitteeRoster, signing_key: byt
     detail += "" if verified else " (not verified, as no roster key is pinned)"
     detail += f", of which the policy excludes {', '.join(refused)}" if refused else ""
     if len(committee.candidates) - len(refused) < NUM_MEMBERS:
-        hint = f"list at least {NUM_MEMBERS} of them under committee.candidates in policy.toml, or ask the operator"
+        hint = (
+            f"list at least {NUM_MEMBERS} of them under committee.candidates in policy.toml, "
+            "or ask the federation administrator"
+        )
         return Finding(_NAME, False, f"{detail}; {role}", hint)
     return Finding(_NAME, True, f"{detail}; {role}. {TRUST_MODEL}")

@@ -52,7 +52,7 @@ def check_peers(policy: Policy) -> Finding:
         detail = 'the policy lists peers but refuses all gossip runs: "none" is not among the protections of any task'
         return Finding("peers", False, detail, 'add "none" to protections in policy.toml, or remove [peers]')
     named = (
-        "every site on the roster (the operator's signed list of sites)"
+        "every site on the roster (the federation administrator's signed list of sites)"
         if ANY_SITE in policy.peers
         else ", ".join(sorted(policy.peers))
     )

@@ -325,11 +325,11 @@ class SecAggSettings(Settings):
 class CommitteeSettings(Settings):
     """Limits on ``protection = "committee"``, in which four members compute a robust rule on secret-shared updates.
 
-    The operator's roster names four to six candidates for the committee. One corrupt candidate learns no more than the
+    The signed roster names four to six candidates for the committee. One corrupt candidate learns no more than the
     result, but **any two candidates who collude can read every update**. The server may be a candidate.
 
     Attributes:
-        candidates: The candidates that may hold shares of this site's updates, or "any" on the operator's roster. Each
+        candidates: The candidates that may hold shares of this site's updates, or "any" on the signed roster. Each
             is a name, a signing key ID, or "@server". The site refuses a round with fewer than four of them.
         serve: Serve as a member if the roster names this site and ``protections`` includes "committee".
         allow_exposure: Consent to results that can expose this site's update, such as Krum's or any result of fewer
@@ -392,8 +392,8 @@ class Policy(Settings):
         analytics: Limits on federated analytics. All queries are refused unless columns are listed here or in a table.
         data: The registered tables.
         peers: The sites allowed as gossip peers. Each name, or "*" for all sites, maps to a signing key ID or to "any"
-            key on the operator's roster.
-        submitters: The operators who may submit, amend and extend studies, or "*" for all on the roster. If it is set,
+            key on the signed roster.
+        submitters: The users who may submit, amend and extend studies, or "*" for all on the roster. If it is set,
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
             ``dp_sgd_epsilon``, and of noisy statistics if the budget of its tables is. Limits that are set in

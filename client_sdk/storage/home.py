@@ -25,7 +25,9 @@ if TYPE_CHECKING:  # workers use a home too, and must not import gRPC, because a
 
     from ...protos.locator import ServerLocator
 
-PIN_ROSTER_KEY = "get the output of 'foedus roster key' from the operator and run 'foedus site pin-roster-key KEY'"
+PIN_ROSTER_KEY = (
+    "get the output of 'foedus roster key' from the federation administrator and run 'foedus site pin-roster-key KEY'"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,7 +363,8 @@ class SiteHome:
         if pinned is not None and pinned != new:
             raise ConfigError(
                 f"{self.path} has pinned another roster key, {pinned.hex()}",
-                hint=f"confirm the new key with the operator, then delete {self.roster_key} and try again",
+                hint=f"confirm the new key with the federation administrator, "
+                f"then delete {self.roster_key} and try again",
             )
         write(self.roster_key, f"{new.hex()}\n")
 

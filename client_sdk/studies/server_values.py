@@ -35,8 +35,8 @@ ASSIGNMENT: Final = {
     "peers.left": "says who takes part",
     "peers.typical_examples": "scales a step after its noise, within limits",
     "committee.descriptor": "is compared with the plan on its own",
-    "committee.roster": "is signed by the operator",
-    "committee.committee_roster": "is signed by the operator",
+    "committee.roster": "is signed by the federation administrator",
+    "committee.committee_roster": "is signed by the federation administrator",
     "committee.version": "depends on the members' levels; a strict site accepts protocol 1 only with consent",
 }
 SESSION: Final = {

@@ -137,7 +137,7 @@ def _describe_sites(study: Study, members: MemberRoster | None, server: str) -> 
     if members is None:
         return ["This site has no signed list of the sites' names.", count]
     names = [name if role is Role.SITE else f"{name} (no data)" for name, role in members.roles.items()]
-    lines = [f"Sites on the list that the federation's operator has signed: {_join_names(names)}."]
+    lines = [f"Sites on the list that the federation administrator has signed: {_join_names(names)}."]
     if plan is not None and plan.cohort.exclude:
         lines.append(f"The plan excludes {_join_names(plan.cohort.exclude)}.")
     return [*lines, count]

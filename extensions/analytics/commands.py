@@ -26,7 +26,7 @@ report_option = click.option(
 
 @click.group()
 def analytics() -> None:
-    """Run federated analytics queries and statistical analyses (operators).
+    """Run federated analytics queries and statistical analyses.
 
     Statistics are computed with secure aggregation, so the server sees only totals over the sites.
 

@@ -57,7 +57,7 @@ def verify_chain(chain: Sequence[bytes], roots: Sequence[x509.Certificate], now:
         if not signers:
             raise AttestationFailed(
                 f"the TPM's certificate does not lead to a trusted root: the issuer {_name(current.issuer)} is unknown",
-                hint="ask the operator to add the TPM vendor's root to attestation.roots in server.toml; "
+                hint="ask the server administrator to add the TPM vendor's root to attestation.roots in server.toml; "
                 "name any intermediate certificates in attestation.intermediates in site.toml",
             )
         issuers = [one for one in signers if not _find_flaw(one, current, depth)]
@@ -65,7 +65,7 @@ def verify_chain(chain: Sequence[bytes], roots: Sequence[x509.Certificate], now:
             raise AttestationFailed(
                 f"the TPM's certificate does not lead to a trusted root: the issuer {_name(current.issuer)} "
                 f"{_find_flaw(signers[0], current, depth)}",
-                hint="get other certificates from the TPM's vendor, or ask the operator to exempt the site",
+                hint="get other certificates from the TPM's vendor, or ask the server administrator to exempt the site",
             )
         issuer = next((one for one in issuers if _is_current(one, moment)), issuers[0])
         for one in (current, issuer):

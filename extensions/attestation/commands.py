@@ -29,8 +29,8 @@ DEFAULT_PCRS = (0, 2, 4, 7, 8, 9, 11, 12)
 def attestation(name: str | None, indices: tuple[int, ...], home: Path, as_json: bool) -> None:
     """Print reference values for attestation.
 
-    Reads the boot measurements from the TPM and hashes the site's code. The operator appends the output to server.toml.
-    Run this on a machine that the operator trusts: the output is not signed.
+    Reads the boot measurements from the TPM and hashes the site's code. The server administrator appends the
+    output to server.toml. Run this on a machine that they trust: the output is not signed.
     """
     import tempfile
 

@@ -105,7 +105,7 @@ class Verifier:
             raise AttestationFailed(
                 f"the site matches no reference; unlike in {nearest.name!r}, "
                 f"{', '.join(differences[:MAX_DIFFERENCES])}{more}",
-                hint="undo the change and restart the site, or ask the operator to allow the output of "
+                hint="undo the change and restart the site, or ask the server administrator to allow the output of "
                 "'foedus site attestation'",
             )
         return nearest

@@ -132,15 +132,15 @@ async def _fetch_verified_roster(home: OperatorHome, stub: OperationsStub) -> tu
     known = read_known_members(home, roster_key, federation)
     if known is not None and roster.version < known.version:
         raise ConfigError(
-            f"the server shows roster {roster.version}, but this operator has seen roster {known.version}",
+            f"the server shows roster {roster.version}, but this user has seen roster {known.version}",
             hint=f"if the server was restored from a backup, run 'foedus roster sign --version {known.version + 1}'",
         )
     submitters = SubmitterRoster.from_bytes(reply.submitters) if reply.submitters else None
     if submitters is None or submitters.keys.get(identity.name) != key_sha256(home.read_key()):
         raise ConfigError(
             f"{_NEEDS} a submitter whom the sites can verify, but the roster does not list {identity.name}",
-            hint="join as an invited operator ('foedus server invite NAME --role researcher') and sign the roster "
-            "again. The first operator's key was made on the server, which could then replace the run's key. "
+            hint="join as an invited user ('foedus server invite NAME --role researcher') and sign the roster "
+            "again. The first user's key was made on the server, which could then replace the run's key. "
             'For foedus.local_federation, list "homomorphic" in policy={"protections": [...]}',
         )
     if submitters.version != roster.version or not submitters.is_signed_by(roster_key, federation):

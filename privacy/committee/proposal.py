@@ -190,7 +190,7 @@ def _secret_rank(operator: Ed25519PrivateKey, candidate: Candidate) -> bytes:
 def _explain(selection: Selection, num_sites: int) -> str:
     if selection is Selection.FIXED:
         return (
-            "the operator chose none, or fewer than four of the named candidates remain; "
+            "the federation administrator chose none, or fewer than four of the named candidates remain; "
             "name candidates with --member, or get a proposal with --reset-committee"
         )
     if num_sites == NUM_MEMBERS - 1:

@@ -163,7 +163,7 @@ class CommitteeRoster:
             AccessDenied: Either is invalid.
         """
         if not self.is_signed_by(operator_key):
-            raise AccessDenied("the committee is not signed by the operator key pinned at enrolment")
+            raise AccessDenied("the committee is not signed by the roster key pinned at enrolment")
         self.require_bound_to(roster)
 
 

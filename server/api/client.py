@@ -103,7 +103,7 @@ def connect(operator_home: str | os.PathLike[str] | None = None) -> Client:
 
 
 class Client:
-    """An operator's client, as returned by ``foedus.connect``.
+    """A client of the server, as returned by ``foedus.connect``.
 
     Methods block, and also work inside a running event loop. Each call opens its own connection, so a client needs no
     closing, survives server restarts and can be shared between threads. An argument ``run`` is a run, its id, a

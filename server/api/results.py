@@ -172,7 +172,7 @@ class RunSummary:
         best_sha256: The digest of the best model, once one was evaluated.
         plan: The plan with all defaults filled in. Empty in the result of ``Client.runs``.
         notices: Notes and warnings. Empty in the result of ``Client.runs``.
-        submitter: The operator who submitted it, or "" if an earlier release stored it.
+        submitter: The user who submitted it, or "" if an earlier release stored it.
     """
 
     id: str
@@ -565,7 +565,7 @@ class QuerySummary:
         reason: The reason why it waits or has failed.
         created: The time of submission.
         finished: The end time.
-        submitter: The operator who submitted it, or "" if an earlier release stored it.
+        submitter: The user who submitted it, or "" if an earlier release stored it.
     """
 
     id: str

@@ -21,7 +21,7 @@ def dashboard(port: int, no_browser: bool, operator: Path, as_json: bool) -> Non
     """Show runs, sites and the audit log in a browser.
 
     The page is read-only and is served on this machine's loopback address until you press Ctrl-C. Its link contains a
-    token that is new at each launch. Anyone on this machine who has the link can read what the operator can.
+    token that is new at each launch. Anyone on this machine who has the link can read what you can.
     """
     asyncio.run(_serve(operator, port, no_browser=no_browser, as_json=as_json))
 

@@ -32,7 +32,7 @@ def file_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def roster() -> None:
-    """Manage the signed list of site keys (operators).
+    """Manage the signed list of site keys.
 
     Only sites on the roster can take part in secure aggregation and gossip. The roster states each member's name and
     role. It also names the committee, which computes robust rules on secret-shared updates, and the submitters, whose
@@ -118,7 +118,7 @@ def pin(public_key: str, operator: Path) -> None:
     "submitters",
     multiple=True,
     metavar="NAME",
-    help="Also list this operator as a submitter, although the server made the key and could sign with it.",
+    help="Also list this user as a submitter, although the server made the key and could sign with it.",
 )
 @click.option(
     "--role",

@@ -32,7 +32,7 @@ _unused_yes_option = click.option("--yes", is_flag=True, expose_value=False, hid
 
 @click.group()
 def run() -> None:
-    """Submit and follow training runs (operators).
+    """Submit and follow training runs.
 
     ID is a run's name if it is unique, its id, or a prefix of its id.
 

@@ -35,7 +35,7 @@ def operator_option(command: Callable[..., Any]) -> Callable[..., Any]:
         callback=enter_home,
         default=Path("foedus-server/operator"),
         show_default=True,
-        help="Folder with the operator's credentials.",
+        help="Folder with your operator certificate and key.",
     )(command)
 
 
@@ -84,7 +84,7 @@ def init(
 ) -> None:
     """Create a server's HOME folder.
 
-    It holds the certificate authority, server.toml and the first operator's credentials. The state is kept there too,
+    It holds the certificate authority, server.toml and the first user's credentials. The state is kept there too,
     unless --database and --storage select PostgreSQL and an object store.
     """
     from ..hosting.targets import require_shared_state
@@ -171,8 +171,8 @@ def drain(operator: Path, as_json: bool) -> None:
 @click.option("--researcher", "researchers", multiple=True, metavar="NAME", help="Also invite a researcher.")
 @click.option("--expires", default="24h", show_default=True, help="Lifetime of the invitation, such as 30m, 24h or 7d.")
 @click.option("--approved", is_flag=True, help="Admit whoever uses the invitation, without a check.")
-@click.option("--role", type=ROLES, help="Invite an operator with this role instead of a site.")
-@click.option("--as-operator", is_flag=True, help="Invite an operator, by default an administrator.")
+@click.option("--role", type=ROLES, help="Invite a user with this role instead of a site.")
+@click.option("--as-operator", is_flag=True, help="Invite a user, by default with the role administrator.")
 @click.option(
     "--roster-key",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -219,9 +219,9 @@ def invite(
 @home_argument
 @click.option("--renew", is_flag=True, help="Keep the key and renew only its certificate. The server may be running.")
 def reissue(home: Path, renew: bool) -> None:
-    """Reissue the first operator's credentials. Run this on the server's machine.
+    """Reissue the first user's credentials. Run this on the server's machine.
 
-    Without --renew, the key is replaced too, the operator becomes an active administrator again, and the server must
+    Without --renew, the key is replaced too, the user regains access and the role administrator, and the server must
     be stopped.
     """
     from .init import reissue_operator, renew_operator
@@ -326,7 +326,7 @@ def sites_ls(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def set_role(name: str, role: str, operator: Path, as_json: bool) -> None:
-    """Change the role of the operator NAME, with immediate effect."""
+    """Change the role of the user NAME, with immediate effect."""
     from ...protos.v1 import operations_pb2
     from ..api.messages import read_member
 
@@ -338,7 +338,7 @@ def set_role(name: str, role: str, operator: Path, as_json: bool) -> None:
 def _add_action_command(action: str, text: str) -> None:
     @sites.command(action, help=text)
     @click.argument("name")
-    @click.option("--as-operator", is_flag=True, help="NAME is an operator, not a site.")
+    @click.option("--as-operator", is_flag=True, help="NAME is a user, not a site.")
     @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
     @operator_option
     @json_option

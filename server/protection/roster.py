@@ -21,7 +21,10 @@ def list_roster_sites(fed: Federation) -> list[str]:
 def describe_roster_gaps(fed: Federation, connected: Collection[str]) -> Iterator[str]:
     """Yield a clause if there is no roster, or if it lacks some of these sites."""
     if fed.rosters.latest() is None:
-        yield "there is no roster (signed list of site keys): an operator signs one with 'foedus roster sign'"
+        yield (
+            "there is no roster (signed list of site keys): "
+            "the federation administrator signs one with 'foedus roster sign'"
+        )
     elif unlisted := sorted({*connected} - {*list_roster_sites(fed)}):
         yield f"not in the roster: {', '.join(unlisted)} (see 'foedus roster sign')"
 

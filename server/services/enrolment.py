@@ -144,7 +144,7 @@ class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
 
         This never raises AccessDenied, by which callers recognise a server without ``Recover``.
         """
-        rejoin = "ask the operator for a new invitation"
+        rejoin = "ask the federation administrator for a new invitation"
         if len(certificate) > MAX_PEM_BYTES or not verify_issued(certificate, self._authority.certificate_pem):
             raise EnrolmentError("this federation did not issue the certificate", hint=rejoin)
         if certificate_key_sha256(certificate) != connection_key_sha256:

@@ -172,7 +172,7 @@ def _redact(error: FoedusError, who: Caller | None) -> FoedusError:
     """Return the error as a caller may see it. Only operators learn the server's paths, bucket and keys."""
     if (problem := _STORAGE_PROBLEMS.get(type(error))) is None or (who and who.identity.role == "operator"):
         return error
-    return type(error)(problem, hint="tell the server's operator; the server's log has the details")
+    return type(error)(problem, hint="tell the server administrator; the server's log has the details")
 
 
 @dataclass(frozen=True, slots=True)

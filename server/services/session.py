@@ -179,7 +179,11 @@ def is_compatible(mine: str, theirs: str) -> bool:
 def _to_error(reason: str) -> FoedusError:
     if reason == CertificateExpired.__name__:
         return CertificateExpired("the certificate of this session has expired", hint="reconnect with the renewed one")
-    return NotApproved(reason, hint="ask the operator") if reason.startswith("the site was") else ProtocolError(reason)
+    return (
+        NotApproved(reason, hint="ask the federation administrator")
+        if reason.startswith("the site was")
+        else ProtocolError(reason)
+    )
 
 
 def attach_model(fed: Federation, session: LiveSession, assignment: Assignment) -> Assignment:

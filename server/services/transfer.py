@@ -238,7 +238,7 @@ def _find_run(fed: Federation, site: str, prefix: str) -> Run:
     runs = [run for run in runs if run.id.startswith(id)]
     if not runs or (prefix and len(runs) > 1):
         which = f"{len(runs)} runs with the name or ID {prefix!r:.80}, expected one" if prefix else "no finished run"
-        raise NotFound(f"site {site} has contributed an update to {which}", hint="ask the operator for the run's ID")
+        raise NotFound(f"site {site} has contributed an update to {which}", hint="ask the researcher for the run's ID")
     run = runs[-1]
     if run.plan.gossip is not None:
         raise NotFound(f"the models of gossip run {run.id} are stored only at its sites, and this site has none")

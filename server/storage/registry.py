@@ -198,7 +198,9 @@ class Registry:
         check_signing_key(self._store, signing_key, role, name)
         if invitation["key_sha256"] is None:
             if invitation["expires"] <= self._clock.now():
-                raise TokenRefused(f"the invitation of {name!r} has expired", hint="ask the operator for a new one")
+                raise TokenRefused(
+                    f"the invitation of {name!r} has expired", hint="ask the federation administrator for a new one"
+                )
             state = MemberState.ACTIVE if invitation["approved"] else MemberState.PENDING
             with self._store.transaction(f"enrolling {name}") as db:
                 db.execute(
@@ -224,13 +226,13 @@ class Registry:
         elif invitation["key_sha256"] != key_sha256:
             raise TokenRefused(
                 f"the invitation of {name!r} was already used with another key",
-                hint="if that was not you, tell the operator at once; ask for a new invitation",
+                hint="if that was not you, tell the federation administrator at once; ask for a new invitation",
             )
         member = self.member(role, name)
         if member.key_sha256 != key_sha256:
             raise TokenRefused(f"{name!r} has joined again with a newer invitation", hint="use the newer home folder")
         if member.state in (MemberState.SUSPENDED, MemberState.REVOKED):
-            raise NotApproved(f"{role} {name!r} is {member.state}", hint="ask the operator")
+            raise NotApproved(f"{role} {name!r} is {member.state}", hint="ask the federation administrator")
         if member.certificate_expires is not None and invitation["expires"] <= self._clock.now():
             raise TokenRefused(
                 f"the invitation of {name!r} has expired, and its certificate was issued already",
@@ -317,7 +319,9 @@ class Registry:
         except NotFound:
             raise AccessDenied(f"{identity.role} {identity.name!r} is not a member of this federation") from None
         if member.state is not MemberState.ACTIVE:
-            raise NotApproved(f"{identity.role} {identity.name!r} is {member.state}", hint="ask the operator")
+            raise NotApproved(
+                f"{identity.role} {identity.name!r} is {member.state}", hint="ask the federation administrator"
+            )
         if member.key_sha256 != key_sha256:
             raise AccessDenied(f"{identity.role} {identity.name!r} has enrolled again with another key")
 
@@ -408,7 +412,9 @@ class Registry:
             if matches(secret, row["secret_sha256"]):
                 found = row
         if found is None:
-            raise TokenRefused("the server does not know this invitation", hint="ask the operator for a new one")
+            raise TokenRefused(
+                "the server does not know this invitation", hint="ask the federation administrator for a new one"
+            )
         return found
 
     def _event(self, db: Connection, event: str, /, **fields: object) -> None:

@@ -450,6 +450,6 @@ async def test_only_current_signed_names_are_shown_and_they_change_no_digest(tmp
         ]
         for members in (b"junk", old.to_bytes(), replace(new, members=new.members[1:]).to_bytes()):
             assert show(members) == (lines, study)
-        signed = "Sites on the list that the federation's operator has signed"
+        signed = "Sites on the list that the federation administrator has signed"
         for members in (new, old):
             assert show(members.to_bytes()) == ([f"{signed}: a, b, h (no data).", lines[1]], study)

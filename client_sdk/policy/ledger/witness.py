@@ -119,6 +119,6 @@ class Witness:
             if not self._changed.wait_for(lambda: link.stored >= number or self._link is not link, RECEIPT_SECONDS):
                 raise StoreError(
                     f"the server has not stored the state of the site's privacy ledger within {RECEIPT_SECONDS:g} s",
-                    hint="ask the operator to check the server's database",
+                    hint="ask the server administrator to check the server's database",
                 )
             return link.stored >= number

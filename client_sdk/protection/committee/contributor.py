@@ -188,7 +188,10 @@ class Contributor:
         descriptor, roster = self._decode(assignment, policy)
         site = site_id(signer.public_key().public_bytes_raw())
         if site not in roster.by_id:
-            raise SiteVeto(f"this site is not on roster {roster.version}: the operator must run 'foedus roster sign'")
+            raise SiteVeto(
+                f"this site is not on roster {roster.version}: "
+                "the federation administrator must run 'foedus roster sign'"
+            )
         checks.require_same_work(descriptor, assignment, layout)
         checks.require_round(policy, descriptor, assignment.cohort_size)
         try:

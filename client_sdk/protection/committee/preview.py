@@ -76,7 +76,7 @@ class CommitteePreview:
         narrowed = "" if listed == "any" else f", if they are among {', '.join(listed)}"
         distances = f", {describe_opened(descriptor.aggregator)}" * descriptor.uses_distances
         return {
-            "recipients": "the server, which forwards both uploads to four of the candidates on the operator's roster"
+            "recipients": "the server, which forwards both uploads to four of the candidates on the signed roster"
             f"{narrowed}; 'foedus site doctor' lists the candidates",
             "trust_model": TRUST_MODEL,
             "revealed": f"the result of {descriptor.aggregator.name} over {self.min_uploads} or more updates"

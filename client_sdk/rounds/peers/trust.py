@@ -139,6 +139,6 @@ class PeerVerifier:
             self._signed.add(record)
         if record.signing_key not in self._keys:
             raise AccessDenied(
-                f"{record.site!r:.80} signs with the key {record.id.hex()}, which is not on the operator's roster",
-                hint="an operator lists and signs the sites' keys with 'foedus roster sign'",
+                f"{record.site!r:.80} signs with the key {record.id.hex()}, which is not on the signed roster",
+                hint="the federation administrator signs the sites' keys with 'foedus roster sign'",
             )

@@ -104,7 +104,9 @@ def diagnose(endpoint: Endpoint, failure: FoedusError, address: str, authority_p
             f"the server's, whose certificate is valid from {format_time(starts(certificate))} "
             f"to {format_time(expires(certificate))}"
         )
-        return Cause("clock", PeerUntrusted(message, hint=f"{SET_CLOCK}; if it is right, tell the operator"))
+        return Cause(
+            "clock", PeerUntrusted(message, hint=f"{SET_CLOCK}; if it is right, tell the server administrator")
+        )
     if any(text in str(failure) for text in _REJECTED):  # the server itself accepts every anonymous certificate
         message = (
             f"{address} has a certificate of this federation, but the call did not reach the server: "
@@ -229,5 +231,5 @@ def _require_tunnel(proxy: str, address: str, status: int) -> None:
         )
     hint = f"ask the proxy's administrator to allow CONNECT to {address}"
     if split_address(address)[1] != HTTPS_PORT:
-        hint = f"many proxies allow only port {HTTPS_PORT}: ask the operator to serve on it, or {hint}"
+        hint = f"many proxies allow only port {HTTPS_PORT}: ask the server administrator to serve on it, or {hint}"
     raise ServerUnreachable(f"the proxy {proxy} refuses connections to {address} (HTTP {status})", hint=hint)

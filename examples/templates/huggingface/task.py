@@ -24,7 +24,7 @@ def read_rows(path, split):
 
 
 def make_task(data=None):
-    """Create the task of the site with the CSV file ``data``. It is read on first use, so the operator needs none."""
+    """Create the task of the site with the CSV file ``data``. It is read on first use, so the researcher needs none."""
     return huggingface_task(
         name="{{name}}",
         model=MODEL,

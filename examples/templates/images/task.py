@@ -84,7 +84,7 @@ def compute_loss(model, batch):
 
 
 def make_task(data=None):
-    """Create the task of the site with the folder ``data``. It is read on first use, so the operator needs none."""
+    """Create the task of the site with the folder ``data``. It is read on first use, so the researcher needs none."""
     return TorchTask(
         name="{{name}}",
         model=build_model,

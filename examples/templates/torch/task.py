@@ -37,7 +37,7 @@ def compute_loss(model, batch):
 
 
 def make_task(site=0):
-    """Create one site's task. The data is loaded on first use, so the operator needs none."""
+    """Create one site's task. The data is loaded on first use, so the researcher needs none."""
     return TorchTask(
         name="{{name}}",
         model=build_model,

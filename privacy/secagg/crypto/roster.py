@@ -83,7 +83,7 @@ class Roster:
             Ed25519PublicKey.from_public_bytes(operator_key).verify(self.signature, self._signed_bytes())
         except (InvalidSignature, ValueError):
             raise abort(
-                AbortCode.BAD_SIGNATURE, "the roster of site keys is not signed by the operator key pinned at enrolment"
+                AbortCode.BAD_SIGNATURE, "the roster of site keys is not signed by the roster key pinned at enrolment"
             ) from None
         if self.federation != federation:
             raise abort(AbortCode.POLICY, f"the roster is for federation {self.federation!r}, expected {federation!r}")

@@ -87,7 +87,7 @@ def describe_missing_committee(fed: Federation, rule: AggregatorPlan) -> str:
     """Return why no committee can be formed now and what to do, or "" if one can."""
     committee = fed.rosters.latest_committee()
     if committee is None:
-        return "the roster names no committee: an operator signs one with 'foedus roster sign'"
+        return "the roster names no committee: the federation administrator signs one with 'foedus roster sign'"
     absent = explain_absence(fed, committee.candidates, rule)
     if (count := len(committee.candidates) - len(absent)) >= NUM_MEMBERS:
         return ""

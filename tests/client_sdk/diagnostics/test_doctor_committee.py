@@ -36,6 +36,6 @@ async def test_doctor_reports_the_candidates_and_the_sites_role(tmp_path):
 
         other.roster_key.write_text(Ed25519PrivateKey.generate().public_key().public_bytes_raw().hex())
         found = await check(other, "")
-        assert (found.ok, "not signed by the operator key" in found.detail) == (False, True)
+        assert (found.ok, "not signed by the roster key" in found.detail) == (False, True)
         other.roster_key.unlink()
         assert "not verified" in (await check(other)).detail

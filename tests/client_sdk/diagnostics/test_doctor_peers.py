@@ -35,7 +35,9 @@ async def test_who_can_be_dialled_is_seen_by_dialling(tmp_path):
                 await trial.exchange(anna, berlin, munich)
             munich.home.policy.write_text(munich.home.policy.read_text().replace(EVERYBODY, ""))
             found = await findings_of(homes["anna"])
-            assert found["peers"].detail.endswith("every site on the roster (the operator's signed list of sites)")
+            assert found["peers"].detail.endswith(
+                "every site on the roster (the federation administrator's signed list of sites)"
+            )
             assert found["listener"].detail.startswith("127.0.0.1:0 is free")
             assert found["neighbours"].ok
             assert found["neighbours"].detail.startswith(

@@ -39,8 +39,8 @@ def test_every_altered_or_truncated_encoding_is_refused():
 @pytest.mark.parametrize(
     ("committee", "roster", "reason"),
     [
-        (create_committee_roster(OTHER, ROSTER, SITES[:4]), ROSTER, "not signed by the operator"),
-        (replace(COMMITTEE, candidates=COMMITTEE.candidates[::-1]), ROSTER, "not signed by the operator"),
+        (create_committee_roster(OTHER, ROSTER, SITES[:4]), ROSTER, "not signed by the roster key"),
+        (replace(COMMITTEE, candidates=COMMITTEE.candidates[::-1]), ROSTER, "not signed by the roster key"),
         (COMMITTEE, create_roster(OPERATOR, "hearts", 4, ROSTER.public_keys), "another roster"),
         (COMMITTEE, create_roster(OPERATOR, "hearts", 3, (*ROSTER.public_keys, b"x" * 32)), "another roster"),
         (create_committee_roster(OPERATOR, ROSTER, (*SITES[:3], Candidate("x", b"x" * 32))), ROSTER, "not on roster"),

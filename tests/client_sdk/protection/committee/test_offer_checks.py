@@ -70,7 +70,7 @@ async def test_rosters_need_the_pinned_key_and_cannot_be_rolled_back(tmp_path):
     old, impostor = site.offer(), Ed25519PrivateKey.generate()
     async with site.running():
         site.sign(operator=impostor)
-        assert "not signed by the operator key" in await site.refuses(site.offer())
+        assert "not signed by the roster key" in await site.refuses(site.offer())
         site.sign()
         signed, site.committee = site.committee, replace(site.committee, candidates=site.committee.candidates[1:])
         assert "the committee is not signed" in await site.refuses(site.offer())

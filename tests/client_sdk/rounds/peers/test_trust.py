@@ -54,7 +54,7 @@ def test_who_is_on_the_newest_roster_is_known(trust):
     assert trust.filter_trusted(members) == {"anna", "berlin"}
     trust.update_roster(roster(3, "berlin"))
     assert trust.filter_trusted(members) == {"berlin"}
-    with pytest.raises(AccessDenied, match="not on the operator's roster"):
+    with pytest.raises(AccessDenied, match="not on the signed roster"):
         trust.verify(members["anna"])
     with pytest.raises(AccessDenied, match="version 2, but the newer version 3 has been seen"):
         trust.update_roster(roster(2, "anna", "berlin"))
