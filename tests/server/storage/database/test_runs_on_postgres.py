@@ -17,7 +17,7 @@ FEATURES = {
     "committee": [
         "server/protection/committee/test_committee_runs.py::test_trimmed_mean_with_an_attacker_and_server_momentum"
     ],
-    "analytics": ["end_to_end/analytics/test_queries.py::test_every_kind_is_answered_exactly_from_one_sum"],
+    "analytics": ["extensions/analytics/end_to_end/test_queries.py::test_every_kind_is_answered_exactly_from_one_sum"],
     "privacy": ["server/hosting/backup/test_watermarks.py::test_a_late_site_adds_the_lost_rounds_that_only_it_saw"],
     "compression": [
         "algorithms/compression/test_simulated.py::test_the_real_server_gives_the_same_model_as_the_in_process_loop"
