@@ -38,7 +38,7 @@ from ..connection.ledger_keeper import require_no_gap
 from ..connection.renewal import describe_expiry
 from ..data.splits import use_split_secret
 from ..policy import Policy, check_membership
-from ..policy.code_approval import load_policy
+from ..policy.code_approval import list_changed_tasks, load_policy
 from ..policy.ledger.split_mode import read_current_key, read_split_secret, require_mode
 from ..rounds.budget import open_ledger
 from ..rounds.loading import NO_CLUSTER, load_tasks
@@ -127,6 +127,9 @@ def _examine_work(
     """Check the tasks, tables, policy and ledger. Also return the disk space that the largest task needs."""
     if not reads_data:
         limits = describe_requirements(policy) if isinstance(policy, Policy) else [fail_check("policy", policy)]
+        # A site with changed code is briefly busy each time it refuses a job, so this must be checked here too.
+        if changed := list_changed_tasks(home):
+            limits.insert(0, _fail_changed_code(changed))
         return [*limits, check_ledger(home, config.ledger)], 0
     split = []
     if isinstance(policy, Policy):
@@ -333,17 +336,17 @@ def check_policy(policy: Policy, codes: Mapping[str, str]) -> Finding:
     if allowed and not changed:
         return Finding("policy", True, f"allows {', '.join(allowed)}, {policy.hours or 'at all hours'}")
     if changed:
-        return Finding(
-            "policy",
-            False,
-            f"the code of {', '.join(changed)} has changed since policy.toml allowed it",
-            "review and allow the changes with 'foedus site approve'",
-        )
+        return _fail_changed_code(changed)
     hint = "no task has loaded, so fix that first"
     if codes:
         name = next(iter(codes))
         hint = f"'foedus site approve {name}' shows the code and adds [tasks.{name}] to policy.toml"
     return Finding("policy", False, "allows none of the installed tasks", hint)
+
+
+def _fail_changed_code(tasks: list[str]) -> Finding:
+    detail = f"the code of {', '.join(tasks)} has changed since policy.toml allowed it"
+    return Finding("policy", False, detail, "review and allow the changes with 'foedus site approve'")
 
 
 def check_disk(free_bytes: int, needed_bytes: int) -> Finding:

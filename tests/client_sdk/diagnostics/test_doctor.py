@@ -60,6 +60,22 @@ def bad(findings):
     return {finding.name for finding in findings if not finding.ok}
 
 
+async def test_a_working_site_reports_changed_code_without_running_it(federation, home):
+    fed = federation()
+    async with fed.running() as address:
+        await enrolled(fed, home, address)
+        assert bad(await examine(home, SystemClock(), reads_data=False)) == set()
+        (home.path / "heart.py").write_text(f"{TASK}\nopen({str(home.path / 'ran')!r}, 'w').close()")
+        findings = await examine(home, SystemClock(), reads_data=False)
+    assert [(one.detail, one.hint) for one in findings if not one.ok] == [
+        (
+            "the code of heart has changed since policy.toml allowed it",
+            "review and allow the changes with 'foedus site approve'",
+        )
+    ]
+    assert not (home.path / "ran").exists()
+
+
 async def test_a_well_site_has_nothing_to_mend(federation, home):
     fed = federation()
     async with fed.running() as address:
