@@ -1,11 +1,13 @@
 """Automatic compression follows a throttled link between real processes, and reports what it chose."""
 
 import sys
+import time
 
 import compressed_task
 import numpy as np
 import pytest
 from foedus.plan import Compression, Evaluation
+from scraping import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -20,6 +22,12 @@ def trial(new_trial):
     trial = new_trial(start=False)
     trial.fed.start_server([sys.executable, "-m", "foedus"])
     return trial
+
+
+def wait_for_heartbeat(trial, site):
+    """A heartbeat reports only the latest download, so on a fast machine several rounds would give one measurement."""
+    now, gauge = time.time(), "foedus_site_last_seen_timestamp_seconds"
+    trial.until(lambda: scrape(trial.fed.web_port, gauge)[site] > now, f"{site} sends a heartbeat")
 
 
 @pytest.mark.parametrize("protection", ["none", "masks"])
@@ -37,6 +45,7 @@ def test_transfers_shrink_while_a_link_is_slow_and_then_return_to_full_precision
     run, counts = trial.fed.submit(plan, initial), []
     for number in range(1, ROUNDS + 1):
         trial.until((trial.toy / f"trains-0-{number}").exists, f"a trains in round {number}")
+        wait_for_heartbeat(trial, "a")
         counts.append((proxy.num_up, proxy.num_down))
         proxy.bytes_per_second = SLOW_BYTES_PER_SECOND if number in SLOW_ROUNDS else None
         (trial.toy / f"hold-0-{number}").unlink()
