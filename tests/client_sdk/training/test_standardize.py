@@ -93,7 +93,7 @@ def test_half_precision_is_refused():
         foedus.Standardize(1).half()(torch.ones(1, 1))
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.*deprecated")
+@pytest.mark.filterwarnings("ignore:`torch.jit.*(deprecated|not supported in Python)")
 @pytest.mark.parametrize("options", [{}, {"dim": 1, "padding_value": 0}])
 def test_torchscript_gives_the_same_output(options):
     series = torch.tensor(draw(600, 0)[0]).reshape(100, 6, 6)
