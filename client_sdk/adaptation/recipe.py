@@ -68,7 +68,10 @@ def split_people(person_N: Integers, seed: int) -> Split:
     """Set aside some people of the training set for validation; raise ConfigError if there are too few."""
     people = np.random.default_rng(seed).permutation(np.unique(person_N))
     if len(people) < MIN_PEOPLE:
-        raise ConfigError(f"the training set has {len(people)} people, but comparing models needs {MIN_PEOPLE}")
+        raise ConfigError(
+            f"the training set has {len(people)} people, but comparing models needs {MIN_PEOPLE}",
+            hint="use the federation's model at this site, or add records",
+        )
     is_aside_N = np.isin(person_N, people[: min(math.ceil(VALIDATION_SHARE * len(people)), MAX_SCORED_PEOPLE)])
     fitting = np.flatnonzero(~is_aside_N)
     validation = deal_groups(person_N, np.flatnonzero(is_aside_N), NUM_GROUPS)

@@ -10,8 +10,11 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from foedus import TorchTask
+from foedus.models.modelfile import Model
 from scipy.special import expit
 from scipy.stats import weibull_min
+from torch.utils.data import TensorDataset
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
@@ -19,6 +22,7 @@ with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(BENCHMARKS / "support")
     from real_data.federated import compute_losses, convert_outputs
     from real_data.metrics import HORIZON_DAYS, compute_metrics
+    from real_data.study import Study
 
 pytestmark = pytest.mark.slow
 
@@ -77,3 +81,28 @@ def test_every_model_learns_a_table_in_dollars(tmp_path):
     assert len(scores) == 9
     assert min(scores) > 0.85
     assert all("ranking" in row["verdicts"][0]["right"] for row in json.loads(made.stdout)["rows"][5:])
+
+
+def test_a_site_too_small_to_adapt_keeps_the_federated_model():
+    generator = torch.Generator().manual_seed(0)
+
+    def make_site(size):
+        features = torch.randn(size, 1, generator=generator)
+        data = TensorDataset(features, 2 * features)
+        return TorchTask(
+            name="line",
+            model=lambda: torch.nn.Linear(1, 1),
+            loss=lambda model, batch: torch.nn.functional.mse_loss(model(batch[0]), batch[1]),
+            train_data=lambda: data,
+            test_data=lambda: data,
+        )
+
+    def predict(model, rows):
+        return sites["site-a"].load_module(model)(torch.ones(len(rows), 1)).detach().numpy()[:, 0]
+
+    sites = {"site-a": make_site(15), "site-b": make_site(200)}
+    federated = Model.of(sites["site-a"].layout(), {"weight": [[1.0]], "bias": [0.0]})
+    rows = pd.DataFrame({"site": ["a", "b"]})
+    small, large = Study("regression", None, sites, rows, predict).predict_adapted(federated, rows)
+    assert small == 1
+    assert large == pytest.approx(2, abs=0.1)

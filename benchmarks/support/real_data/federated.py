@@ -17,6 +17,7 @@ import torch
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.extensions.no_code.site.rows import read_file
 from foedus.extensions.no_code.site.task import TabularTask
+from foedus.models.modelfile import Model
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
@@ -95,7 +96,7 @@ def prepare_network(
         plan["privacy"] = {"target_epsilon": epsilon}
     simulate = partial(foedus.simulate, sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
 
-    def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
+    def predict(model: Model, new: pd.DataFrame) -> np.ndarray:
         module = next(iter(sites.values())).load_module(model).eval()
         with torch.no_grad():
             outputs = module(torch.tensor(task.encode(new, scale_by)))
@@ -137,7 +138,7 @@ def prepare_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, 
         with write_files() as files:
             return foedus.simulate_tabular(plan, files)
 
-    def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
+    def predict(model: Model, new: pd.DataFrame) -> np.ndarray:
         with tempfile.NamedTemporaryFile(suffix=".csv") as file:
             new[features].to_csv(file.name, index=False)
             return foedus.predict(model, file.name).columns[output]

@@ -11,11 +11,12 @@ from typing import Any
 import foedus
 import numpy as np
 import pandas as pd
-from foedus.client_sdk.adaptation.engine import adapt
+from foedus.client_sdk.adaptation.engine import adapt, open_learner
+from foedus.client_sdk.adaptation.recipe import MIN_PEOPLE
 from foedus.core.parameters import use_parameters
 from foedus.extensions.no_code.model import TabularModel
 from foedus.models.kinds import PREPROCESSING
-from foedus.models.modelfile import ModelFile, write_model
+from foedus.models.modelfile import Model, ModelFile, write_model
 from foedus.server.api.calibration import LARGE, NEGLIGIBLE
 from sklearn.metrics import log_loss
 
@@ -34,9 +35,9 @@ class Study:
     simulate: Callable[[], foedus.History]
     sites: Mapping[str, Any]
     held_out: pd.DataFrame
-    predict: Callable[[foedus.Model, pd.DataFrame], np.ndarray]
+    predict: Callable[[Model, pd.DataFrame], np.ndarray]
 
-    def train(self, path: Path | None) -> tuple[foedus.Model, dict[str, Any]]:
+    def train(self, path: Path | None) -> tuple[Model, dict[str, Any]]:
         """Return the federated model and its checked verdict. They are kept at ``path``, and read from there later."""
         if path and path.exists():
             return ModelFile.open(path).view(), json.loads(path.with_suffix(".json").read_text())
@@ -74,15 +75,16 @@ class Study:
             "wrong": [claim for claim, value in holds.items() if value is not None and not value],
         }
 
-    def predict_adapted(self, model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
-        """Predict each record with the model that its site has adapted."""
+    def predict_adapted(self, model: Model, new: pd.DataFrame) -> np.ndarray:
+        """Predict each record with the model that its site has adapted, or with ``model`` if the site is too small."""
         parameters = {}
         if PREPROCESSING in model.frozen:
             parameters = {"target": "y", "features": list(TabularModel.from_model(model).preprocessing.feature_names)}
         predictions = np.zeros(len(new))
         for name, task in self.sites.items():
             with use_parameters(parameters):
-                adapted = adapt(task, model).model
+                people = np.unique(open_learner(task, model).list_people(held_out=False))
+                adapted = adapt(task, model).model if len(people) >= MIN_PEOPLE else model
             is_own = (name_sites(new) == name).to_numpy()
             predictions[is_own] = self.predict(adapted, new[is_own])
         return predictions
