@@ -27,6 +27,9 @@ WIDTH = 1.6  # of the clipping range on each side, in root mean square distances
 _STEPS = 1 << 16  # fixed-point steps per unit of a counter
 _SIGNIFICANT = 4.0  # noise standard deviations of three adjacent bins
 _FILLED = 2.0  # the same for one bin next to them
+# Dozens of bins are empty, and a false peak among them would multiply the estimate by up to 2⁴⁰.
+_ISOLATED = 5.0  # the limit for three bins beyond a gap
+_MAX_GAP = 3  # in bins
 _SQUARE_EXCESS = 1.08  # dividing a value between two bins adds 0 to 12.5% to its square
 _SQUARE_ERROR = 0.02  # the relative error that remains
 
@@ -107,10 +110,15 @@ def sum_exactly(pairs: Collection[Floats]) -> RegressionSums:
 
 def count_filled_bins(counts_B: Floats, deviation: float) -> int:
     """Return the number of bins up to the last one that stands out from the noise."""
-    significant = np.flatnonzero(np.convolve(counts_B, np.ones(3), "valid") > _SIGNIFICANT * math.sqrt(3) * deviation)
-    if not len(significant):
+    heights = np.convolve(counts_B, np.ones(3), "valid") / math.sqrt(3)
+    if heights.max() <= _SIGNIFICANT * deviation:
         return 0
-    end = int(significant[-1]) + 1
+    last = int(heights.argmax())
+    for index in range(last + 1, len(heights)):
+        limit = _SIGNIFICANT if index - last <= _MAX_GAP else _ISOLATED
+        if heights[index] > limit * deviation:
+            last = index
+    end = last + 1
     while end < len(counts_B) and counts_B[end] > _FILLED * deviation:
         end += 1
     return end

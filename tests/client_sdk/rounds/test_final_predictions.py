@@ -11,7 +11,7 @@ from foedus import ArrayTask, PooledMetrics, TorchTask, simulate, sklearn_task
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.core.counts.layout import Counts
-from foedus.core.counts.regression import PREFIX, RegressionSums, assess_r2
+from foedus.core.counts.regression import MAGNITUDES_B, PREFIX, RegressionSums, assess_r2, estimate_regression_errors
 from foedus.errors import ProtocolError
 from foedus.plan import Evaluation, EvaluationPrivacy, Plan
 from foedus.privacy.evaluation_regression import release_regression
@@ -104,6 +104,24 @@ def test_a_person_moves_each_sum_by_at_most_one(monkeypatch, value):
     release_regression([[REGRESSION.compute([value, 1, 2], [3, value, 2])] * 4], 1, 1e-3)
     assert len(norms) == 23
     assert np.max(norms) <= 1 + 1e-9
+
+
+def estimate_mae(counts, count, noise=0.0):
+    """Return the MAE from the number of errors of each size, whose noise has a standard deviation of 10."""
+    errors = np.array([counts.get(size, 0) for size in MAGNITUDES_B]) + noise
+    return estimate_regression_errors([RegressionSums(5.0, errors, np.zeros(5))], count)["mae"].value
+
+
+def test_a_peak_of_the_noise_is_not_taken_for_huge_errors():
+    noises = np.random.default_rng(0).normal(0, 10, (5000, len(MAGNITUDES_B)))
+    estimates = [estimate_mae({1: 500, 2: 1000, 4: 500}, 2000, noise) for noise in noises]
+    assert np.median(estimates) == pytest.approx(2.25, abs=0.01)
+    assert max(estimates) < 2 * 2.25
+
+
+@pytest.mark.parametrize(("size", "count"), [(4, 75), (8, 75), (4096, 90)])
+def test_a_visible_minority_of_large_errors_counts(size, count):
+    assert estimate_mae({1: 1000 - count, size: count}, 1000) == pytest.approx(1 + (size - 1) * count / 1000)
 
 
 def test_interim_evaluations_and_exact_masked_means_send_no_statistics():
