@@ -59,7 +59,8 @@ def test_defaults_come_close_to_pooled_training(files, target, model, epsilon):
     assert expected > 0.8
     tolerance = 0.06 if epsilon else 0.025
     if epsilon and (target, model) == ("cost", "mlp"):
-        tolerance = 0.15  # the noise costs it 0.08 of R², with a standard deviation of 0.025
+        # At this ε, the default clipping norm is large. Its noise costs about 0.08 of R², which varies by 0.025.
+        tolerance = 0.15
     assert (accuracy_score if classes else r2_score)(TEST[target], predicted) > expected - tolerance
     if classes:
         assert history.rounds[-1].metrics["accuracy"] == pytest.approx(expected, abs=0.08)
