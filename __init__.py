@@ -15,7 +15,7 @@ from .core.extras import explain_imports, require_supported_platform
 require_supported_platform()
 sys.meta_path.insert(0, AliasFinder())
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "ArrayTask",

@@ -171,12 +171,21 @@ class PeerUntrusted(ConnectionFailed):
 
 
 class VersionMismatch(ConnectionFailed):
-    """The site has another major version than the server, or is more than one minor version newer.
+    """The server does not have a method that was called.
 
-    Upgrade the older side.
+    Check the address, and that both sides run the same minor version of foedus.
     """
 
     grpc_status = "FAILED_PRECONDITION"
+
+
+class UpgradeRequired(ConnectionFailed):
+    """Two parties run different minor versions of foedus.
+
+    Upgrade the one that the message names. A site waits for that, and keeps renewing its certificate.
+    """
+
+    grpc_status = "UNAVAILABLE"
 
 
 class AttestationRequired(ConnectionFailed):

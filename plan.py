@@ -13,6 +13,7 @@ from pydantic import (
     SerializerFunctionWrapHandler,
     TypeAdapter,
     ValidationError,
+    ValidationInfo,
     ValidatorFunctionWrapHandler,
     WrapValidator,
     field_validator,
@@ -23,7 +24,8 @@ from pydantic import (
 from .core.configuration import Settings
 from .core.metric_direction import infer_goal
 from .core.parameters import Parameters, validate_parameters
-from .core.protections import MODES, ProtectionMode
+from .core.protections import MODES, RETIRED_MODES, ProtectionMode
+from .core.retired_keys import Retired
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
 Purpose = Annotated[str, Field(max_length=2000)]
@@ -41,7 +43,17 @@ Protection = Literal["none", "masks", "groups", "sketch", "shares", "committee",
 PROTECTIONS: tuple[Protection, ...] = ("none", "masks", "groups", "sketch", "shares", "committee")
 
 
-def _accept_registered(value: object, handler: ValidatorFunctionWrapHandler) -> object:
+STORED = object()  # the validation context of ``read_stored_plan``
+
+
+def _accept_registered(value: object, handler: ValidatorFunctionWrapHandler, info: ValidationInfo) -> object:
+    if isinstance(value, str) and value in RETIRED_MODES:
+        if info.context is STORED:
+            return value
+        raise ValueError(
+            'this mode no longer exists: write protection = "auto", which runs Krum, the trimmed mean and Bulyan over '
+            "a committee"
+        )
     return value if isinstance(value, str) and value in MODES else handler(value)
 
 
@@ -90,15 +102,10 @@ class _AdaptiveSettings(Settings):
     @classmethod
     def _drop_defaulted(cls, values: Any) -> Any:
         """Unset the keys under "defaulted", except those that were edited after serialization."""
-        if not isinstance(values, dict) or not isinstance(listed := cls._find_defaulted(values), list):
+        if not isinstance(values, dict) or not isinstance(listed := values.get("defaulted"), list):
             return values
         unset = {key for key in cls.adaptive_keys if key in listed and values.get(key) == cls.model_fields[key].default}
         return {key: value for key, value in values.items() if key != "defaulted" and key not in unset}
-
-    @classmethod
-    def _find_defaulted(cls, values: dict[str, Any]) -> object:
-        """Return the list of unset keys. In a stored plan without that list, every key counts as set."""
-        return values.get("defaulted")
 
 
 class Cohort(Settings):
@@ -151,7 +158,7 @@ class Cohort(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out the unused keys that earlier releases reject."""
+        """Leave out unused keys, which keeps the digests of stored plans."""
         unused = {key for key in ("sites", "exclude", "reconnect_seconds") if getattr(self, key) in ((), None)}
         if not self.same_code:
             unused.add("same_code")
@@ -201,22 +208,26 @@ class Buffer(Settings):
         algorithm: "fedbuff" adds the updates to the current model (Nguyen et al. 2022, algorithm 1). "fedasync"
             interpolates towards the site's model, w ← (1 − α) w + α w_k (Xie et al. 2019, with ``size`` 1).
         mixing: FedAsync's mixing rate: α = ``mixing`` · s(δ).
-        staleness: Function s(δ) that scales the weight of an update. "constant" is 1.
-        exponent: For "polynomial": s(δ) = (1 + δ)^−``exponent``.
-        slope: For "hinge": s(δ) = 1 / (``slope`` · (δ − ``grace``) + 1) above ``grace``.
-        grace: For "hinge": largest staleness that gets full weight.
+        staleness: Function s(δ) that scales the weight of an update. "polynomial" is 1 / √(1 + δ), and "constant" is 1.
+            "hinge" is 1 up to δ = 4, and 1 / (10 · (δ − 4) + 1) above.
         max_staleness: Largest staleness that is accepted.
         max_lead: Number of training jobs by which a site may lead the slowest connected site (stale synchronous
             parallel, Ho et al. 2013). With 0, all sites start together. Unlimited if unset.
     """
 
+    exponent: ClassVar[float] = 0.5  # of "polynomial" (Xie et al. 2019)
+    slope: ClassVar[float] = 10.0  # of "hinge"
+    grace: ClassVar[int] = 4  # of "hinge"
+    retired_keys = {
+        "exponent": Retired.constant(exponent),
+        "slope": Retired.constant(slope),
+        "grace": Retired.constant(grace),
+    }
+
     size: PositiveInt
     algorithm: Literal["fedbuff", "fedasync"] = "fedbuff"
     mixing: Annotated[float, Field(gt=0, le=1)] = 0.6
     staleness: Literal["polynomial", "constant", "hinge"] = "polynomial"
-    exponent: Annotated[float, Field(ge=0, le=10)] = 0.5
-    slope: Annotated[float, Field(gt=0, le=1e6)] = 10.0
-    grace: Annotated[int, Field(ge=0)] = 4
     max_staleness: Annotated[int, Field(ge=0, le=1000)] = 20
     max_lead: Annotated[int, Field(ge=0)] | None = None
 
@@ -366,7 +377,7 @@ class LocalTraining(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Keep the digests and checkpoint keys of plans that use no newer key equal to those of release 0.1.0."""
+        """Leave out unused keys, which keeps the digests and checkpoint keys of stored plans."""
         defaults: tuple[tuple[str, object], ...] = (
             ("parameters", {}),
             ("schedule_span", "round"),
@@ -544,48 +555,41 @@ class SecureAggregation(_AdaptiveSettings):
     """Secure aggregation settings. ``Plan.protection`` selects the mode; a site's policy may require stricter limits.
 
     Attributes:
-        clip_norm: L2 norm to which each site clips its update. The listed default does not apply to "masks" and
-            "groups" without distributed or central DP: they clip only if this key is set, or in rounds with a site
-            of release 0.1.0.
-        scale: Fixed-point quantisation steps per unit. Chosen automatically if unset.
-        max_word_bits: Largest width of a masked integer if the sites agree on no ranges. If unset, it is wide enough to
-            match plain aggregation.
-        examples_per_weight: If set, a site's weight is its example count in units of this size, at most 1024. If unset,
-            the exact count is used: the listed default applies only in rounds with a site of release 0.1.0.
+        clip_norm: L2 norm to which each site clips its update. The listed default does not apply to "masks" without
+            distributed or central DP, which clips only if this key is set.
         min_sites: Fewest sites with which any protocol stage may continue. Under "masks", the default is lowered to fit
             a cohort of three or four. Under "committee", it is set at submission to fit the rule and the federation.
         min_honest: For "masks": fewest non-colluding sites in a sum. The default is lowered for sums of three sites.
         colluders: Number of sites that may collude with the server. Defaults to a fifth, rounded up.
-        group_size: Smallest group, in modes that reveal group sums.
-        regroup: Sample the groups once per "run", or every "round".
-        wrong_holders: For "sketch" and "shares": number of sites that may return wrong secret shares. Defaults to
-            ``aggregator.f``, at least 1.
-        dropouts: Number of sites that may fail to return their secret shares. Defaults to as many as the cohort allows
-            for "sketch", and to 5% for "shares".
-        strict: For "sketch": require a proof that each sketch has a bounded norm. "shares" always proves the norm.
-        packing: For "shares": number of blocks in packed secret sharing. Defaults to the most that the cohort allows.
-        fallback: For "sketch": mode for retrying from the same model when a round aborts after unmasking. Defaults to
-            "shares" if the plan and model allow it.
         noise: Distribution of the noise that each site adds for distributed DP.
         noise_multiplier: Standard deviation of the total noise in the sum, divided by ``clip_norm``.
     """
 
-    adaptive_keys = ("clip_norm", "examples_per_weight", "min_sites", "min_honest")
+    adaptive_keys = ("clip_norm", "min_sites", "min_honest")
+    retired_keys = dict.fromkeys(
+        ("group_size", "regroup", "wrong_holders", "dropouts", "strict", "packing", "fallback")  # of retired modes
+        + ("scale", "max_word_bits", "examples_per_weight"),  # now chosen automatically
+        Retired(),
+    )
+
+    # TRANSITION
+    scale: ClassVar[float | None] = None
+    max_word_bits: ClassVar[int | None] = None
+    examples_per_weight: ClassVar[int] = 1
+    exact_weights: ClassVar[bool] = True
+    group_size: ClassVar[int] = 5
+    regroup: ClassVar[str] = "run"
+    wrong_holders: ClassVar[int | None] = None
+    dropouts: ClassVar[int | None] = None
+    strict: ClassVar[bool] = False
+    packing: ClassVar[int | None] = None
+    fallback: ClassVar[str | None] = None
+    # END
 
     clip_norm: Positive = DEFAULT_CLIP_NORM
-    scale: Positive | None = None
-    max_word_bits: Literal[32, 64] | None = None
-    examples_per_weight: PositiveInt = 1
     min_sites: Annotated[int, Field(ge=2)] = DEFAULT_MIN_SITES
     min_honest: Literal[2, 3] = 3
     colluders: Annotated[int, Field(ge=0)] | None = None
-    group_size: Annotated[int, Field(ge=2)] = 5
-    regroup: Literal["run", "round"] = "run"
-    wrong_holders: Annotated[int, Field(ge=0)] | None = None
-    dropouts: Annotated[int, Field(ge=0)] | None = None
-    strict: bool = False
-    packing: PositiveInt | None = None
-    fallback: Literal["none", "groups", "shares"] | None = None
     noise: Literal["none", "skellam", "discrete-gaussian"] = "none"
     noise_multiplier: NonNegative = 0.0
 
@@ -602,17 +606,6 @@ class SecureAggregation(_AdaptiveSettings):
     def explicit_clip_norm(self) -> float | None:
         """``clip_norm`` if the plan sets it."""
         return self.clip_norm if "clip_norm" in self.model_fields_set else None
-
-    @property
-    def exact_weights(self) -> bool:
-        """True if ``examples_per_weight`` is unset, so that weights are not capped at 1024."""
-        return "examples_per_weight" not in self.model_fields_set
-
-    @model_validator(mode="after")
-    def _require_range(self) -> SecureAggregation:
-        if self.max_word_bits == 32 and self.explicit_clip_norm is None and self.scale is None:
-            raise ValueError("max_word_bits = 32 needs bounded updates: set clip_norm just above their norm")
-        return self
 
     @model_validator(mode="after")
     def _validate_noise(self) -> SecureAggregation:
@@ -643,7 +636,19 @@ class HeadSchedule(Settings):
     rule_parameters: dict[str, bool | int | float | str]
 
 
-class ExamplePrivacy(Settings):
+class _Privacy(Settings):
+    """The constants of adaptive clipping, which are those of Andrew et al. 2021."""
+
+    quantile: ClassVar[float] = 0.5  # of the norms, which the bound tracks
+    clip_learning_rate: ClassVar[float] = 0.2  # of the bound's logarithm
+    retired_keys = {
+        "quantile": Retired.constant(quantile),
+        "clip_learning_rate": Retired.constant(clip_learning_rate),
+        "clipper": Retired(),
+    }
+
+
+class ExamplePrivacy(_Privacy):
     """Record-level differential privacy by DP-SGD at each site (Abadi et al. 2016, algorithm 1).
 
     A site with N examples uses Poisson sampling at the rate ``training.batch_size`` / N. Set exactly one of
@@ -656,10 +661,7 @@ class ExamplePrivacy(Settings):
         target_epsilon: ε of the whole run. Each site calibrates its noise to its own dataset size.
         delta: δ of the (ε, δ) guarantee.
         clipping: "flat" clips the whole gradient, "per-layer" splits the bound equally among the tensors, and
-            "adaptive" adjusts it during training (Andrew et al. 2021, algorithm 1).
-        quantile: For "adaptive": quantile of the gradient norms that the bound tracks.
-        clip_learning_rate: For "adaptive": learning rate of the bound's logarithm.
-        clipper: Ignored by current sites, which choose the clipping method per operation. Only 0.1.0 sites use it.
+            "adaptive" makes it track the median gradient norm (Andrew et al. 2021, algorithm 1).
         noise: With "local", each site adds the whole noise. With "shared", each adds a part of it to a masked sum, in
             one step per round. The guarantee then depends on secure aggregation, and every site must opt in.
         tune: With "auto", foedus chooses the steps, batch size, learning rate, schedule and clip norm, except those
@@ -679,9 +681,6 @@ class ExamplePrivacy(Settings):
     target_epsilon: Positive | None = None
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     clipping: Literal["flat", "per-layer", "adaptive"] = "flat"
-    quantile: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    clip_learning_rate: Positive = 0.2
-    clipper: Literal["auto", "foedus", "hooks", "functorch", "ghost"] = "auto"
     noise: Literal["local", "shared"] = "local"
     tune: Literal["none", "auto"] = "none"
     tuned: tuple[TunedKey, ...] | None = None
@@ -690,7 +689,7 @@ class ExamplePrivacy(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Keep the digests of plans that use no newer key equal to those of releases 0.1.0 and 0.2.0."""
+        """Leave out unused keys, which keeps the digests of stored plans."""
         defaults = {"noise": "local", "tune": "none", "tuned": None, "layers": "auto", "head_schedule": None}
         return {key: value for key, value in handler(self).items() if (key, value) not in defaults.items()}
 
@@ -705,6 +704,12 @@ class ExamplePrivacy(Settings):
         if self.tune == "none" and (self.layers == "head" or self.head_schedule is not None):
             raise ValueError('training only the head requires tune = "auto"; otherwise freeze the layers in the task')
         return self
+
+    def fingerprint(self) -> str:
+        """Return the JSON that digests and checkpoint keys cover. The stored ones include three retired keys."""
+        clipping = f'"clipping":"{self.clipping}"'
+        retired = '"quantile":0.5,"clip_learning_rate":0.2,"clipper":"auto"'
+        return self.model_dump_json().replace(clipping, f"{clipping},{retired}")
 
     def tunes(self, key: TunedKey) -> bool:
         """Return whether foedus chooses ``key``."""
@@ -729,7 +734,7 @@ class ExamplePrivacy(Settings):
         return self.model_copy(update={"tuned": tuple(key for key in get_args(TunedKey) if key in keys)})
 
 
-class SitePrivacy(Settings):
+class SitePrivacy(_Privacy):
     """Central, client-level differential privacy: the server clips updates and adds noise (McMahan et al. 2018).
 
     The noisy sum is divided by ``cohort.count``, however many sites respond.
@@ -741,9 +746,7 @@ class SitePrivacy(Settings):
         target_epsilon: ε of the whole run, to which the noise is calibrated. If ``noise_multiplier`` is also set, the
             run instead ends before it would exceed this ε.
         delta: δ of the (ε, δ) guarantee.
-        clipping: "adaptive" adjusts the bound every round (Andrew et al. 2021).
-        quantile: For "adaptive": quantile of the update norms that the bound tracks.
-        clip_learning_rate: For "adaptive": learning rate of the bound's logarithm.
+        clipping: With "adaptive", the bound tracks the median norm of the updates (Andrew et al. 2021).
         population: Enables Poisson sampling of sites at the rate ``cohort.count`` / ``population``. The accounting then
             assumes that the sample stays secret.
         mechanism: "tree" correlates the noise across rounds and needs no sampling (DP-FTRL, Kairouz et al. 2021).
@@ -756,8 +759,6 @@ class SitePrivacy(Settings):
     target_epsilon: Positive | None = None
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     clipping: Literal["fixed", "adaptive"] = "fixed"
-    quantile: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    clip_learning_rate: Positive = 0.2
     population: PositiveInt | None = None
     mechanism: Literal["gaussian", "tree"] = "gaussian"
     separation: PositiveInt | None = None
@@ -918,7 +919,7 @@ class Evaluation(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out the unused keys that earlier releases reject."""
+        """Leave out unused keys, which keeps the digests of stored plans."""
         return {key: value for key, value in handler(self).items() if value or key not in ("first", "favour_last")}
 
     @property
@@ -1015,7 +1016,8 @@ def selects_tuning(privacy: object, training: object) -> bool:
         return bool(given["tune"] == "auto")
     if given.get("target_epsilon") is None or given.get("noise_multiplier") is not None:
         return False
-    if given.get("unit", "example") != "example" or given.keys() - ExamplePrivacy.model_fields.keys():
+    unknown = given.keys() - {*ExamplePrivacy.model_fields, *ExamplePrivacy.retired_keys}
+    if given.get("unit", "example") != "example" or unknown:
         return False
     if isinstance(privacy, dict) and "unit" not in privacy:
         return True
@@ -1088,8 +1090,7 @@ class Plan(_AdaptiveSettings):
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,
             the distances ("committee", beta: two colluding members can read every update). Under "homomorphic" it
             sees neither updates nor trained models, but any site or submitter who colludes with it reads every update.
-            For "groups", "sketch" and "shares", see docs/extensions/frozen-modes.md. A result can still reveal an
-            update: run ``foedus plan check``.
+            A result can still reveal an update: run ``foedus plan check``.
         secure: Secure aggregation settings.
         retry_seconds: Time for which a round that misses its quorum is retried, with backoff, before the run fails. The
             default is seven days.
@@ -1138,15 +1139,16 @@ class Plan(_AdaptiveSettings):
     approval_reference: ApprovalReference = ""
 
     _auto_choice: Protection | None = PrivateAttr(default=None)
+    _retired: str = PrivateAttr(default="")
 
-    @classmethod
-    def _find_defaulted(cls, values: dict[str, Any]) -> object:
-        """In a plan serialised by release 0.1.0, take the default ``max_failed_rounds`` as unset.
+    @property
+    def retired(self) -> str:
+        """Why this version of foedus cannot run a stored plan, or "" if it can."""
+        return self._retired
 
-        Only a serialised plan has both ``buffer`` and ``gossip``, and that release had no ``retry_seconds``.
-        """
-        released = {"buffer", "gossip"} <= values.keys() and "retry_seconds" not in values
-        return values.get("defaulted", list(cls.adaptive_keys) if released else None)
+    def retire(self, reason: str) -> None:
+        """Mark a stored plan as one that can only be displayed."""
+        self._retired = reason
 
     @property
     def limits_attempts(self) -> bool:
@@ -1323,7 +1325,7 @@ class Plan(_AdaptiveSettings):
     def _list_defaulted(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Also write "auto" back, so that the choice follows a later edit of the rule."""
         values = self._add_defaulted(handler(self))
-        if self.algorithm is None:  # release 0.1.0 rejects the key
+        if self.algorithm is None:
             values.pop("algorithm", None)
         if self.split is None:
             values.pop("split", None)
@@ -1340,7 +1342,7 @@ class Plan(_AdaptiveSettings):
     @property
     def mode(self) -> ProtectionMode:
         """The properties of the secure aggregation mode that ``protection`` names."""
-        return MODES[self.protection]
+        return MODES.get(self.protection) or RETIRED_MODES[self.protection]
 
     @property
     def protection_is_auto(self) -> bool:

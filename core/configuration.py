@@ -6,15 +6,15 @@ import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, TypeVar, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, ValidationError, ValidationInfo, model_validator
 
 from ..errors import ConfigError
 from .inputs import read_text
+from .retired_keys import Retired, UserInput, drop_retired_keys, warn_once
 from .toml_parser import parse_toml
 
-_USER_INPUT = {"user_input": True}  # validation context; stored settings are read without it
 _ANY_NAME = "NAME"  # in a table's path, stands for a key that the user chooses
 _NAME_RULE = "a name of 1 to 63 lower-case letters (a-z), digits, '.', '_' or '-' that starts with a letter or digit"
 _PATTERN_RULES = {
@@ -41,12 +41,20 @@ class Settings(BaseModel):
 
     # Before 2.10, pydantic warns about every field whose name starts with "model_".
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, protected_namespaces=())
+    retired_keys: ClassVar[Mapping[str, Retired]] = {}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_retired_keys(cls, values: Any, info: ValidationInfo) -> Any:
+        if cls.retired_keys and isinstance(info.context, UserInput) and isinstance(values, Mapping):
+            return drop_retired_keys(cls.retired_keys, values, info.context)
+        return values
 
     @model_validator(mode="before")
     @classmethod
     def _reject_booleans_as_numbers(cls, values: Any, info: ValidationInfo) -> Any:
         """Keep pydantic from reading ``rounds = true`` as 1."""
-        if info.context is not _USER_INPUT or not isinstance(values, Mapping):
+        if not isinstance(info.context, UserInput) or not isinstance(values, Mapping):
             return values
         for key, field in cls.model_fields.items():
             value, types = values.get(key), _list_types(field.annotation)
@@ -80,16 +88,20 @@ def validate(model: type[S], values: Mapping[str, Any], source: str) -> S:
     Raises:
         ConfigError: a value is invalid. It names the first such key and its value, or suggests a known key.
     """
+    context = UserInput()
     try:
-        return model.model_validate(values, context=_USER_INPUT)
+        settings = model.model_validate(values, context=context)
     except ValidationError as error:
         raise _explain(model, error, source, values) from None
+    if context.ignored:
+        warn_once(source, frozenset(context.ignored))
+    return settings
 
 
-def validate_json(model: type[S], text: str, source: str) -> S:
+def validate_json(model: type[S], text: str, source: str, context: object = None) -> S:
     """Build ``model`` from JSON text, with the same errors as ``validate``."""
     try:
-        return model.model_validate_json(text)
+        return model.model_validate_json(text, context=context)
     except ValidationError as error:
         raise _explain(model, error, source) from None
 

@@ -60,6 +60,11 @@ class ProtectionMode:
 
 
 MODES: dict[str, ProtectionMode] = {}
+# Stored plans, policies and a site's records may still name these modes. No run can use them.
+RETIRED_MODES = {
+    name: ProtectionMode(name, set(), f"protection {name!r} no longer exists", hides_updates=True)
+    for name in ("groups", "sketch", "shares")
+}
 _ALL_EXTRAS = (Access.EXTRAS, Access.NOISED_EXTRAS)
 
 

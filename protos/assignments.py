@@ -316,9 +316,6 @@ def _privacy_to_pb(privacy: ExamplePrivacy) -> session_pb2.ExamplePrivacy:
         target_epsilon=privacy.target_epsilon or 0.0,
         delta=privacy.delta,
         clipping=privacy.clipping,
-        quantile=privacy.quantile,
-        clip_learning_rate=privacy.clip_learning_rate,
-        clipper=privacy.clipper,
         shares_noise=privacy.noise == "shared",
         tune=privacy.tune == "auto",
         tuned=privacy.tuned,
@@ -333,9 +330,6 @@ def _privacy_from_pb(message: session_pb2.ExamplePrivacy) -> ExamplePrivacy:
             target_epsilon=message.target_epsilon or None,
             delta=message.delta,
             clipping=message.clipping,  # type: ignore[arg-type]  # pydantic checks it
-            quantile=message.quantile,
-            clip_learning_rate=message.clip_learning_rate,
-            clipper=message.clipper,  # type: ignore[arg-type]  # pydantic checks it
             noise="shared" if message.shares_noise else "local",
             tune="auto" if message.tune else "none",
             tuned=tuple(message.tuned) if message.tune else None,  # type: ignore[arg-type]  # pydantic checks it

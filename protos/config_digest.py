@@ -37,14 +37,15 @@ def evaluation_sha256(assignment: Assignment) -> str:
 
 def _fields(assignment: Assignment) -> dict[str, Any]:
     plans = {name: plan and plan.model_dump(mode="json") for name, plan in _plans(assignment).items()}
+    plans["privacy"] = assignment.privacy and json.loads(assignment.privacy.fingerprint())
     uncopied: dict[str, Any] = dict.fromkeys((*plans, "evaluation", "peers", "committee"))  # asdict copies deeply
     fields = asdict(replace(assignment, **uncopied)) | plans
-    del fields["evaluation"], fields["metric"]  # they do not affect training, and older sites do not know them
+    del fields["evaluation"], fields["metric"]  # they do not affect training
     del fields["evaluation_every"], fields["evaluation_first"], fields["code_sha256"]  # likewise
     del fields["favoured_round"]  # likewise
     del fields["peers"]  # it does not affect training, and is unset under secure aggregation
     del fields["committee"]  # it contains these digests, and changes between the stages of a round
-    if assignment.algorithm is None:  # keeps the digests of release 0.1.0
+    if assignment.algorithm is None:  # unset fields are left out, which keeps stored digests
         del fields["algorithm"]
     if assignment.split is None:
         del fields["split"]
@@ -60,7 +61,6 @@ def _fields(assignment: Assignment) -> dict[str, Any]:
 def _plans(assignment: Assignment) -> dict[str, Settings | None]:
     return {
         "training": assignment.training,
-        "privacy": assignment.privacy,
         "algorithm": assignment.algorithm,
         "split": assignment.split,
         "compression": assignment.compression,

@@ -15,7 +15,7 @@ class SubmitMessage(_message.Message):
     def __init__(self, header: _Optional[_Union[SubmitHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ...) -> None: ...
 
 class SubmitHeader(_message.Message):
-    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature", "labels_json", "base_state", "level")
+    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature", "labels_json", "base_state", "level", "version")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
@@ -25,6 +25,7 @@ class SubmitHeader(_message.Message):
     LABELS_JSON_FIELD_NUMBER: _ClassVar[int]
     BASE_STATE_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     model_bytes: int
     model_sha256: str
@@ -34,7 +35,8 @@ class SubmitHeader(_message.Message):
     labels_json: str
     base_state: str
     level: int
-    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ..., base_state: _Optional[str] = ..., level: _Optional[int] = ...) -> None: ...
+    version: str
+    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ..., base_state: _Optional[str] = ..., level: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class ReviewRunRequest(_message.Message):
     __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes", "needs_scale", "queries_json")
@@ -703,15 +705,17 @@ class ListSitesRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ListSitesReply(_message.Message):
-    __slots__ = ("sites", "level")
+    __slots__ = ("sites", "level", "version")
     SITES_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     sites: _containers.RepeatedCompositeFieldContainer[Site]
     level: int
-    def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ..., level: _Optional[int] = ...) -> None: ...
+    version: str
+    def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ..., level: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class Site(_message.Message):
-    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "supports_agreement", "is_outdated_candidate", "is_split_worker", "copy_origin", "supports_short_rounds", "level")
+    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "supports_agreement", "is_outdated_candidate", "is_split_worker", "copy_origin", "supports_short_rounds", "level", "must_upgrade")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -739,6 +743,7 @@ class Site(_message.Message):
     COPY_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_SHORT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    MUST_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     state: str
@@ -766,7 +771,8 @@ class Site(_message.Message):
     copy_origin: str
     supports_short_rounds: bool
     level: int
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., supports_agreement: bool = ..., is_outdated_candidate: bool = ..., is_split_worker: bool = ..., copy_origin: _Optional[str] = ..., supports_short_rounds: bool = ..., level: _Optional[int] = ...) -> None: ...
+    must_upgrade: str
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., supports_agreement: bool = ..., is_outdated_candidate: bool = ..., is_split_worker: bool = ..., copy_origin: _Optional[str] = ..., supports_short_rounds: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[str] = ...) -> None: ...
 
 class ShowRosterRequest(_message.Message):
     __slots__ = ()

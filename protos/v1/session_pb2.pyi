@@ -707,15 +707,12 @@ class Link(_message.Message):
     def __init__(self, sender: _Optional[str] = ..., receiver: _Optional[str] = ...) -> None: ...
 
 class ExamplePrivacy(_message.Message):
-    __slots__ = ("clip_norm", "noise_multiplier", "target_epsilon", "delta", "clipping", "quantile", "clip_learning_rate", "clipper", "shares_noise", "tune", "tuned")
+    __slots__ = ("clip_norm", "noise_multiplier", "target_epsilon", "delta", "clipping", "shares_noise", "tune", "tuned")
     CLIP_NORM_FIELD_NUMBER: _ClassVar[int]
     NOISE_MULTIPLIER_FIELD_NUMBER: _ClassVar[int]
     TARGET_EPSILON_FIELD_NUMBER: _ClassVar[int]
     DELTA_FIELD_NUMBER: _ClassVar[int]
     CLIPPING_FIELD_NUMBER: _ClassVar[int]
-    QUANTILE_FIELD_NUMBER: _ClassVar[int]
-    CLIP_LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
-    CLIPPER_FIELD_NUMBER: _ClassVar[int]
     SHARES_NOISE_FIELD_NUMBER: _ClassVar[int]
     TUNE_FIELD_NUMBER: _ClassVar[int]
     TUNED_FIELD_NUMBER: _ClassVar[int]
@@ -724,13 +721,10 @@ class ExamplePrivacy(_message.Message):
     target_epsilon: float
     delta: float
     clipping: str
-    quantile: float
-    clip_learning_rate: float
-    clipper: str
     shares_noise: bool
     tune: bool
     tuned: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, clip_norm: _Optional[float] = ..., noise_multiplier: _Optional[float] = ..., target_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., clipping: _Optional[str] = ..., quantile: _Optional[float] = ..., clip_learning_rate: _Optional[float] = ..., clipper: _Optional[str] = ..., shares_noise: bool = ..., tune: bool = ..., tuned: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, clip_norm: _Optional[float] = ..., noise_multiplier: _Optional[float] = ..., target_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., clipping: _Optional[str] = ..., shares_noise: bool = ..., tune: bool = ..., tuned: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Question(_message.Message):
     __slots__ = ("work", "query_json", "cohort_size")

@@ -1,0 +1,65 @@
+"""The reader of plans that were stored or signed, by this release or an earlier one."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from .core.configuration import validate_json
+from .core.protections import RETIRED_MODES
+from .errors import ConfigError
+from .plan import AGREEMENT, STORED, Buffer, ExamplePrivacy, Plan, SecureAggregation
+
+_TABLES = {"secure": SecureAggregation, "buffer": Buffer, "privacy": ExamplePrivacy}
+_NUMBER_FORMATS = ("scale", "max_word_bits", "examples_per_weight")  # a run cannot change these between its rounds
+
+
+def read_stored_plan(text: str, source: str = "the plan") -> Plan:
+    """Read a plan's JSON without its retired keys. Verify and hash ``text`` itself, never the result.
+
+    If those keys or a retired mode made the run differ from what this release would do, ``Plan.retired`` says so.
+
+    Raises:
+        ConfigError: the text is not a plan. The message names ``source``.
+    """
+    try:
+        values = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{source}: Invalid JSON: {error}") from None
+    lost = [*_drop_keys(values), *_drop_rule_version(values)] if isinstance(values, dict) else []
+    plan = validate_json(Plan, json.dumps(values), source, STORED)
+    if plan.protection in RETIRED_MODES:
+        lost = [f'protection = "{plan.protection}"']
+    if lost:
+        plan.retire(f"its plan sets {' and '.join(lost)}, which this version of foedus no longer supports")
+    return plan
+
+
+def _drop_keys(values: dict[str, Any]) -> list[str]:
+    """Remove the retired keys, and return those that had an effect."""
+    lost = []
+    for name, settings in _TABLES.items():
+        if not isinstance(table := values.get(name), dict):
+            continue
+        defaulted = table["defaulted"] if isinstance(table.get("defaulted"), list) else []
+        for key in sorted(settings.retired_keys.keys() & table.keys()):
+            value = table.pop(key)
+            is_format = key in _NUMBER_FORMATS and value is not None and key not in defaulted
+            if is_format or not settings.retired_keys[key].can_ignore(value):
+                lost.append(f"{name}.{key} = {value!r:.40}")
+    return lost
+
+
+def _drop_rule_version(values: dict[str, Any]) -> list[str]:
+    """Remove the version of the rule "agreement". Today's scores are those of version 3, or of 1 without ``rounds``."""
+    if _look_up(values, "aggregator").get("name") != AGREEMENT:
+        return []
+    _look_up(values, "privacy", "head_schedule", "rule_parameters").pop("version", None)
+    version = _look_up(values, "aggregator", "parameters").pop("version", 1)
+    return [] if version in (1, 3) else [f"aggregator.parameters.version = {version!r:.40}"]
+
+
+def _look_up(values: dict[str, Any], *path: str) -> dict[str, Any]:
+    for key in path:
+        values = table if isinstance(table := values.get(key), dict) else {}
+    return values
