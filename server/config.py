@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from cryptography import x509
 from pydantic import Field, PositiveInt, SecretStr, field_validator, model_validator
@@ -14,6 +14,7 @@ from pydantic import Field, PositiveInt, SecretStr, field_validator, model_valid
 from ..core import extensions
 from ..core.configuration import Settings, load
 from ..core.files import lock_folder
+from ..core.retired_keys import Retired
 from ..errors import AttestationFailed, ConfigError
 from ..plan import Decay, Name
 from ..privacy.attested_code import Reference
@@ -30,18 +31,17 @@ class Limits(Settings):
         max_model_bytes: Maximum size of a submitted model file. Frozen tensors that it only names do not count.
         calls_per_second: Rate limit on a caller's calls and session messages, per IP address if it is not enrolled.
             A faster caller is slowed down, and refused if it would have to wait for more than 2 s.
-        burst: Number of calls and messages that a caller may send at once before the rate limit applies.
-        open_calls: Maximum number of concurrent calls per caller.
-        relayed_parcels: Maximum number of gossip messages per sender that wait at the server for their receivers.
         transfer_memory_bytes: Memory for the buffers of all file transfers. Uploads beyond it wait for their turn.
     """
 
     max_model_bytes: PositiveInt = 64 << 30
     calls_per_second: Annotated[float, Field(gt=0)] = 50.0
-    burst: PositiveInt = 200
-    open_calls: PositiveInt = 100
-    relayed_parcels: PositiveInt = 64
     transfer_memory_bytes: Annotated[int, Field(ge=4 << 20)] = 512 << 20
+
+    burst: ClassVar[int] = 200  # calls and messages that a caller may send at once before the rate limit applies
+    open_calls: ClassVar[int] = 100  # concurrent calls per caller
+    relayed_parcels: ClassVar[int] = 64  # gossip messages per sender that wait at the server for their receivers
+    retired_keys: ClassVar[dict[str, Retired]] = dict.fromkeys(("burst", "open_calls", "relayed_parcels"), Retired())
 
 
 class Reputation(Settings):
@@ -118,11 +118,9 @@ class ServerConfig(Settings):
         other_addresses: ``HOST:PORT`` of each standby. Sites and users learn them from the server.
         hostnames: Additional DNS names or IP addresses for the server's certificate.
         web: ``HOST:PORT`` for ``/livez``, ``/readyz`` and ``/metrics``. These use plain HTTP, so keep it on loopback.
-        heartbeat_seconds: Interval between a site's heartbeats.
         certificate_seconds: Lifetime of site, operator and server certificates. They renew after two thirds of it.
         drain_seconds: Time that a graceful shutdown (SIGTERM) waits for transfers in progress.
         lease_seconds: With PostgreSQL, the time after which a standby replaces a frozen or unreachable server.
-        reflection: Enable gRPC server reflection for operators.
         log_level: Minimum severity of logged events.
         database: ``postgresql://`` URL of the database. Default: ``FOEDUS_DATABASE_URL``, or else a SQLite file in
             the home.
@@ -140,11 +138,9 @@ class ServerConfig(Settings):
     other_addresses: tuple[str, ...] = ()
     hostnames: tuple[str, ...] = ()
     web: str = "127.0.0.1:8444"
-    heartbeat_seconds: Annotated[float, Field(gt=0, le=3600)] = 5.0
     certificate_seconds: Annotated[float, Field(ge=2)] = 7 * DAY_SECONDS
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0
     lease_seconds: Annotated[float, Field(ge=1, le=3600)] = 8.0
-    reflection: bool = False
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     database: SecretStr | None = None
     storage: SecretStr | None = None
@@ -152,6 +148,10 @@ class ServerConfig(Settings):
     reputation: Reputation = Reputation()
     aggregation: Aggregation = Aggregation()
     attestation: AttestationSettings | None = None
+
+    heartbeat_seconds: ClassVar[float] = 5.0  # interval between a site's heartbeats
+    reflection: ClassVar[bool] = False  # DOOMED
+    retired_keys: ClassVar[dict[str, Retired]] = dict.fromkeys(("heartbeat_seconds", "reflection"), Retired())
 
     @field_validator("other_addresses")
     @classmethod

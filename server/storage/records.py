@@ -14,13 +14,17 @@ from typing import Any
 
 from ...algorithms.tuning.run_structure import with_structure
 from ...core.notice import Notice as Notice
-from ...core.protections import MODES, ProtectionMode
+from ...core.protections import MODES, RETIRED_MODES, ProtectionMode
 from ...errors import Objection
 from ...plan import Cohort, Plan, Protection
 from ...privacy.secagg.planning.fallback import replace_mode
-from ...protos.levels import Level
 from ...protos.messages import Phase
+from ...stored_plans import read_stored_plan
 from .database import Row
+
+# The column ``level`` of a run that was planned as it would be today. A lower value, or none, retires the run.
+PLAN_LEVEL = 7
+_PLANNED_EARLIER = "it was planned for a release before 0.7.0, whose settings this version of foedus no longer supports"
 
 
 class RunState(StrEnum):
@@ -79,11 +83,9 @@ class Run:
         calibrated_rounds: In an extended run, the number of rounds for which the sites calibrated their noise to a
             target ε. Otherwise 0.
         selection: State of best-model selection and early stopping as JSON, or empty before the first evaluation.
-        submitter: Name of the operator who submitted it, or empty if an earlier release stored it.
-        guesses_structure: Whether an earlier release stored it, so that it never gets an observed model structure.
+        submitter: Name of the operator who submitted it, or empty if that was not recorded.
         waits_for_all: Whether its author stated no cohort size. ``plan`` cannot tell, since fitting may set one.
-        level: The lowest level of its parties at submission, or None if that was not recorded.
-        must_upgrade: The parties because of which its plan has fallen back.
+        retired: Why this version cannot continue the run, or empty if it can. Its history and models stay readable.
     """
 
     id: str
@@ -99,10 +101,11 @@ class Run:
     calibrated_rounds: int = 0
     selection: str = field(default="", repr=False)
     submitter: str = ""
-    guesses_structure: bool = False
+    guesses_structure: bool = False  # DOOMED
     waits_for_all: bool = False
-    level: Level | None = None
-    must_upgrade: tuple[str, ...] = ()
+    retired: str = ""
+    level: Any = None  # DOOMED
+    must_upgrade: tuple[str, ...] = ()  # DOOMED
 
     @property
     def stated_plan(self) -> Plan:
@@ -120,7 +123,7 @@ class Round:
     """A stored round. The ``base_*`` digests identify the state that it started from.
 
     Attributes:
-        protection: Secure aggregation mode, from the plan or its fallback.
+        protection: Secure aggregation mode. It differs from the plan's only in a retired run.
         target: Number of updates that closes the round immediately.
         quorum: Minimum number of updates.
         available: Sites from which the cohort was sampled.
@@ -157,7 +160,7 @@ class Round:
     @property
     def mode(self) -> ProtectionMode:
         """The properties of the round's secure aggregation mode."""
-        return MODES[self.protection]
+        return MODES.get(self.protection) or RETIRED_MODES[self.protection]
 
     @property
     def latest(self) -> tuple[str, str | None, str | None]:
@@ -222,7 +225,7 @@ class UpdateScore:
 
     @property
     def counted(self) -> bool:
-        """Whether the update enters the aggregate. The update of a dropped or excluded group has weight 0."""
+        """Whether the update enters the aggregate. A rule may give it weight 0 without excluding it."""
         return not self.reason and self.weight != 0
 
 
@@ -257,17 +260,18 @@ def with_opening_count(run: Run, round: Round) -> Run:
 
 @lru_cache(maxsize=64)
 def _parse_plan(text: str, structure: str) -> Plan:
-    return with_structure(Plan.model_validate_json(text), structure)
+    return with_structure(read_stored_plan(text, "the stored plan"), structure)
 
 
 def run_from(row: Row) -> Run:
     """Convert a row of the ``runs`` table."""
+    plan = _parse_plan(row["plan_json"], row["structure"] or "")
     return Run(
         id=row["id"],
         name=row["name"],
         state=RunState(row["state"]),
         reason=row["reason"],
-        plan=_parse_plan(row["plan_json"], row["structure"] or ""),
+        plan=plan,
         created=row["created"],
         initial_sha256=row["initial_sha256"],
         best_sha256=row["best_sha256"],
@@ -276,10 +280,9 @@ def run_from(row: Row) -> Run:
         calibrated_rounds=row["calibrated_rounds"],
         selection=row["selection"],
         submitter=row["submitter"],
-        guesses_structure=row["structure"] is None,
         waits_for_all=bool(row["waits_for_all"]),
-        level=Level(row["level"]) if row["level"] else None,
-        must_upgrade=tuple(json.loads(row["must_upgrade"])),
+        retired=plan.retired or ("" if (row["level"] or 0) >= PLAN_LEVEL else _PLANNED_EARLIER),
+        level=row["level"],  # DOOMED
     )
 
 

@@ -5,19 +5,17 @@ Each state transition checks the current state in the same SQL statement, so a l
 
 from __future__ import annotations
 
-import json
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...core.clock import Clock
 from ...errors import RunStateError
 from ...plan import Plan
-from ...protos.levels import CURRENT, Level
 from .audit_log import append_event
 from .database import Connection, Store
 from .noise import forget_secrets
-from .records import ALIVE, Notice, Run, RunState, run_from
+from .records import ALIVE, PLAN_LEVEL, Notice, Run, RunState, run_from
 
 _LIST_HINT = "'foedus run ls' lists them"
 
@@ -39,20 +37,16 @@ class RunRecords:
         submitter: str = "",
         *,
         waits_for_all: bool = False,
-        level: Level = CURRENT,
-        must_upgrade: Sequence[str] = (),
+        **_doomed: object,
     ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)
+        row = (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter)
         with self.store.transaction("creating a run") as db:
             db.execute(
                 "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage, submitter, "
-                "structure) VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?, '')",
-                (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter),
-            )
-            db.execute(
-                "UPDATE runs SET waits_for_all = ?, level = ?, must_upgrade = ? WHERE id = ?",
-                (int(waits_for_all), level.value, json.dumps(must_upgrade), id),
+                "structure, waits_for_all, level) VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?, '', ?, ?)",
+                (*row, int(waits_for_all), PLAN_LEVEL),
             )
             db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
             append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})

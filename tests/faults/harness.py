@@ -24,7 +24,7 @@ from foedus.models.modelfile import ModelFile
 from foedus.plan import Cohort, LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
-from foedus.simulations.local import LocalFederation
+from server_constants import TunedFederation
 
 HERE = Path(__file__).parent
 TOY = f"{HERE / 'toy.py'}:make"
@@ -34,7 +34,7 @@ POLL_SECONDS = 0.02
 T = TypeVar("T")
 
 
-class Federation(LocalFederation):
+class Federation(TunedFederation):
     """A local federation whose server's deadlines allow for machine load."""
 
     def start_server(self, command: list[str] | None = None) -> None:
@@ -59,7 +59,7 @@ class Trial:
 
     Args:
         folder: an empty folder.
-        settings: further lines of ``server.toml``.
+        settings: further keys of ``server.toml``, and constants for ``TunedFederation``.
     """
 
     def __init__(self, folder: Path, **settings: Any) -> None:

@@ -44,6 +44,7 @@ from foedus.server.app import Server, open_server
 from foedus.server.commands.init import initialise
 from foedus.server.config import ServerConfig, ServerHome
 from load_clock import LoadCompensatedClock
+from server_constants import make_config
 
 CODE = "ab" * 32
 TASK = "toy"
@@ -216,7 +217,7 @@ async def loopback(folder: Path, clock: Clock | None = None, **settings: object)
     if not home.config.exists():
         initialise(home.folder, federation="hearts", address="127.0.0.1:8443", listen=None, clock=SystemClock())
     values = {"listen": "127.0.0.1:0", "web": "127.0.0.1:0", "drain_seconds": 1.0, **settings}
-    config = ServerConfig.model_validate({**load(ServerConfig, home.config).model_dump(), **values})
+    config = make_config({**load(ServerConfig, home.config).model_dump(), **values})
     async with open_server(home, config, clock or LoadCompensatedClock()) as server:
         found = Loopback(home, server, folder)
         (home.operator / "address").write_text(f"{found.address}\n")
