@@ -67,7 +67,6 @@ class FedDyn(Algorithm):
     patience: Positive = 10.0
 
     def validate_plan(self, plan: Plan) -> None:
-        population.require_exact_weights(plan, self.name)
         if self.alpha is None:
             require_sgd(plan, self.name, "alpha")
 

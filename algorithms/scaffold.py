@@ -74,9 +74,6 @@ class Scaffold(Algorithm):
         one_vector = plan.mode.hides_updates or plan.upload_compression is not None or plan.adapts_uploads
         return {"normalised": one_vector or _has_equal_steps(plan)} if self.normalised is None else {}
 
-    def validate_plan(self, plan: Plan) -> None:
-        population.require_exact_weights(plan, self.name)
-
     def uploads(self, layout: Layout) -> tuple[Extra, ...]:
         if self.normalised:
             return population.UPLOAD, STEPS

@@ -16,7 +16,7 @@ from .tuning.algorithm import AutoTune
 
 
 def fit_algorithm(plan: Plan) -> Plan:
-    """Write default and derived options into a plan, so that all sites use the same, whatever their version."""
+    """Write default and derived options into a plan, so that all sites use the same."""
     if plan.algorithm is None:
         return plan
     algorithm = algorithm_for(plan.algorithm)

@@ -10,7 +10,7 @@ of a file differ in the frozen tensors that follow:
   Servers and sites keep and exchange this form if the base is large.
 
 The header of a whole or partial file may list class names, and fingerprints of the base (see ``base_state``). A server
-keeps both beside the run, and its files have none, so sites of all releases compute the same sizes and digests.
+keeps both beside the run, and its files have none, so all sites compute the same sizes and digests.
 
 Shape suffixes: D trainable values, B floating-point buffer values, C counters (integer buffers).
 """

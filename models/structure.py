@@ -13,7 +13,7 @@ from .layout import Layout, Role, names
 # Weights are identified by their positions among the trainable tensors.
 MAX_PADDING_ROWS = 256
 _PADDING = r",pad=([0-9]{1,6}):([0-9]{1,9})"
-# A head that is a convolution or has no bias. Release 0.6.0 lacks this key, and sends the same text without it.
+# A head that is a convolution or has no bias.
 OTHER_HEAD = re.compile(r",last=([0-9]{0,6})")
 _LAYERS = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?"
 ENCODING = f"{_LAYERS}(?:{OTHER_HEAD.pattern})?(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}"
@@ -46,7 +46,7 @@ class Structure:
         body: All other tensors, such as hidden layers and LoRA matrices.
         first: The first linear layer of the body, if there is one.
         has_frozen_part: Whether the model has frozen tensors, which marks it as pretrained.
-        is_observed: Whether the sites have observed the structure. Runs of release 0.4.0 and earlier guess it.
+        is_observed: Whether the sites have observed the structure. Otherwise it is guessed from the layout.
         has_only_adapters: Whether they have observed that all trainable tensors are low-rank adapters.
         is_debiased: Whether the run removes the bias of clipping, which needs a head with a bias.
         is_small_network: Whether such a run trains all of a small network that predicts one outcome.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from ..core.configuration import validate_json
@@ -25,10 +25,6 @@ AMENDED_TABLES = ("cohort", "buffer", "secure")
 LIMITS = ("deadline_seconds", "round_seconds", "straggler_factor", "reconnect_seconds", "patience_seconds")
 _PRIVACY_FLOORS = ("secure.min_sites", "secure.min_honest")
 _SIZES = ("cohort.minimum", "cohort.count", "cohort.quorum", "buffer.size")
-FIXED_GROUPS = (
-    "The groups stay as they are, so keep a removed site in the roster. Comparing its group's sums with and without it "
-    "lets the server estimate its last update."
-)
 
 Values = dict[str, Any]
 
@@ -75,7 +71,6 @@ def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout,
         amendment: The request. Its site names are already checked.
         num_sites: The number of sites that the run can rely on afterwards.
         layout: The model's layout.
-        num_grouped: The number of sites in the run's fixed groups, if it has any. Removed sites stay in them.
 
     Raises:
         ConfigError: The amended plan cannot run, or would weaken a privacy limit that the request does not name.
@@ -87,13 +82,10 @@ def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout,
     _lower_min_sites(values, plan, amendment, num_sites)
     num_before = num_sites + len(amendment.remove_sites) - len(amendment.add_sites)
     shrinks = bool(amendment.remove_sites) or amendment.quorum is not None
-    before = _resolve_stored(plan, num_grouped or num_before, layout)
+    before = _resolve_stored(plan, num_before, layout)
     try:
         wanted = validate_json(Plan, json.dumps(values), "the amended plan")
-        if num_grouped and shrinks:
-            spec = _resolve_with_dropouts(wanted, num_grouped, num_sites, layout)
-        else:
-            spec = resolve(wanted, num_grouped or num_sites, layout, running=True)
+        spec = resolve(wanted, num_sites, layout, running=True)
         # A run that default policies never allowed depends on its sites' own, which only they know.
         if shrinks and ((before and before.obstacle is None) or count_sites_needed(spec.plan) > num_sites):
             spec.require_round()
@@ -105,7 +97,7 @@ def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout,
             hint="add a site with --add-site or choose another --quorum; no other setting can be amended, so "
             "otherwise submit a new plan with the model from 'foedus run fetch'",
         ) from None
-    # Everything else stays as stored, even if this release would fit it differently.
+    # Everything else stays as stored, because the sites have approved it.
     amended = plan.model_copy(update={key: getattr(spec.plan, key) for key in AMENDED_TABLES})
     if amendment.quorum is not None and amended.cohort.quorum != amendment.quorum:
         raise ConfigError(
@@ -115,8 +107,6 @@ def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout,
     _require_same_accounting(plan, amended)
     notes = tuple(_describe_consequences(plan, amended, amendment, num_sites))
     warnings = tuple(_warn(plan, before, spec))
-    if num_grouped and amendment.remove_sites:
-        warnings += (FIXED_GROUPS,)
     return AmendedPlan(amended, _list_changes(plan, amended), notes, warnings)
 
 
@@ -191,20 +181,11 @@ def _has_default_min_sites(plan: Plan) -> bool:
 
 
 def _resolve_stored(plan: Plan, num_sites: int, layout: Layout) -> RunSpec | None:
-    """Resolve the plan before the amendment among enough sites. Return None if only an earlier release accepted it."""
+    """Resolve the plan before the amendment among enough sites. Return None if that fails."""
     try:
         return resolve(plan, max(num_sites, count_sites_needed(plan)), layout, running=True, calibrate=False)
     except ConfigError:
         return None
-
-
-def _resolve_with_dropouts(plan: Plan, num_grouped: int, num_sites: int, layout: Layout) -> RunSpec:
-    """Resolve a plan whose sessions include all sites of its fixed groups, of which only ``num_sites`` are left."""
-    if (needed := plan.cohort.sites_needed) > num_sites:
-        raise ConfigError(f"the plan needs {needed} sites")
-    sizes = {"sites": (), "count": None, "minimum": num_grouped, "quorum": plan.cohort.quorum or num_sites}
-    session_plan = plan.model_copy(update={"cohort": plan.cohort.model_copy(update=sizes)})
-    return replace(resolve(session_plan, num_grouped, layout, running=True), plan=plan)
 
 
 def _require_same_accounting(before: Plan, after: Plan) -> None:

@@ -45,9 +45,5 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
 
 
 def count_examples_per_weight(plan: Plan) -> int:
-    """Return 0 unless the site itself multiplies its update by a weight."""
-    if is_example_weighted(plan):
-        return plan.secure.examples_per_weight
-    if plan.mode.hides_model and plan.aggregator.weighting != "uniform":
-        return plan.secure.examples_per_weight
-    return 0
+    """Return 1 if the site itself multiplies its update by its number of examples, and otherwise 0."""
+    return int(is_example_weighted(plan) or (plan.mode.hides_model and plan.aggregator.weighting != "uniform"))

@@ -15,10 +15,9 @@ from ..algorithms.description import has_only_noised_uploads
 from ..algorithms.registry import algorithm_for
 from ..core.conflict import Conflict
 from ..core.protections import Access, ProtectionMode
-from ..plan import MAX_EXAMPLES_OF_0_1, AggregatorPlan, FedAvg, Plan
+from ..plan import AggregatorPlan, FedAvg, Plan
 
 _USE_ROBUST = 'set aggregator = { name = "robust" }'
-_DEFAULT_AGGREGATORS = (AggregatorPlan(), AggregatorPlan(max_examples=MAX_EXAMPLES_OF_0_1))
 
 
 class Coordination(StrEnum):
@@ -97,25 +96,11 @@ SETTINGS = (
         'set protection = "auto"',
     ),
     Setting(
-        "fixed-groups",
-        "protection 'groups' or 'shares'",
-        lambda plan: plan.protection in ("groups", "shares"),
-        {Coordination.COHORT},
-        'set protection = "auto"',
-    ),
-    Setting(
         "encrypted-model",
         "protection 'homomorphic'",
         lambda plan: plan.mode.hides_model,
         {Coordination.COHORT},
         'set coordinator = "synchronous", without [buffer] or [gossip]',
-    ),
-    Setting(
-        "fallback",
-        "secure.fallback",
-        lambda plan: plan.mode.uses_session and plan.secure.fallback not in (None, "none"),
-        {Coordination.COHORT},
-        "remove secure.fallback",
     ),
     Setting(
         "sampling",
@@ -141,7 +126,7 @@ SETTINGS = (
     Setting(
         "aggregator",
         "[aggregator]",
-        lambda plan: plan.aggregator.model_copy(update={"buffers": "average"}) not in _DEFAULT_AGGREGATORS,
+        lambda plan: plan.aggregator.model_copy(update={"buffers": "average"}) != AggregatorPlan(),
         {Coordination.AGGREGATION},
         f'{_USE_ROBUST}, which selects gossip.mixing = "clipped"',
     ),
@@ -282,10 +267,3 @@ def list_unsupported(plan: Plan) -> Iterator[Conflict]:
             if (missing := find_missing(setting, provider)) and setting.is_used(plan):
                 text = f"{setting.label} needs {missing}, but {provider.nature}: {setting.fix}"
                 yield Conflict(f"{setting.name}/{provider.name}", text)
-
-
-def suggest_simpler_mode(plan: Plan) -> str:
-    """Return the hint for a plan that misses a limit of its mode, or "" if "auto" would not help."""
-    if plan.protection in ("groups", "sketch", "shares"):
-        return 'for a mode with fewer limits, set protection = "auto"'
-    return ""

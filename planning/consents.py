@@ -64,12 +64,6 @@ REPEAT_STARTS = Consent(
 CONSENTS = (
     EXPOSURE,
     UNEQUAL_RULE_WEIGHTS,
-    Consent(
-        "committee.allow_unchecked_rounds",
-        "a server or committee of release 0.2.0",
-        "A malicious server can choose the ranges and the uploads so that it learns the update.",
-        voids_profile=True,
-    ),
     MIXED_MODELS,
     REPEAT_STARTS,
     Consent(
@@ -86,19 +80,6 @@ CONSENTS = (
         "Such weights can reveal an update. Without consent, the run uses equal weights.",
         replaced_by_dp_sgd=True,
         voids_profile=True,
-        makes_strict=True,
-    ),
-    Consent(
-        "secure.unequal_weights",
-        "unequal weights from a rule under sketch or shares",
-        "The server can choose weights that reveal a whole update.",
-        voids_profile=True,
-        makes_strict=True,
-    ),
-    Consent(
-        "secure.regrouping",
-        "new groups in every round",
-        "The server can compare the sums of different groups.",
         makes_strict=True,
     ),
     Consent(

@@ -14,31 +14,11 @@ from pydantic import BaseModel
 
 from ..aggregators.registry import aggregator_for
 from ..algorithms.private_training.selection import select_private_training
-from ..core import extensions
 from ..core.conflict import Conflict
 from ..core.notice import Notice
-from ..plan import (
-    MAX_EXAMPLES_OF_0_1,
-    AggregatorPlan,
-    Cohort,
-    Evaluation,
-    LocalTraining,
-    Plan,
-    RecipeKey,
-    SecureAggregation,
-)
-from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
-from ..privacy.secagg.planning.session import is_example_weighted
+from ..plan import LocalTraining, Plan, RecipeKey, SecureAggregation
 
 Predicate = Callable[[Plan], object]
-
-# The keys that are missing from a table that release 0.1.0 has serialised.
-_ADDED_AFTER_0_1: dict[type[BaseModel], set[str]] = {
-    Cohort: {"straggler_factor"},
-    LocalTraining: {"schedule_span", "keep_optimizer_state", "parameters", "stated_defaults", "measured_columns"},
-    SecureAggregation: {"min_honest", "max_word_bits"},
-    Evaluation: {"privacy", "protection", "metrics"},
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +52,6 @@ def _clips_at_sites_or_server(plan: Plan) -> bool:
     return plan.mode.uses_session or plan.secure.clip_norm == at_server
 
 
-def _regroups(plan: Plan) -> bool:
-    return plan.protection == "groups" or (plan.protection == "sketch" and plan.secure.fallback == "groups")
-
-
-def _reveals_group_sums(plan: Plan) -> bool:
-    return _regroups(plan) or (
-        plan.protection == "shares" and plan.aggregator.name in extensions.frozen_modes.GROUPED_RULES
-    )
-
-
 def _weights_by_examples(plan: Plan) -> bool:
     """The mean also weights the metrics by examples, whatever the weights of the updates."""
     return plan.aggregator.name == "mean" or aggregator_for(plan.aggregator).weighting == "examples"
@@ -102,10 +72,9 @@ def _equals(key: str, *values: str, protects: Predicate = lambda _: False) -> Co
     return Condition(holds, f"{key} = " + " or ".join(f'"{value}"' for value in values), protects)
 
 
-_SUMS = 'a mode that sums the updates, such as protection = "masks"'
+_SUMS = 'protection = "masks"'
 _EVALUATES = Condition(lambda plan: plan.evaluation.every, "evaluation.every = 1 or more")
-_ADAPTS_CLIPPING = _equals("privacy.clipping", "adaptive")
-_ADDS_NOISE = _equals("protection", "masks", "groups", protects=_always)
+_ADDS_NOISE = _equals("protection", "masks", protects=_always)
 
 CONDITIONS = {
     "cohort.over_selection": Condition(
@@ -115,9 +84,6 @@ CONDITIONS = {
         lambda plan: plan.cohort.round_seconds is None, "a plan without cohort.round_seconds"
     ),
     "buffer.mixing": _equals("buffer.algorithm", "fedasync"),
-    "buffer.exponent": _equals("buffer.staleness", "polynomial"),
-    "buffer.slope": _equals("buffer.staleness", "hinge"),
-    "buffer.grace": _equals("buffer.staleness", "hinge"),
     "gossip.degree": _equals("gossip.topology", "random-regular"),
     "gossip.peers": _equals("gossip.topology", "random-peer"),
     "gossip.group_size": _equals("gossip.topology", "groups"),
@@ -144,38 +110,15 @@ CONDITIONS = {
         lambda plan: "bucketing" in plan.aggregator.pre, '"bucketing" in aggregator.pre', protects=_always
     ),
     "secure.clip_norm": Condition(_clips_at_sites_or_server, _SUMS, protects=_always),
-    "secure.scale": Condition(lambda plan: plan.mode.uses_session, _SUMS),
-    "secure.max_word_bits": Condition(supports_fixed_point, 'protection = "masks" or "groups" without DP noise'),
-    "secure.examples_per_weight": Condition(is_example_weighted, 'protection = "masks" with example weights'),
     "secure.min_sites": Condition(_has_secure_aggregation, "secure aggregation"),
     "secure.min_honest": Condition(
         lambda plan: plan.protection == "masks" or _pools_metrics(plan),
-        'protection = "masks"',
-        # The other modes that sum the updates always have three honest sites in a sum.
+        _SUMS,
         protects=lambda plan: not plan.mode.uses_session and plan.secure.min_honest > 2,
     ),
     "secure.colluders": Condition(lambda plan: plan.mode.uses_session or _pools_metrics(plan), _SUMS, protects=_always),
-    "secure.group_size": Condition(
-        _reveals_group_sums, 'a mode that reveals group sums, such as protection = "groups"', protects=_always
-    ),
-    "secure.regroup": Condition(_regroups, 'protection = "groups"'),
-    "secure.wrong_holders": _equals("protection", "sketch", "shares", protects=lambda plan: plan.secure.wrong_holders),
-    "secure.dropouts": _equals("protection", "sketch", "shares"),
-    "secure.strict": Condition(
-        lambda plan: plan.protection == "sketch",
-        'protection = "sketch" ("shares" always proves the norm)',
-        protects=lambda plan: plan.secure.strict and plan.protection != "shares",
-    ),
-    "secure.packing": _equals("protection", "shares"),
-    "secure.fallback": Condition(
-        lambda plan: plan.protection == "sketch" and plan.buffer is None,
-        'synchronous rounds with protection = "sketch"',
-    ),
     "secure.noise": _ADDS_NOISE,
     "secure.noise_multiplier": _ADDS_NOISE,
-    "privacy.quantile": _ADAPTS_CLIPPING,
-    "privacy.clip_learning_rate": _ADAPTS_CLIPPING,
-    "privacy.clipper": Condition(lambda _: False, "a site of release 0.1.0"),
     "evaluation.first": _EVALUATES,
     "evaluation.favour_last": _EVALUATES,
     "evaluation.metric": _EVALUATES,
@@ -214,12 +157,9 @@ def _list_stated(table: BaseModel) -> set[str]:
     fields, given = type(table).model_fields, table.model_fields_set
     changed = {key for key, value in table if value != fields[key].get_default(call_default_factory=True)}
     adaptive = set(table.adaptive_keys) if isinstance(table, SecureAggregation) else set()
-    if not given >= table.model_dump().keys() - adaptive - {"defaulted"} - _ADDED_AFTER_0_1.get(type(table), set()):
+    if not given >= table.model_dump().keys() - adaptive - {"defaulted"}:
         return changed | {key for key in given if getattr(table, key) not in (None, "none", False, 0)}
-    if isinstance(table, AggregatorPlan) and table.max_examples == MAX_EXAMPLES_OF_0_1:
-        changed.remove("max_examples")
-    # Serialisation keeps track of the adaptive keys, except in release 0.1.0, whose plans have all that it knew.
-    return changed if given >= adaptive - _ADDED_AFTER_0_1[SecureAggregation] else changed | (given & adaptive)
+    return changed | (given & adaptive)  # serialisation keeps track of the adaptive keys
 
 
 def check_protective_keys(plan: Plan, stated: Collection[str]) -> Iterator[Conflict]:
@@ -240,14 +180,6 @@ def warn_of_other_keys(plan: Plan, stated: Collection[str]) -> Iterator[Notice]:
     """Warn of the ``stated`` keys that have no effect in a fitted plan, and are not refused."""
     if keys := [key for key in _list_ineffective(plan, stated) if not _protects(plan, key)]:
         yield Notice("keys_without_effect", _describe(keys))
-
-
-def warn_of_ignored_protection(plan: Plan) -> Iterator[Notice]:
-    """Warn of keys that submission refuses, in a run that an earlier release accepted."""
-    if keys := [key for key in _list_ineffective(plan, list_stated_keys(plan)) if _protects(plan, key)]:
-        yield Notice(
-            "protection_without_effect", f"This run lacks protection that its plan asks for. {_describe(keys)}"
-        )
 
 
 def _list_ineffective(plan: Plan, stated: Collection[str]) -> list[str]:

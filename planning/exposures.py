@@ -7,7 +7,6 @@ import math
 from ..errors import SiteVeto
 from ..plan import Plan
 from ..privacy.committee.upload_limits import RoundShape
-from ..privacy.secagg.parameters.descriptor import Mode
 from .consents import GOSSIP, MIXED_MODELS, NO_DP
 from .outline import NOMINAL_LAYOUT, outline_cohort
 from .requirements import Requirements
@@ -43,7 +42,7 @@ def list_exposures(site: Requirements, plan: Plan, num_sites: int = 0) -> dict[s
         return {GOSSIP: _describe_gossip(plan.gossip.mixing)}
     if plan.buffer is None or not plan.mode.hides_updates:
         return {}
-    if site.for_updates(Mode.MASKS).mixed_models:
+    if site.for_updates().mixed_models:
         return {}
     text = "A malicious server alone can read this site's noisy update, because the run is asynchronous."
     return {MIXED_MODELS.key: text}

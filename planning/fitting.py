@@ -14,20 +14,18 @@ from ..aggregators.registry import aggregator_for
 from ..algorithms.validation import fit_algorithm
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
-from ..core.parameters import STATISTICS
 from ..errors import ConfigError, TooFewUpdates
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.committee.protocol.descriptor import MAX_UPLOADS
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
-from ..protos.levels import Parties
 from .byzantine import add_default_f, count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .gossip_choice import choose_gossip, describe_readers
-from .proximal import check_proximal_term, fit_proximal_term, limit_proximal_term, list_proximal_conflicts
+from .proximal import check_proximal_term, fit_proximal_term, limit_proximal_term
 from .rule_choice import choose_rule, describe_mixing_rule
-from .schedule import add_schedule, use_long_rounds, warn_of_long_rounds
+from .schedule import add_rule_rounds, add_schedule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
 from .validation import find_conflicts
 
@@ -42,12 +40,11 @@ class Fitting:
         conflicts: What could not be fitted.
     """
 
-    def __init__(self, plan: Plan, num_sites: int, stated: Collection[str], parties: Parties) -> None:
+    def __init__(self, plan: Plan, num_sites: int, stated: Collection[str]) -> None:
         self.plan = plan
         self.notices: list[Notice] = []
         self.conflicts: list[Conflict] = []
         self._num_sites, self._stated = num_sites, stated
-        self._parties = parties
 
     def run(self) -> None:
         """Apply all adjustments."""
@@ -56,7 +53,7 @@ class Fitting:
             return
         self._select_gossip()
         self._unify_update_bound()
-        self.plan = fit_proximal_term(self.plan, self._parties.choices)
+        self.plan = fit_proximal_term(self.plan)
         self.plan, notices = limit_proximal_term(self.plan)
         self.notices += notices
         self._select_rule()
@@ -104,30 +101,21 @@ class Fitting:
         self.notices.append(Notice("buffer_selected", text, "info"))
 
     def _select_rule(self) -> None:
-        lowest_version = 1 if self.plan.coordinator == "synchronous" else 2
-        if STATISTICS in self.plan.training.parameters:  # older sites match a tabular run with the trimmed mean
-            lowest_version = 3
-        outdated = self._parties.outdated if self._parties.choices.rule_version < lowest_version else ()
-        choice = choose_rule(add_default_f(self.plan), self._num_sites, outdated)
-        self.plan = choice.plan
+        choice = choose_rule(add_default_f(self.plan), self._num_sites)
+        self.plan = add_rule_rounds(choice.plan)
         if choice.notice:
             self.notices.append(choice.notice)
 
     def _add_tuning(self) -> None:
         if not self.plan.is_tuned:
             return
-        is_new = self.plan.algorithm is None  # a stored plan keeps its schedule
-        choices = self._parties.choices
-        self.plan = add_tuning_algorithm(self.plan, choices)
-        if not choices.short_rounds:
-            self.notices += warn_of_long_rounds(self.plan, self._parties)
-            self.plan = use_long_rounds(self.plan, choices)
-        elif is_new:
-            self.plan = add_schedule(self.plan, choices)
-        self.notices += check_rule_coordinates(self.plan, self._parties)
+        is_new = self.plan.algorithm is None  # a plan that was resolved before keeps its schedule
+        self.plan = add_tuning_algorithm(self.plan)
+        if is_new:
+            self.plan = add_schedule(self.plan)
+        self.notices += check_rule_coordinates(self.plan)
         self.notices += check_proximal_term(self.plan)
-        self.conflicts += list_proximal_conflicts(self.plan, self._parties)
-        self.notices += describe_mixing_rule(self.plan, self._parties)
+        self.notices += describe_mixing_rule(self.plan)
         self._check_gossip_statistics()
 
     def _check_gossip_statistics(self) -> None:
@@ -167,7 +155,12 @@ class Fitting:
             self._change("secure", clip_norm=bound)
             self._change("aggregator", clip_norm=None)
             if plan.aggregator.clip_norm is not None:
-                self.notices.append(_describe_clipping_at_sites(plan))
+                text = (
+                    "aggregator.clip_norm is applied as secure.clip_norm: each site clips its own update. The server "
+                    "cannot check that, so it does not bind a Byzantine site. Against such a site, use "
+                    'aggregator.name = "robust".'
+                )
+                self.notices.append(Notice("update_bound_moved", text))
         elif privacy is not None:
             if privacy.clipping == "fixed":
                 self._change("aggregator", clip_norm=None)
@@ -255,17 +248,6 @@ class Fitting:
         else:
             text = 'Changed cohort.late from "keep" to "drop", because this plan cannot use an update in a later round.'
             self.notices.append(Notice("late_updates_adjusted", f"{text} Remove the key."))
-
-
-def _describe_clipping_at_sites(plan: Plan) -> Notice:
-    text = "aggregator.clip_norm is applied as secure.clip_norm: each site clips its own update"
-    if plan.protection == "shares" or (plan.protection == "sketch" and plan.secure.strict):
-        return Notice("update_bound_moved", f"{text}, and proves it.", "info")
-    return Notice(
-        "update_bound_moved",
-        f"{text}. The server cannot check that, so it does not bind a Byzantine site. "
-        'Against such a site, use aggregator.name = "robust".',
-    )
 
 
 def _choose_buffer_size(plan: Plan, num_sites: int) -> int:

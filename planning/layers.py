@@ -14,7 +14,6 @@ from ..models.head_only import freeze_layout, is_large_network
 from ..models.layout import Layout, Role
 from ..models.structure import list_linear_layers, list_other_heads
 from ..plan import HeadSchedule, Plan
-from ..protos.levels import Parties
 from ..protos.messages import LayerReport
 from .schedule import fit_schedule_to_model
 from .tuning import choose_steps
@@ -41,19 +40,19 @@ def watches_noise(plan: Plan, layout: Layout) -> bool:
     return privacy.tunes("clip_norm") and privacy.tunes("learning_rate") and is_large_network(layout)
 
 
-def plan_head_schedule(plan: Plan, layout: Layout, parties: Parties) -> HeadSchedule | None:
+def plan_head_schedule(plan: Plan, layout: Layout) -> HeadSchedule | None:
     """Return the schedule of a plan, whose own is still open, for its head alone. Return None if it has no choice.
 
     Raises:
         ConfigError: The plan asks for the head, which this run cannot give it.
     """
     layers = [layer for layer in list_linear_layers(layout).values() if layer.path]
-    if not layers and parties.choices.has_other_heads:
+    if not layers:
         layers = [layer for layer in list_other_heads(layout).values() if layer.path]
-    is_possible = bool(layers) and parties.choices.chooses_layers and not plan.mode.hides_model
+    is_possible = bool(layers) and not plan.mode.hides_model
     if is_possible and watches_noise(plan, layout):
         head_only = freeze_layout(layout, layers[-1].path)
-        fitted = choose_steps(fit_schedule_to_model(plan, head_only, parties.choices), head_only, parties.choices)
+        fitted = choose_steps(fit_schedule_to_model(plan, head_only), head_only)
         return HeadSchedule(
             rounds=fitted.rounds,
             steps=fitted.training.steps,
@@ -63,8 +62,8 @@ def plan_head_schedule(plan: Plan, layout: Layout, parties: Parties) -> HeadSche
     privacy = plan.example_privacy
     if privacy is not None and privacy.layers == "head" and len(layout.of(Role.TRAINABLE)) > 2:
         raise ConfigError(
-            'privacy.layers = "head" needs a model with a linear head and nothing frozen, a protection other than '
-            '"homomorphic", and foedus 0.6.0 at all sites, or 0.7.0 if the head is a convolution or has no bias',
+            'privacy.layers = "head" needs a model with a linear head and nothing frozen, and a protection other than '
+            '"homomorphic"',
             hint=f"remove the key, and {_FREEZE}",
         )
     return None

@@ -8,7 +8,6 @@ from typing import Any
 
 from ..algorithms.compression.uploads import shrink_layout
 from ..algorithms.extras import build_update_layout
-from ..core import extensions
 from ..errors import ConfigError
 from ..models.layout import Layout, Role, TensorSpec
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
@@ -20,7 +19,7 @@ from ..privacy.secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
 from ..privacy.secagg.crypto.prg import Suite
 from ..privacy.secagg.crypto.roster import Roster
 from ..privacy.secagg.parameters.colluders import resolve_colluders
-from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, NUM_DEADLINES, Mode, SessionDescriptor
+from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, NUM_DEADLINES, SessionDescriptor
 from ..privacy.secagg.parameters.mode_parameters import ModeParameters
 from ..privacy.secagg.planning.session import (
     build_session,
@@ -28,7 +27,6 @@ from ..privacy.secagg.planning.session import (
     count_averaged_buffers,
     list_tensor_sizes,
 )
-from .capabilities import suggest_simpler_mode
 from .requirements import DEFAULT_REQUIREMENTS
 from .sampling import sample_uniform
 
@@ -79,18 +77,10 @@ def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
     if not plan.mode.uses_session:
         return outline
     session, num_invited = outline_session(outline), outline.num_invited
-    limits = DEFAULT_REQUIREMENTS.for_training(session.mode, noised=plan.noises_sum)
+    limits = DEFAULT_REQUIREMENTS.for_training(noised=plan.noises_sum)
     if objections := limits.list_objections(session, num_sites):
         text = f"sites with the default policy refuse a round of {num_invited}: {objections[0].reason}"
-        raise ConfigError(text, hint=suggest_simpler_mode(plan))
-    if session.mode in (Mode.SKETCH, Mode.SHARES):
-        selected, needed = extensions.frozen_modes.count_selected(plan, num_invited), session.needed_survivors
-        if selected < needed:
-            raise ConfigError(
-                f"{plan.aggregator.name} selects {selected} of {num_invited} updates, but sites require {needed} in a "
-                "sum",
-                hint=suggest_simpler_mode(plan),
-            )
+        raise ConfigError(text)
     return replace(outline, session=session)
 
 

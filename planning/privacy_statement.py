@@ -1,6 +1,6 @@
 """The privacy statement of a plan, before anything has been spent.
 
-Plans are read as JSON, because an operator's client shows the runs of servers of other releases.
+Plans are read as JSON, so that a stored plan is described even if it can no longer run.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ def describe_planned_site_level(plan: Mapping[str, Any]) -> str:
         else:
             level = f"at most ε = {privacy['target_epsilon']:g} at δ = {privacy['delta']:g}"
         return f"central (site-level) DP with {level}; no privacy budget has been spent yet"
+    # A stored plan may have the protection "groups".
     if secure.get("noise", "none") != "none" and plan["protection"] in ("masks", "groups"):
         level = f"noise_multiplier {secure['noise_multiplier']:g} at clip_norm {secure['clip_norm']:g}"
         return f"distributed (site-level) DP with {level}; no privacy budget has been spent yet"

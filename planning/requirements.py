@@ -125,7 +125,7 @@ class Requirements:
 
     def list_limits(self) -> list[Limit]:
         """Return the limits of a masked training round without DP, and those of the whole run."""
-        sums, modes_key = self.for_training(Mode.MASKS), ""
+        sums, modes_key = self.for_training(), ""
         if self.task_modes is not None:
             modes_key = f"tasks.{self.task}.protections"
         elif self.modes != PROTECTIONS:
@@ -172,7 +172,7 @@ class Requirements:
             if cohort_size < self.table_sites:
                 reason = f"the round has {cohort_size} sites, but the site's tables need {self.table_sites}"
                 yield Objection("policy/table-sites", reason, "data.min_sites", "", "sites", self.table_sites)
-        if prepares and not self.for_updates(Mode.MASKS).mixed_models:
+        if prepares and not self.for_updates().mixed_models:
             key = self.find_key("mixed_models")
             reason = (
                 "asynchronous secure aggregation sums updates that start from different models, but the site's policy "
@@ -252,7 +252,7 @@ class Requirements:
         names = (*_SIZE_LIMITS, "mixed_models", "example_weights", "trainings_per_model")
         return replace(self.secure, causes={name: self.find_key(name) for name in names})
 
-    def for_updates(self, mode: Mode, *, noised: bool = False, dp_sgd: bool = False) -> SumPolicy:
+    def for_updates(self, _mode: object = None, *, noised: bool = False, dp_sgd: bool = False) -> SumPolicy:
         """Return the limits for values that a plain run would send unmasked. ``noised`` means distributed DP."""
         limits = self.for_sums()
         if self.allows_repeats(dp_sgd=dp_sgd):
@@ -262,18 +262,16 @@ class Requirements:
         if self.is_strict:
             return limits
         limits = self.relax(limits, mixed_models=True, example_weights=True)
-        if mode is not Mode.MASKS:
-            return limits
         return self._relax_sizes(limits, noised=noised)
 
     def for_training(
-        self, mode: Mode, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
+        self, _mode: object = None, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
     ) -> SumPolicy:
         """Return the limits for the task's update. ``epsilon`` is the run's total ε under DP-SGD."""
-        limits = self.for_updates(mode, noised=noised, dp_sgd=dp_sgd)
+        limits = self.for_updates(noised=noised, dp_sgd=dp_sgd)
         has_own_noise = dp_sgd and not noised
         is_accepted = NO_DP in self.accepted or (has_own_noise and self._accepts_small_sums(epsilon))
-        if mode is Mode.MASKS and is_accepted:
+        if is_accepted:
             limits = self._relax_sizes(limits, noised=True)  # a fifth of the sites may still collude
             if "min_sites" in self.stated:  # otherwise dropouts could leave a smaller sum
                 limits = require_sites(limits, min(self.secure.min_survivors, limits.min_sites), "secure.min_sites")
@@ -302,7 +300,7 @@ class Requirements:
 
     def for_metrics(self, *, strict: bool = True) -> SumPolicy:
         """Return the limits for summing evaluation metrics. ``strict`` is False if they do not rely on the masks."""
-        limits = self.for_updates(Mode.MASKS)
+        limits = self.for_updates()
         if not strict:
             limits = self._relax_sizes(limits, noised=False)
         return require_sites(limits, self.table_sites, "data.min_sites")

@@ -13,8 +13,7 @@ from ..errors import ConfigError
 from ..models.layout import Layout
 from ..plan import Plan, drop_derived_limits
 from ..privacy.mechanisms.central_dp import calibrate_plan
-from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
-from ..protos.levels import CURRENT, Level, Parties
+from ..protos.levels import CURRENT, Level
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
 from .layers import add_head_schedule, plan_head_schedule
@@ -25,7 +24,7 @@ from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
 from .scaling import add_measured_columns
-from .schedule import choose_evaluation_shares, fit_schedule_to_model, has_stored_equal_shares
+from .schedule import choose_evaluation_shares, fit_schedule_to_model
 from .tuning import check_hand_tuning, choose_steps
 from .validation import check_counts, find_conflicts, validate_layout
 
@@ -41,8 +40,6 @@ class RunSpec:
         outline: A round with all sites connected, or None if their number is unknown or there is an obstacle.
         obstacle: Why no round can finish among these sites with default policies. A server accepts such a plan and
             waits for more sites, or for other policies.
-        level: The lowest level of the parties.
-        must_upgrade: The parties below the current level, if the plan differs because of them. A server fills it in.
     """
 
     plan: Plan
@@ -63,16 +60,6 @@ class RunSpec:
         """The privacy statement before the first round, or "" without differential privacy."""
         return describe_planned_privacy(self.plan.model_dump(mode="json"))
 
-    @property
-    def update_bound(self) -> float | None:
-        """The L2 norm to which every update is clipped, at first if it adapts, or None."""
-        plan = self.plan
-        if plan.site_privacy is not None:
-            return plan.site_privacy.clip_norm
-        if not plan.mode.uses_session or plan.shares_noise:
-            return plan.aggregator.clip_norm
-        return plan.secure.explicit_clip_norm if supports_fixed_point(plan) else plan.secure.clip_norm
-
     def require_round(self) -> RoundOutline:
         """Return the outline of a round, among the fewest sites if their number is unknown.
 
@@ -92,8 +79,6 @@ def resolve(
     stated: Collection[str] = (),
     running: bool = False,
     calibrate: bool = True,
-    outdated: Collection[str] = (),
-    without_short_rounds: Collection[str] = (),
     all_connected: bool = True,
     levels: Mapping[str, Level] | None = None,
 ) -> RunSpec:
@@ -104,16 +89,15 @@ def resolve(
         num_sites: Number of sites that train and that the plan admits, or 0 if unknown.
         layout: The model's layout, if known.
         stated: For a plan that arrived in serialised form, the result of ``effects.list_stated_keys`` before that.
-        running: The plan belongs to a run that has started, perhaps under a release that accepted keys without effect.
+        running: The plan belongs to a run that has started. Its keys were checked at submission, and it keeps its
+            evaluation budget and the layers that train.
         calibrate: Calibrate central DP's noise to its target ε, which can take seconds.
-        outdated: Parties to add to ``levels`` with the level of release 0.3.0.
-        without_short_rounds: Likewise, with the level of release 0.4.0.
-        all_connected: Whether all of the plan's sites are connected, so that their levels are known.
-        levels: The levels of the parties to the run, by name. The plan falls back to what the lowest one selects.
 
     Raises:
         ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
     """
+    if plan.retired:
+        raise ConfigError(f"the study cannot run, because {plan.retired}", hint="submit a new plan")
     raise_conflicts(check_counts(plan))
     plan = drop_derived_limits(plan)
     stated = list_stated_keys(plan).union(stated)
@@ -122,9 +106,7 @@ def resolve(
     if layout is not None:
         plan = add_measured_columns(plan, layout)
     num_sites = len(plan.cohort.sites) or num_sites
-    named = dict.fromkeys(without_short_rounds, Level.V0_4) | dict.fromkeys(outdated, Level.V0_3)
-    parties = Parties({**(levels or {}), **named})
-    fitting = Fitting(_transmit(plan), num_sites, stated, parties)
+    fitting = Fitting(_transmit(plan), num_sites, stated)
     fitting.run()
     conflicts = find_conflicts(fitting.plan)
     if fitting.conflicts:  # they explain why the quorum could not be fitted
@@ -133,16 +115,16 @@ def resolve(
         conflicts += check_protective_keys(fitting.plan, stated)
     raise_conflicts(conflicts)
     fitted = record_stated_defaults(add_global_metrics(fitting.plan), stated)
-    if not running and not has_stored_equal_shares(plan):
-        fitted = choose_evaluation_shares(fitted, parties.choices, all_connected=all_connected)
+    if not running:
+        fitted = choose_evaluation_shares(fitted)
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)
         head_schedule = None
         if not running and not size_only:
-            head_schedule = plan_head_schedule(fitted, layout, parties)
-        fitted = fit_schedule_to_model(fitted, layout, parties.choices)
-        fitted = fitted if size_only else choose_steps(fitted, layout, parties.choices)
+            head_schedule = plan_head_schedule(fitted, layout)
+        fitted = fit_schedule_to_model(fitted, layout)
+        fitted = fitted if size_only else choose_steps(fitted, layout)
         fitted = add_head_schedule(fitted, head_schedule)
     if calibrate:
         fitted = calibrate_plan(fitted)
@@ -155,7 +137,7 @@ def resolve(
         *check_exposure(fitted, num_sites),
         *(check_savings(fitted, layout) if layout else ()),
     )
-    spec = RunSpec(fitted, num_sites, notices, level=parties.level)
+    spec = RunSpec(fitted, num_sites, notices)
     if not num_sites:
         return spec
     try:
@@ -171,11 +153,6 @@ def resolve(
 def fit_plan(plan: Plan, num_sites: int = 0) -> Plan:
     """Return the plan of ``resolve``, without calibrating its noise."""
     return resolve(plan, num_sites, calibrate=False).plan
-
-
-def prepare_plan(plan: Plan, num_sites: int = 0) -> Plan:
-    """Return the plan of ``resolve``."""
-    return resolve(plan, num_sites).plan
 
 
 def _check_tolerance(plan: Plan, num_sites: int) -> Iterator[Notice]:

@@ -162,9 +162,9 @@ def _review_round(
 def _check_sum(
     site: Requirements, plan: Plan, session: SessionDescriptor, roster_size: int, epsilon: float | None
 ) -> list[Objection]:
-    limits = site.for_training(session.mode, noised=plan.noises_sum)
+    limits = site.for_training(noised=plan.noises_sum)
     if epsilon is not None:
-        limits = site.for_training(session.mode, noised=plan.noises_sum, dp_sgd=True, epsilon=epsilon)
+        limits = site.for_training(noised=plan.noises_sum, dp_sgd=True, epsilon=epsilon)
     # ``check_round`` has judged the different models, and all updates of the outline are fresh.
     return replace(limits, mixed_models=True).list_objections(replace(session, staleness=()), roster_size)
 

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from ..aggregators.rules.geometric_median import GeometricMedian
-from ..algorithms.tuning.algorithm import choose_units
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
 from ..core.protections import Access
-from ..core.site_names import format_sites
-from ..plan import AGREEMENT, DEFAULT_MIN_SITES, ROBUST, Plan
+from ..plan import AGREEMENT, ROBUST, Plan
 from ..protos.features import mixes_by_agreement
-from ..protos.levels import Parties
 
 RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
 _TRUSTED_LEADER = (
@@ -35,13 +31,12 @@ class RuleChoice:
     notice: Notice | None = None
 
 
-def choose_rule(plan: Plan, num_sites: int = 0, outdated: Collection[str] = ()) -> RuleChoice:
+def choose_rule(plan: Plan, num_sites: int = 0) -> RuleChoice:
     """Replace "robust" by the rule that suits the plan. ``aggregator.f`` defaults to 1.
 
     Args:
         plan: Any plan.
         num_sites: Number of sites that train, or 0 if unknown.
-        outdated: The parties to the run that lack the rule "agreement" under the plan's coordinator.
 
     Raises:
         ConfigError: The plan cannot have a robust rule, or sets options that depend on the rule.
@@ -50,7 +45,7 @@ def choose_rule(plan: Plan, num_sites: int = 0, outdated: Collection[str] = ()) 
         return RuleChoice(plan)
     f = 1 if plan.aggregator.f is None else plan.aggregator.f
     raise_conflicts([*_check_options(plan), *_check_plan(plan, f, num_sites)])
-    settings, reason = _select(plan, f, num_sites, outdated)
+    settings, reason = _select(plan)
     text = f'aggregator.name = "robust" selected {settings["name"]} with f = {f}. {reason}'
     promises_little = settings["name"] != "geometric-median" and not (settings["name"] == AGREEMENT and plan.is_tuned)
     if plan.gossip is not None:
@@ -62,28 +57,17 @@ def choose_rule(plan: Plan, num_sites: int = 0, outdated: Collection[str] = ()) 
     )
 
 
-def _select(plan: Plan, f: int, num_sites: int, outdated: Collection[str]) -> tuple[dict[str, Any], str]:
-    if plan.protection in ("sketch", "shares"):
-        return {"name": "multi-krum"}, (
-            f"Protection {plan.protection!r} can only select whole updates by default, so a site with unusual data may "
-            'be excluded in every round. With protection = "auto", a better rule is available.'
-        )
+def _select(plan: Plan) -> tuple[dict[str, Any], str]:
     if plan.example_privacy is not None:
-        return _select_for_dp_sgd(plan, outdated)
-    smoothing: float | str = "auto"
-    if plan.gossip is not None:  # a site computes the rule, and earlier releases accept only a number up to 1
-        n = num_sites or max(plan.cohort.minimum, DEFAULT_MIN_SITES)
-        smoothing = round(min(1.0, GeometricMedian(f, smoothing="auto").relative_radius(n)), 2)
-    return {"name": "geometric-median", "parameters": {"smoothing": smoothing}}, (
+        return _select_for_dp_sgd(plan)
+    return {"name": "geometric-median", "parameters": {"smoothing": "auto"}}, (
         "With smoothing, it weights similar updates equally and clips distant ones, so a site with unusual data still "
         "contributes. Example counts are ignored, because a Byzantine site can report any count."
     )
 
 
-def _select_for_dp_sgd(plan: Plan, outdated: Collection[str]) -> tuple[dict[str, Any], str]:
+def _select_for_dp_sgd(plan: Plan) -> tuple[dict[str, Any], str]:
     obstacle = find_agreement_obstacle(plan)
-    if outdated and not obstacle:
-        obstacle = f"needs a newer foedus at {format_sites(sorted(outdated))}"
     if obstacle:
         return {"name": "trimmed-mean"}, (
             f'The rule for DP-SGD, "{AGREEMENT}", {obstacle}. The trimmed mean stops faulty sites and simple attacks, '
@@ -102,7 +86,7 @@ def _explain_agreement(plan: Plan) -> str:
     return reason + " A class that only one site has may be lost."
 
 
-def describe_mixing_rule(plan: Plan, parties: Parties) -> Iterator[Notice]:
+def describe_mixing_rule(plan: Plan) -> Iterator[Notice]:
     """State whether clipped gossip with automatic DP-SGD settings applies the rule "agreement"."""
     if plan.gossip is None or plan.gossip.mixing != "clipped":
         return
@@ -111,8 +95,6 @@ def describe_mixing_rule(plan: Plan, parties: Parties) -> Iterator[Notice]:
         yield Notice("rule_selected", f"{text} {_explain_agreement(plan)}", "info")
         return
     fix = 'set gossip.topology = "full", without gossip.clip or [algorithm]'
-    if choose_units(plan) and not parties.choices.short_rounds:
-        fix = parties.describe_upgrade()
     text = "Clipping alone does not stop an attacker who sends poison in place of the noise of DP-SGD."
     yield Notice("rule_on_weights", f'{text} To have each site apply the rule "{AGREEMENT}", {fix}.')
 
@@ -167,7 +149,7 @@ def _check_plan(plan: Plan, f: int, num_sites: int) -> Iterator[Conflict]:
             'use the mean, or set privacy.noise = "local"',
         ),
         "distributed-dp": (
-            plan.secure.noise != "none" and plan.protection != "groups",
+            plan.secure.noise != "none",
             "distributed DP (secure.noise) protects only the sum of the updates",
             use_dp_sgd,
         ),

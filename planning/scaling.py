@@ -9,7 +9,6 @@ from ..algorithms.scaling.measuring_round import MAX_COLUMNS
 from ..core.conflict import Conflict
 from ..models.layout import Layout
 from ..plan import Plan
-from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
 
 _OTHER_SCALE = "start from a model that has its scale, from an earlier study or from the layer's fit method"
 
@@ -44,8 +43,7 @@ def list_scaling_conflicts(plan: Plan) -> Iterator[Conflict]:
         ),
         "noise": (has_joint_noise, "with shared, distributed or central noise", "use DP-SGD with local noise"),
         "protection": (
-            plan.mode.hides_model
-            or (plan.mode.uses_session and not has_joint_noise and not supports_fixed_point(plan)),
+            plan.mode.hides_model,
             f'under protection = "{plan.protection}"',
             'set protection = "auto"',
         ),

@@ -2,33 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from ..aggregators.rules.agreement import SHORTEST_RUN
 from ..algorithms.tuning.algorithm import choose_units
 from ..algorithms.validation import fit_algorithm
-from ..core.notice import Notice
 from ..models.layout import Layout
 from ..models.structure import find_structure
 from ..plan import AGREEMENT, AUTO_ROUNDS, TUNED_STEPS, AlgorithmPlan, FedAvg, Plan, spread_evaluations, spread_steps
-from ..protos.features import needs_short_rounds
-from ..protos.levels import Choices, Parties
 from .tuning import allows_unequal_steps
 
 FEWEST_ROUNDS = 6
 MAX_UPLOADED_VALUES = 60_000_000  # by one site in a whole run, unless that leaves fewer than the fewest rounds
 
 
-def add_schedule(plan: Plan, choices: Choices) -> Plan:
-    """Give a newly submitted plan a common distance, and a rule whose memory follows the length of the run."""
+def add_rule_rounds(plan: Plan) -> Plan:
+    """Tell the rule "agreement" the length of the run, unless the plan states ``aggregator.parameters.rounds``."""
+    if plan.aggregator.name != AGREEMENT or "rounds" in plan.aggregator.parameters:
+        return plan
+    return _set_rule_rounds(plan)
+
+
+def add_schedule(plan: Plan) -> Plan:
+    """Give a newly submitted plan a common distance, and clipped gossip its rule."""
     privacy = plan.example_privacy
     if privacy is None:
         return plan
     is_plain = plan.server_optimizer == FedAvg()
     if is_plain and allows_unequal_steps(plan):
         plan = plan.model_copy(update={"privacy": privacy.with_tuned("distance")})
-    if plan.aggregator.name == AGREEMENT and not plan.aggregator.parameters:
-        plan = _set_rule_memory(plan, choices)
     return _add_mixing_rule(plan)
 
 
@@ -43,49 +42,19 @@ def _add_mixing_rule(plan: Plan) -> Plan:
     return plan.model_copy(update={"algorithm": algorithm})
 
 
-def choose_evaluation_shares(plan: Plan, choices: Choices, *, all_connected: bool = True) -> Plan:
+def choose_evaluation_shares(plan: Plan) -> Plan:
     """Set ``evaluation.favour_last`` if sites with a budget can take part and will choose the metrics' noise.
 
-    A run with a target needs all of its evaluations. Unless ``all_connected``, an offline site may know only equal
-    shares, and the shares alone must not exclude it.
+    A run with a target needs all of its evaluations.
     """
     evaluation = plan.evaluation
-    favour_last = plan.leaves_metric_noise_open and evaluation.target is None and choices.favours_last
-    if not all_connected and not plan.is_tuned and not needs_short_rounds(plan):
-        favour_last = False
+    favour_last = plan.leaves_metric_noise_open and evaluation.target is None
     if favour_last == evaluation.favour_last:
         return plan
     return plan.model_copy(update={"evaluation": evaluation.model_copy(update={"favour_last": favour_last})})
 
 
-def has_stored_equal_shares(plan: Plan) -> bool:
-    """Return whether a tuned plan was resolved before, without ``favour_last``. Such a plan keeps its schedule."""
-    return plan.algorithm is not None and plan.algorithm.name == "auto-tune" and not plan.evaluation.favour_last
-
-
-def use_long_rounds(plan: Plan, choices: Choices) -> Plan:
-    """Return a plan that sites without short rounds can run."""
-    privacy = plan.example_privacy
-    if privacy is None or not privacy.tunes("rounds"):
-        return plan
-    plan = _set_rounds(plan, FEWEST_ROUNDS, choices)
-    if privacy.tunes("evaluation"):
-        evaluation = plan.evaluation.model_copy(update={"every": 1, "first": False})
-        plan = plan.model_copy(update={"evaluation": evaluation})
-    return plan
-
-
-def warn_of_long_rounds(plan: Plan, parties: Parties) -> Iterator[Notice]:
-    """Say what ``use_long_rounds`` costs a plan that leaves its rounds open."""
-    if plan.leaves_rounds_open and not plan.shares_noise:
-        text = (
-            f"The run takes {FEWEST_ROUNDS} long rounds, which are less accurate and less robust than short ones. To "
-            f"avoid that, {parties.describe_upgrade()}."
-        )
-        yield Notice("long_rounds", text)
-
-
-def fit_schedule_to_model(plan: Plan, layout: Layout, choices: Choices) -> Plan:
+def fit_schedule_to_model(plan: Plan, layout: Layout) -> Plan:
     """Settle the number of rounds, which is never more than the plan had before its model was known."""
     privacy = plan.example_privacy
     if privacy is None:
@@ -100,10 +69,10 @@ def fit_schedule_to_model(plan: Plan, layout: Layout, choices: Choices) -> Plan:
         if privacy.tunes("distance"):
             plan = plan.model_copy(update={"privacy": privacy.without_tuned("distance")})
             plan = _reset_option(plan, "common_distance")
-    return _set_rounds(plan, rounds, choices)
+    return _set_rounds(plan, rounds)
 
 
-def _set_rounds(plan: Plan, rounds: int, choices: Choices) -> Plan:
+def _set_rounds(plan: Plan, rounds: int) -> Plan:
     """State the rounds of a plan that leaves them open, and derive again what follows from them."""
     privacy = plan.example_privacy
     if privacy is None or not privacy.tunes("rounds"):
@@ -111,23 +80,18 @@ def _set_rounds(plan: Plan, rounds: int, choices: Choices) -> Plan:
     plan = plan.model_copy(update={"privacy": privacy.without_tuned("rounds", "evaluation")})
     if plan.shares_noise or rounds == plan.rounds:  # with shared noise, fewer rounds cannot take more steps
         return plan
-    has_own_memory = plan.aggregator != _set_rule_memory(plan, choices).aggregator
+    rule_follows = plan.aggregator.name == AGREEMENT and plan.aggregator.parameters.get("rounds") == plan.rounds
     changes: dict[str, object] = {"rounds": rounds}
     if privacy.tunes("steps"):
         changes["training"] = plan.training.model_copy(update={"steps": spread_steps(TUNED_STEPS, rounds)})
     if privacy.tunes("evaluation"):
         changes["evaluation"] = plan.evaluation.model_copy(update={"every": spread_evaluations(rounds)})
     plan = _reset_option(plan.model_copy(update=changes), "rounds")
-    if has_own_memory:
-        return plan
-    return _set_rule_memory(plan, choices)
+    return _set_rule_rounds(plan) if rule_follows else plan
 
 
-def _set_rule_memory(plan: Plan, choices: Choices) -> Plan:
-    parameters = {}
-    # In a shorter run both versions are equal. More sites have the first, but only for synchronous runs.
-    if plan.rounds >= SHORTEST_RUN or plan.coordinator != "synchronous":
-        parameters = {"version": choices.rule_version, "rounds": plan.rounds}
+def _set_rule_rounds(plan: Plan) -> Plan:
+    parameters = plan.aggregator.parameters | {"rounds": plan.rounds}
     return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"parameters": parameters})})
 
 

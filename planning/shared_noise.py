@@ -97,7 +97,6 @@ def list_shared_noise_conflicts(plan: Plan) -> Iterator[Conflict]:
             "clipping a site's sum would void the accounting",
             "remove secure.clip_norm and aggregator.clip_norm",
         ),
-        "scale": (secure.scale is not None, "the quantisation follows from the noise", "remove secure.scale"),
         "site-level-noise": (secure.noise != "none", "a sum has only one kind of noise", "remove secure.noise"),
         "weighting": (
             plan.aggregator.weighting == "uniform",

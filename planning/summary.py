@@ -1,6 +1,6 @@
 """The summary of a plan: what trains, who learns what, and what it costs.
 
-Plans are read as JSON, because an operator's client shows the runs of servers of other releases.
+Plans are read as JSON, so that a stored plan is described even if it can no longer run.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 from ..core.extensions import TABULAR_TASK
 from ..core.parameters import TOTAL_EPSILON
 from ..privacy.committee.limits import DISTANCE_RULES
-from .notices.secagg import VISIBLE_TO_SERVER
+from .notices.secagg import describe_sum
 
 _MODELS = "Sites see each round's model."
 _UNIT = "per person if the site's data names one, otherwise per example"
@@ -95,9 +95,9 @@ def _describe_updates(plan: Mapping[str, Any]) -> str:
             "The server sees no update and no trained model. The sites and the submitter hold the key, and any one of "
             f"them who colludes with the server can read every update. {_MODELS}"
         )
-    if protection not in VISIBLE_TO_SERVER:
+    if protection != "masks":
         return f'The protection "{protection}" decides who can read an update. {_MODELS}'
-    visible = VISIBLE_TO_SERVER[protection].format(n=plan["secure"]["min_sites"])
+    visible = describe_sum(plan["secure"]["min_sites"])
     return (
         f"Of the updates, the server sees {visible}. It can read an update if enough sites collude with it. {_MODELS}"
     )
@@ -166,6 +166,7 @@ def _describe_costs(plan: Mapping[str, Any], calibrated_rounds: int) -> Iterator
 
 def _describe_training_cost(plan: Mapping[str, Any]) -> Iterator[str]:
     privacy, secure = plan["privacy"], plan.get("secure", {})
+    # A stored plan may have the protection "groups".
     is_distributed = secure.get("noise", "none") != "none" and _get_protection(plan) in ("masks", "groups")
     if is_distributed:
         yield f"Distributed DP spends {_describe_level(secure)}, per site."

@@ -22,7 +22,6 @@ from ..plan import (
     Plan,
     spread_steps,
 )
-from ..protos.levels import Choices, Parties
 from .proximal import count_fewest_steps
 
 _BY_HAND = 'set privacy.tune = "none", [training] and privacy.clip_norm'
@@ -30,14 +29,14 @@ _USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_n
 _SMALL_BATCH = 64
 
 
-def add_tuning_algorithm(plan: Plan, choices: Choices) -> Plan:
+def add_tuning_algorithm(plan: Plan) -> Plan:
     """Give a tuned plan the algorithm that carries its statistics. A stored plan has one, and so keeps its units."""
     if not plan.is_tuned or plan.algorithm is not None:
         return plan
     table, units = {"name": AutoTune.name}, choose_units(plan)
     if plan.gossip is not None and plan.aggregator.name != AGREEMENT:  # a leader's other rules compare models
         units = None
-    if units and (plan.aggregator.name == AGREEMENT or choices.has_noise_units):
+    if units:
         table["units"] = units
     return plan.model_copy(update={"algorithm": AlgorithmPlan.model_validate(table)})
 
@@ -49,22 +48,20 @@ def _count_rounds(plan: Plan) -> int:
     return int(plan.algorithm.options.get("rounds", plan.rounds))
 
 
-def check_rule_coordinates(plan: Plan, parties: Parties) -> Iterator[Notice]:
+def check_rule_coordinates(plan: Plan) -> Iterator[Notice]:
     """Warn if ``add_tuning_algorithm`` could not give a robust rule the coordinates of DP-SGD."""
     if plan.aggregator.name == "mean" or plan.algorithm is None or "units" in plan.algorithm.options:
         return
     fix = 'use a built-in rule with protection = "auto", and without weighting, clip_norm or reject_norm'
     if plan.gossip is not None:
-        fix = 'use aggregator.name = "robust" with a current foedus at all sites, or set coordinator = "synchronous"'
-    elif choose_units(plan) and not parties.choices.has_noise_units:
-        fix = parties.describe_upgrade()
+        fix = 'use aggregator.name = "robust", or set coordinator = "synchronous"'
     elif choose_units(plan):
         fix = "submit the plan without [algorithm]"
     text = "The rule compares changes of the weights instead of the steps of DP-SGD, so an attacker can ruin the model."
     yield Notice("rule_on_weights", f"{text} To avoid that, {fix}.")
 
 
-def choose_steps(plan: Plan, layout: Layout, choices: Choices) -> Plan:
+def choose_steps(plan: Plan, layout: Layout) -> Plan:
     """Choose the fewest steps of a tuned plan that leaves them out. Hidden layers trained from scratch need more."""
     privacy, structure = plan.example_privacy, find_structure(layout)
     if privacy is None or not privacy.tunes("steps"):
@@ -74,10 +71,10 @@ def choose_steps(plan: Plan, layout: Layout, choices: Choices) -> Plan:
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))})
     if not structure.body and privacy.tunes("distance"):
         training = training.model_copy(update={"steps": max(training.steps or 1, FEWEST_STEPS_OF_HEAD)})
-    if structure.is_lora_only and privacy.lengthens and choices.has_unequal_steps:
+    if structure.is_lora_only and privacy.lengthens:
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_OF_LORA, _count_rounds(plan))})
     training = training.model_copy(update={"steps": max(training.steps or 1, count_fewest_steps(plan))})
-    if not choices.has_unequal_steps or not allows_unequal_steps(plan):
+    if not allows_unequal_steps(plan):
         privacy = privacy.with_fixed_steps()
     return plan.model_copy(update={"training": training, "privacy": privacy})
 

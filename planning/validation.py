@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from ..aggregators.registry import aggregator_for
@@ -22,11 +21,10 @@ from ..privacy.committee.planning import list_committee_conflicts
 from ..privacy.mechanisms.adaptive_clipping import sum_multiplier
 from ..privacy.mechanisms.central_dp import list_central_dp_conflicts, validate_central_dp_model
 from ..privacy.secagg.parameters.descriptor import MAX_SITES
-from ..privacy.secagg.planning.fallback import make_fallback_plan
-from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule_inputs, validate_secagg_model
+from ..privacy.secagg.planning.validation import list_secagg_conflicts, validate_secagg_model
 from ..protos.bounds import MAX_EXTRAS_BYTES
 from .byzantine import add_default_f
-from .capabilities import list_unsupported, suggest_simpler_mode
+from .capabilities import list_unsupported
 from .gossip_choice import choose_gossip
 from .optimizer_state import list_optimizer_state_conflicts
 from .rule_choice import choose_rule, find_agreement_obstacle
@@ -89,10 +87,9 @@ def _run_checks(plan: Plan, checks: dict[str, Check]) -> list[Conflict]:
 
 def check_counts(plan: Plan) -> Iterator[Conflict]:
     """Refuse counts that the wire format cannot carry. ``Plan`` accepts them, so that stored plans stay readable."""
-    for key in ("training.epochs", "training.steps", "training.batch_size", "secure.examples_per_weight"):
-        table, name = key.split(".")
-        if (count := getattr(getattr(plan, table), name) or 0) > MAX_COUNT:
-            yield Conflict("limits/count", f"{key} is {count}, expected at most {MAX_COUNT}")
+    for key in ("epochs", "steps", "batch_size"):
+        if (count := getattr(plan.training, key) or 0) > MAX_COUNT:
+            yield Conflict("limits/count", f"training.{key} is {count}, expected at most {MAX_COUNT}")
     if plan.mode.hides_updates and (needed := plan.cohort.sites_needed) > MAX_SITES:
         text = f"the cohort needs {needed} sites, but secure aggregation supports at most {MAX_SITES}"
         yield Conflict("limits/sites", text)
@@ -168,25 +165,21 @@ def _check_limits(plan: Plan) -> Iterator[Conflict]:
     if plan.protection == "committee":
         conflicts += list_committee_conflicts(plan)
     elif plan.mode.uses_session:
-        hint = suggest_simpler_mode(plan)
-        conflicts += [replace(each, hint=each.hint or hint) for each in list_secagg_conflicts(plan)]
+        conflicts += list_secagg_conflicts(plan)
     elif plan.mode.hides_model:
         conflicts += _check_encrypted_sum(plan)
     yield from conflicts
     if conflicts or plan.protection == "committee":
         return
-    fewest = min_rule_inputs(plan) - (plan.aggregator.reference is not None)
+    fewest = plan.fewest_updates - (plan.aggregator.reference is not None)
     try:
         aggregator_for(plan.aggregator).require(fewest)
     except TooFewUpdates as error:
-        inputs = "groups, each counting as one site" if plan.protection == "groups" else "updates"
         yield Conflict(
             "aggregator/quorum",
-            f"a round may close with {fewest} {inputs}: {error}",
+            f"a round may close with {fewest} updates: {error}",
             "raise cohort.quorum or cohort.minimum, or lower aggregator.f",
         )
-    if (fallback := make_fallback_plan(plan)) is not None:
-        yield from find_conflicts(fallback)
 
 
 def _check_encrypted_sum(plan: Plan) -> Iterator[Conflict]:

@@ -100,7 +100,7 @@ def _make_app(simulations: Mapping[str, tuple[Row, History]], token: str) -> ASG
     templates = load_templates()
 
     def render(template: str, values: Mapping[str, Any]) -> Response:
-        return HTMLResponse(templates.get_template(template).render(values, simulated=True, older=False))
+        return HTMLResponse(templates.get_template(template).render(values, simulated=True))
 
     async def send_table(request: Request) -> Response:
         parameters, rows = Parameters(request.query_params), [row for row, _ in simulations.values()]

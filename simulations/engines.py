@@ -77,9 +77,7 @@ def find_need_for_secure_aggregation(plan: Plan) -> str | None:
         "asynchronous secure aggregation": plan.coordinator != "synchronous",
         "central DP with secure aggregation": plan.site_privacy,
         "clipping under secure aggregation": secure.explicit_clip_norm,
-        "secure.scale": secure.scale,
         "compression.name with secure aggregation": plan.compressed_word_bits,
-        "secure.examples_per_weight": not secure.exact_weights,
     }
     return next((need for need, applies in needs.items() if applies), None)
 

@@ -66,7 +66,7 @@ class LocalFederation:
     Args:
         folder: An empty folder for all homes and logs.
         name: The federation name.
-        settings: Additional keys for ``server.toml``, such as ``{"heartbeat_seconds": 1}``.
+        settings: Additional keys for ``server.toml``, such as ``{"drain_seconds": 1}``.
         environment: Additional environment variables for every process.
         database: A ``postgresql://`` URL of an empty database. By default the server uses SQLite.
         storage: The URL of an empty prefix in an object store. By default the server keeps its files in its home.
@@ -237,8 +237,7 @@ class LocalFederation:
 
         async def sign(stub: operations_pb2_grpc.OperationsStub) -> int:
             roster = await draft(stub, home, key.public_key().public_bytes_raw())
-            if roster.signs_members:
-                roster = assign_roles(roster, self._find_roles(roster))
+            roster = assign_roles(roster, self._find_roles(roster))
             roster = add_committee(roster, key, Request(tuple(members), tuple(substitutes)))
             if as_submitter and roster.submitters is not None:
                 roster = replace(roster, submitters=roster.submitters.include(roster.submitters.on_server))

@@ -104,7 +104,7 @@ class UpdateCompressor:
         yield from update.rest()
 
     def _name_residual(self, layout: Layout) -> str:
-        context = f"{layout.digest}/{self.privacy.model_dump_json() if self.privacy else ''}"
+        context = f"{layout.digest}/{self.privacy.fingerprint() if self.privacy else ''}"
         return hashlib.sha256(context.encode()).hexdigest()[:16]
 
     def _open(self, layout: Layout) -> BlockStream:

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ...errors import ConfigError, SiteStateLost
-from ...plan import Plan
+from ...errors import SiteStateLost
 from .features import Feature
 from .server_round import Extra, ServerRound, Tensors
 from .site_round import SiteRound
@@ -37,15 +36,6 @@ CONFLICTS = dict.fromkeys(
 )
 
 _SEEN = "seen/"  # prefix of the round in which each site last contributed
-
-
-def require_exact_weights(plan: Plan, name: str) -> None:
-    """Raise ConfigError if secure aggregation would round the sites' weights."""
-    if plan.mode.hides_updates and not plan.secure.exact_weights:
-        raise ConfigError(
-            f"algorithm {name!r} cannot be combined with rounded weights: {_REASON}",
-            hint="remove secure.examples_per_weight",
-        )
 
 
 class Member:

@@ -35,8 +35,7 @@ from .weight_decay import choose_decay, compute_decay
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
 SIZE, DISTANCE = "size", "distance"  # to the server and back, if all sites cover the same distance
-VELOCITY, DECAY, RECIPE = "velocity", "decay", "recipe"  # in the server's state
-LATEST_RECIPE = 5  # only the server's choices differ from recipe 4, so it needs no level
+VELOCITY, DECAY = "velocity", "decay"  # in the server's state
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
@@ -127,7 +126,7 @@ class AutoTune(Algorithm):
     def start(self, site: SiteRound) -> Model:
         if site.round > 2:
             return site.received
-        # In round 2, the server has already shrunk the head, unless its release is older.
+        # In round 2, the server has already shrunk the head, but a sparse download may carry only a part of that.
         return self.prepare_head(site.received, site.broadcast)
 
     def prepare_head(self, model: Model, broadcast: Tensors) -> Model:
@@ -229,7 +228,7 @@ class AutoTune(Algorithm):
         if round.layout is None or round.number - 1 > count_warmup_rounds(self.rounds):
             return False
         structure = find_structure(round.layout)
-        if structure.is_debiased and _read_recipe(state) >= 5:
+        if structure.is_debiased:
             return True
         return structure.is_observed and bool(structure.body) and not structure.has_frozen_part
 
@@ -264,14 +263,14 @@ class AutoTune(Algorithm):
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = distance.server * training_noise / math.sqrt(len(round.sites))
         chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
-        is_proportional, recipe = False, _read_recipe(state)
+        is_proportional = False
         if structure.is_debiased and state:  # ``choose_start`` reads the inputs' spread from the first settings
             num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))
-            is_proportional = clips_proportionally(structure, scales, num_later, measurement_noise / root, recipe)
-            chosen = debias(structure, chosen, scales.tail, recipe, is_proportional=is_proportional)
+            is_proportional = clips_proportionally(structure, scales, num_later, measurement_noise / root)
+            chosen = debias(structure, chosen, scales.tail, is_proportional=is_proportional)
         groups = self._apply_plan(structure, chosen, round.training)
         sent = groups
-        if structure.is_debiased and recipe >= 5 and fits_bias_next(round.number, self.rounds, structure):
+        if structure.is_debiased and fits_bias_next(round.number, self.rounds, structure):
             sent = favour_bias(groups, scales, round.training.momentum)
         pairs = [value for one in sent.values() for value in (one.clip_norm, one.step)]
         settings = np.concatenate([pairs, *scales.centres.values()]).astype(np.float32)
@@ -296,7 +295,6 @@ class AutoTune(Algorithm):
             SETTINGS: settings,
             **_write_scales(structure, scales),
             "body": np.array([body.norm], np.float32),
-            RECIPE: np.array([recipe], np.float32),
             NOISE: np.array([training_noise], np.float32),
             "sites": np.array([len(round.sites)], np.float32),
         }
@@ -394,13 +392,6 @@ def _raise_alarm(structure: Structure, statistics_S: Floats, deviation: float, r
     return []
 
 
-def _read_recipe(state: Tensors) -> int:
-    """Return the recipe with which the run began. Release 0.6.0 stored none."""
-    if not state:
-        return LATEST_RECIPE
-    return int(state.get(RECIPE, np.array([4]))[0])
-
-
 def _read_noise(extras: Tensors) -> list[float]:
     """Return the noise of the measurement, and that of the training."""
     return [max(float(value), 1e-12) for value in extras[NOISE]]
@@ -471,7 +462,7 @@ def _write_scales(structure: Structure, scales: Scales) -> Tensors:
 def _read_scales(structure: Structure, state: Tensors) -> Scales:
     centres = {layer: one.astype(np.float64) for layer, one in _split_settings(structure, state[SETTINGS])[1].items()}
     norms = dict(zip(list_norms(structure), state["norms"].tolist(), strict=True))
-    share = float(state.get("share", np.ones(1))[0])  # older releases stored no share
+    share = float(state["share"][0])
     if "loss_scale" in state:
         tail = float(state.get("tail", np.ones(1))[0])
         return Scales(centres, norms, share, LossScale(*state["loss_scale"].tolist()), tail=tail)

@@ -28,13 +28,11 @@ SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
 MAX_GROUP_CLIP_NORM = 1e18
 
 
-def clips_proportionally(
-    structure: Structure, scales: Scales, num_later_measurements: int, noise: float, recipe: int
-) -> bool:
+def clips_proportionally(structure: Structure, scales: Scales, num_later_measurements: int, noise: float) -> bool:
     """Return whether the rounds after a measurement with this much noise use proportional clipping."""
-    if recipe >= 5 and structure.num_outputs > MAX_SEPARATE_OUTPUTS and noise > NOISY_MEASUREMENT:
+    if structure.num_outputs > MAX_SEPARATE_OUTPUTS and noise > NOISY_MEASUREMENT:
         return False  # the run ends before it is overconfident, and an attacker would gain from the weaker signal
-    if structure.is_small_network or (recipe >= 5 and _is_small_logistic_model(structure, scales)):
+    if structure.is_small_network or _is_small_logistic_model(structure, scales):
         return num_later_measurements <= 1  # these take longer to lose the bias
     if structure.num_outputs > MAX_SEPARATE_OUTPUTS and scales.norms["error"] < LEAST_SOFTMAX_ERROR:
         return False  # one surprise among many separate outcomes hardly changes a record's norm
@@ -48,7 +46,7 @@ def _is_small_logistic_model(structure: Structure, scales: Scales) -> bool:
 
 
 def debias(
-    structure: Structure, groups: Mapping[str, GroupSettings], tail: float, recipe: int, *, is_proportional: bool
+    structure: Structure, groups: Mapping[str, GroupSettings], tail: float, *, is_proportional: bool
 ) -> dict[str, GroupSettings]:
     """Return the settings with clip norms that cover skewed errors, and with steps that suit the clipping.
 
@@ -66,7 +64,7 @@ def debias(
     if is_proportional and structure.num_outputs > FEW_OUTPUTS:
         step_factors["head"] = STEP_GAIN
         clip_factors["bias"] *= MANY_OUTPUTS_ERROR
-    if recipe >= 5 and not structure.body:  # the learning rates stay the same, or the run would end far from the mean
+    if not structure.body:  # the learning rates stay the same, or the run would end far from the mean
         step_factors = {group: factor * widening for group, factor in step_factors.items()}
     else:
         step_factors[main] *= math.sqrt(widening)

@@ -35,7 +35,7 @@ def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy
     if main is None or main.step <= 0 or not privacy.tunes("learning_rate"):
         return training.learning_rate
     decay = training.weight_decay  # a longer step would overshoot this term's minimum
-    if not privacy.tunes("proximal_scale"):  # a run of release 0.4.0 or earlier
+    if not privacy.tunes("proximal_scale"):  # a stored plan may lack it
         decay += training.proximal_mu
     return min(main.step / main.clip_norm, 1 / decay if decay else math.inf)
 

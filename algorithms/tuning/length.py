@@ -79,7 +79,7 @@ def compute_noise_gain(momentum: float, steps: int) -> float:
 def encode_gain(statistics_S: Vector, gain: float) -> Vector:
     """Return the statistics with 1 / gain - 1 in the highest bin of the loss.
 
-    That bin is otherwise empty, so the statistics of an older release state a gain of 1.
+    That bin is otherwise empty, so statistics without a gain state a gain of 1.
     """
     return np.append(statistics_S[:-1], 1 / gain - 1).astype(np.float32)
 

@@ -47,7 +47,7 @@ class ModelSchema(BaseModel):
         config: Settings of the transformers model that change its function but no shape.
         adapter_config: The same for the peft adapter.
         digests: The SHA-256 of the frozen tensors of a transformers model as the task builds them, by name.
-        state_sha256: ``BaseState.sha256`` of such a model. Older releases send none.
+        state_sha256: ``BaseState.sha256`` of such a model.
     """
 
     model_config = ConfigDict(frozen=True)

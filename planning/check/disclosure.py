@@ -7,8 +7,8 @@ from ...algorithms.private_training.selection import select_private_training
 from ...plan import Gossip
 from ...privacy.committee.limits import describe_opened
 from ...privacy.committee.upload_limits import RoundShape, UploadLimits
-from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ..notices.secagg import VISIBLE_TO_SERVER
+from ...privacy.secagg.parameters.descriptor import SessionDescriptor
+from ..notices.secagg import describe_sum
 from ..outline import RoundOutline
 from ..requirements import STRICT_REQUIREMENTS
 from ..review import review_as_strict_site
@@ -24,7 +24,7 @@ def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
     if plan.gossip is not None:
         return _describe_gossip(plan.gossip, select_private_training(plan))
     if session is not None:
-        return _describe_session(plan.protection, session)
+        return _describe_session(session)
     if plan.split is not None:
         sent = "gradients, which can reveal inputs and labels" if plan.split.head else "labels, and can infer inputs"
         return {
@@ -49,18 +49,18 @@ def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
     }
 
 
-def _describe_session(protection: str, session: SessionDescriptor) -> dict[str, str]:
+def _describe_session(session: SessionDescriptor) -> dict[str, str]:
     colluding = f"server with {session.colluders} colluding site{'' if session.colluders == 1 else 's'}"
-    visible = VISIBLE_TO_SERVER[protection].format(n=session.needed_survivors)
+    visible = describe_sum(session.needed_survivors)
     learns = {"server": f"of the updates, {visible}", "sites": _MODELS}
-    if session.mode is Mode.MASKS and session.fixed_point is not None:  # the model's size may be unknown here
+    if session.fixed_point is not None:  # the model's size may be unknown here
         learns["server"] += "; for all but small models, each tensor's range over all sites"
     if not session.has_equal_weights:
         learns["server"] += (
             "; example weights can reveal more, so the run uses equal weights if a site requires secure aggregation "
             "and neither consents nor trains with DP-SGD"
         )
-    if session.colluders and session.mode is not Mode.GROUPS:
+    if session.colluders:
         learns[colluding] = f"the same, for at least {session.honest_survivors} other sites"
     return learns
 

@@ -23,11 +23,8 @@ Changes: TypeAlias = dict[str, Any]  # new values by dotted key, such as "cohort
 _OPTIONAL_KEYS = {  # by table: keys that the search may remove
     "aggregator": (*RULE_OPTIONS, "pre", "clip_norm", "reject_norm", "weighting", "buffers", "buckets"),
     "cohort": ("minimum", "count", "fraction", "quorum", "over_selection", "late", "deadline_seconds"),
-    "buffer": ("algorithm", "staleness", "exponent", "slope", "max_staleness"),
-    "secure": (
-        *("min_sites", "min_honest", "colluders", "group_size", "regroup", "wrong_holders", "dropouts", "packing"),
-        *("fallback", "scale", "examples_per_weight", "clip_norm", "max_word_bits", "strict"),
-    ),
+    "buffer": ("algorithm", "staleness", "max_staleness"),
+    "secure": ("min_sites", "min_honest", "colluders", "clip_norm"),
     "privacy": ("population", "separation", "mechanism", "clipping"),
 }
 _SIZE_KEYS = ("cohort.minimum", "cohort.quorum", "buffer.size")

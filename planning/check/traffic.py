@@ -17,7 +17,7 @@ from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ...privacy.committee.protocol.descriptor import tensor_sizes
 from ...privacy.committee.protocol.traffic import Traffic, estimate_traffic
 from ...privacy.committee.roster import NUM_MEMBERS
-from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Phase, Work
 from ..assignments import plan_assignment
 from ..noise_step import averages_rounding, find_noise_step
@@ -67,8 +67,8 @@ def estimate_round_traffic(outline: RoundOutline, link: SiteLink = TYPICAL_LINK)
         total = n * (found.site_upload + model) + NUM_MEMBERS * (sends + receives)
         return RoundTraffic(found.site_upload, model, total, sends, receives)
     plain = sent.update_bytes if compressor is None else compressor.max_bytes(sent)
-    sends, receives = (plain, 0) if outline.session is None else _estimate_session(outline.session)
-    return RoundTraffic(sends, receives + model, n * (sends + receives + model))
+    sends = plain if outline.session is None else _count_masked_bytes(outline.session)
+    return RoundTraffic(sends, model, n * (sends + model))
 
 
 def estimate_committee_traffic(outline: RoundOutline, link: SiteLink) -> Traffic:
@@ -86,16 +86,12 @@ def estimate_committee_traffic(outline: RoundOutline, link: SiteLink) -> Traffic
     )
 
 
-def _estimate_session(session: SessionDescriptor) -> tuple[int, int]:
-    """Return the bytes that a site sends and receives in a secure aggregation session."""
+def _count_masked_bytes(session: SessionDescriptor) -> int:
+    """Return the size of a site's masked upload."""
     if (narrow := session.narrow) is not None:
         ranges = (0,) * len(narrow.tensor_sizes)
-        return session.count_words(ranges) * session.ring.word_bytes + narrow.vote_bytes, 0
-    masked = 0 if session.mode is Mode.SHARES else session.num_words * session.ring.word_bytes
-    if session.mode in (Mode.MASKS, Mode.GROUPS):
-        return masked, 0
-    sent, received = extensions.frozen_modes.estimate_share_traffic(session)
-    return masked + sent, received
+        return session.count_words(ranges) * session.ring.word_bytes + narrow.vote_bytes
+    return session.num_words * session.ring.word_bytes
 
 
 def _estimate_gossip(gossip: Gossip, num_sites: int, update_bytes: int) -> RoundTraffic:

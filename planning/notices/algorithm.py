@@ -49,4 +49,4 @@ def check_site_features(plan: Plan, connected: Mapping[str, Hello]) -> Iterator[
     reasons = {site: reason for site, hello in connected.items() if (reason := describe_missing_features(plan, hello))}
     if reasons:
         text = f"{', '.join(reasons)} cannot take part. For {min(reasons)}, {reasons[min(reasons)]}."
-        yield Notice("sites_lack_feature", f"{text} Upgrade these sites, or list them in cohort.exclude.")
+        yield Notice("sites_lack_feature", f"{text} Otherwise, list these sites in cohort.exclude.")

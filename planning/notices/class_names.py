@@ -15,15 +15,14 @@ _FIX = "Name all classes with labels=[...] in the task or with --label, and subm
 def check_numbering(numberings: Mapping[str, str], *, has_names: bool) -> Iterator[Notice]:
     """Yield a warning unless all sites use the run's class names, or nobody has any.
 
-    ``numberings`` has the ``StudyReview.numbering`` of each site that takes part, and "" for one that does not review.
+    ``numberings`` has the ``StudyReview.numbering`` of each site that takes part.
     """
     if has_names:
         if sites := [site for site, numbering in numberings.items() if numbering != "matched"]:
             yield Notice(
                 "labels_unverified",
                 f"The class labels at {_list(sites)} cannot be compared with the model's, so their numbers are used as "
-                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX} "
-                "Upgrade any site of release 0.3.0 or earlier.",
+                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX}",
             )
     elif len(numberings) > 1 and any(numberings.values()):
         text = "The initial model has no class labels, so the sites' numbering of their classes cannot be compared."

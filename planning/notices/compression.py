@@ -22,7 +22,7 @@ def check_norm_bounds(plan: Plan) -> Iterator[Notice]:
     settings, rule = plan.compression, plan.aggregator
     if settings is None or settings.name != "random-k" or settings.error_feedback:
         return
-    always_clips = plan.protection in ("sketch", "shares") or plan.secure.noise != "none"
+    always_clips = plan.secure.noise != "none"
     bounds = {
         "secure.clip_norm": plan.mode.hides_updates and (always_clips or plan.secure.explicit_clip_norm),
         "privacy.clip_norm": plan.site_privacy,

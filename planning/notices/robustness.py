@@ -11,12 +11,6 @@ from ..outline import NOMINAL_LAYOUT, outline_cohort
 
 _COMPARE_DISTANCES = {*DISTANCE_RULES, "centered-clipping"} - {AGREEMENT}
 _DISCARDING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection")
-_ENDS_RUN = {  # how one site ends a run in each mode
-    "masks": "by sending wrong secret shares",
-    "groups": "by sending wrong secret shares",
-    "sketch": "by sending wrong secret shares, or by masking another update than it sketched",
-    "shares": "by dropping out or being excluded, if too few updates are then left to select",
-}
 
 
 def check_rule_under_dp_sgd(plan: Plan) -> Iterator[Notice]:
@@ -37,7 +31,7 @@ def check_discarded_updates(plan: Plan, num_sites: int) -> Iterator[Notice]:
     rule = plan.aggregator
     if rule.name not in _DISCARDING_RULES:
         return
-    if rule.pre or plan.protection == "groups":  # the rule then selects among means of several updates
+    if rule.pre:  # the rule then selects among means of several updates
         return
     n = outline_cohort(plan, num_sites, NOMINAL_LAYOUT).num_invited
     kept = count_selected(rule, n, rule.f or 0) or 0
@@ -54,10 +48,6 @@ def check_discarded_updates(plan: Plan, num_sites: int) -> Iterator[Notice]:
 
 def check_single_site_abort(plan: Plan) -> Iterator[Notice]:
     """Warn if one malicious site can end the run."""
-    if plan.protection not in _ENDS_RUN:
-        return
-    text = f"Under protection {plan.protection!r}, one malicious site can end the run {_ENDS_RUN[plan.protection]}."
-    if plan.aggregator.name == "mean":  # a plan without a robust rule already trusts every site
+    if plan.protection == "masks":  # it takes the mean, so the plan already trusts every site
+        text = "Under protection 'masks', one malicious site can end the run by sending wrong secret shares."
         yield Notice("one_site_can_end_run", text, "info")
-    else:
-        yield Notice("one_site_can_end_run", f'{text} With protection = "auto", a committee withstands such a site.')

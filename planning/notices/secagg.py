@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ...core import extensions
 from ...core.extensions import TABULAR_TASK
 from ...core.notice import Notice
 from ...core.parameters import STATISTICS
@@ -12,12 +11,10 @@ from ...plan import DEFAULT_MIN_SITES, Plan
 from ...privacy.secagg.planning.session import is_example_weighted
 from .committee import describe_committee
 
-VISIBLE_TO_SERVER = {  # what the server learns about the updates in each mode
-    "masks": "their sum over at least {n} sites",
-    "groups": "one sum for each group of at least {n} sites",
-    "sketch": "their approximate norms and pairwise distances, and the sum of at least {n} selected updates",
-    "shares": "their exact norms and pairwise distances, and sums of at least {n} selected updates",
-}
+
+def describe_sum(num_sites: int) -> str:
+    """Return what the server learns about masked updates."""
+    return f"their sum over at least {num_sites} sites"
 
 
 def describe_protection(plan: Plan) -> Iterator[Notice]:
@@ -91,7 +88,7 @@ def _describe_sums(plan: Plan) -> Iterator[Notice]:
     yield Notice(
         "secagg_protected",
         f"Secure aggregation hides the sites' individual updates. The server sees "
-        f"{VISIBLE_TO_SERVER[plan.protection].format(n=fewest)}. This assumes that at most {colluders} of a round's "
+        f"{describe_sum(fewest)}. This assumes that at most {colluders} of a round's "
         "sites collude with the server.",
         "info",
     )
@@ -99,12 +96,6 @@ def _describe_sums(plan: Plan) -> Iterator[Notice]:
 
 def _check_sums(plan: Plan) -> Iterator[Notice]:
     fewest = plan.secure.min_sites
-    if plan.protection == "shares" and plan.aggregator.name in extensions.frozen_modes.UNEQUAL_RULES:
-        text = (
-            f"The aggregation rule {plan.aggregator.name} weights updates unequally, which can reveal one site's "
-            "exact update to the server."
-        )
-        yield Notice("secagg_unequal_weights", f'{text} Use protection = "auto" instead.')
     if fewest < DEFAULT_MIN_SITES:
         yield Notice(
             "secagg_small_cohort",
@@ -121,10 +112,9 @@ def check_plan_precision(plan: Plan) -> Iterator[Notice]:
     if not plan.mode.uses_session or plan.site_privacy is not None or plan.shares_noise:
         return
     if plan.aggregator.name == "mean" and plan.aggregator.weighting is None and not is_example_weighted(plan):
-        cause = "secure.noise" if plan.protection == "masks" else f"protection {plan.protection!r}"
         yield Notice(
             "secagg_equal_weights",
-            f"with {cause}, sites are not weighted by their example counts; set aggregator.weighting = "
+            "with secure.noise, sites are not weighted by their example counts; set aggregator.weighting = "
             '"uniform" to confirm',
         )
     if plan.secure.noise != "none":

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable
 
 from ...core.notice import Notice
 from ...plan import Plan
-from ..effects import warn_of_ignored_protection
 from ..evaluation_only import describe_evaluation_only
 from ..optimizer_state import describe_optimizer_state
 from ..shared_noise import describe_shared_noise
@@ -20,7 +19,6 @@ from .secagg import check_plan_precision, describe_protection
 
 # Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
-    warn_of_ignored_protection,
     describe_evaluation_only,
     describe_tuning,
     state_algorithm,
@@ -41,5 +39,7 @@ PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
 
 
 def list_plan_notices(plan: Plan) -> list[Notice]:
-    """Return the statements and warnings about a fitted plan."""
+    """Return the statements and warnings about a fitted plan, or none if it is retired."""
+    if plan.retired:
+        return []
     return [notice for source in PLAN_SOURCES for notice in source(plan)]

@@ -17,7 +17,7 @@ import numpy as np
 
 from ...aggregators.decision import GroupedSum
 from ...aggregators.geometry import GroupGeometry
-from ...aggregators.rules.agreement import LATEST_VERSION, Agreement
+from ...aggregators.rules.agreement import Agreement
 from ...algorithms.tuning.algorithm import NOISE, SETTINGS, read_tuning
 from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
 from ...client_sdk.task import LocalResult, Task, TrainingJob, as_private
@@ -65,8 +65,7 @@ class Informed(Malicious):
         bursts: The numbers of honest and of malicious rounds, which alternate from ``first_round`` on.
         scale: The norm of each group of tensors, relative to that in its honest update.
         num_attackers: The number of sites that attack in this way, and the f that the search assumes.
-        rule_parameters: The ``aggregator.parameters`` that the search assumes. Defaults to version 3 with the run's
-            rounds. Pass ``{}`` for version 1.
+        rule_parameters: The ``aggregator.parameters`` that the search assumes. Defaults to the run's rounds.
 
     Raises:
         ConfigError: An argument is invalid, or a task is not a ``TorchTask``.
@@ -133,7 +132,7 @@ class Informed(Malicious):
     def _start_run(self, job: TrainingJob) -> None:
         parameters = self._rule_parameters
         if parameters is None:
-            parameters = {"version": LATEST_VERSION, "rounds": job.rounds}
+            parameters = {"rounds": job.rounds}
         self._evasion = Evasion(self._num_attackers, parameters, keeps_weight=self._strategy == "stealthy")
         self._run = job.run
 
@@ -209,7 +208,7 @@ class Evasion:
     """A greedy search against the rule, which keeps its own estimate of the sites' scores.
 
     Args:
-        parameters: The run's ``aggregator.parameters``, which select the version of the rule.
+        parameters: The run's ``aggregator.parameters``.
         keeps_weight: Choose only among the disguises that leave the attackers the most weight.
     """
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ...algorithms.scaling.measuring_round import HISTOGRAMS
-from ...algorithms.tuning.run_structure import require_right_guess, set_structure
+from ...algorithms.tuning.run_structure import set_structure
 from ...client_sdk.training.algorithm.structure import read_structure
 from ...core.extras import explain_imports
 
@@ -27,6 +27,7 @@ from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import BudgetExhausted, ConfigError, PolicyRefused, TooFewExamples
 from ...models.layout import Layout
+from ...models.structure import find_structure
 from ...plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from .records import ALGORITHM, EXTRAS, UPDATE, model_of, pack_vectors, parse_vectors, to_record
 
@@ -101,7 +102,7 @@ def client_app(
             broadcast=broadcast,
         )
         if is_tuned and number == 1 and not job.structure:
-            require_right_guess(node_task.layout(), read_structure(node_task, job))
+            _require_head_last(node_task.layout(), read_structure(node_task, job))
         if is_tuned:
             _charge_tuned_round(context, rounds, number)
         elif privacy is not None:
@@ -195,3 +196,16 @@ def _charge_round(context: Context, rounds: int) -> None:
             hint="plan more rounds from the start: client_app(…, rounds=…)",
         )
     context.state[PRIVACY_STATE_KEY] = ConfigRecord({"rounds": spent + 1})
+
+
+def _require_head_last(layout: Layout, observed: str) -> None:
+    """Raise ConfigError unless the last declared layer is the head. A strategy whose task has no data assumes that."""
+    guessed = find_structure(layout).head
+    head = find_structure(layout.with_structure(observed)).head
+    if guessed is None or head is None or guessed == head:
+        return
+    raise ConfigError(
+        f"this run takes the last declared layer ({guessed.weight!r}) for the model's head, but the head is "
+        f"{head.weight!r}",
+        hint="declare the head last, or give the strategy a task with data",
+    )

@@ -172,7 +172,7 @@ class VirtualFederation:
         self._num_runs += 1
         id = hashlib.sha256(f"foedus/virtual-run/{self.seed}/{self._num_runs}".encode()).hexdigest()[:12]
         run = self.server.fed.runs.create(plan, split.model.sha256, id, base_blobs)
-        if structure := poll_structure(plan, select_sites(plan, self.tasks), id):  # virtual sites send no reviews
+        if structure := poll_structure(plan, select_sites(plan, self.tasks), id):  # their reviews state none
             run = self.server.fed.runs.set_structure(id, structure)
         self._specs[id] = spec
         for notice in spec.recorded_notices:

@@ -47,10 +47,13 @@ from ...protos.messages import (
     Refusal,
     Release,
     SiteMessage,
+    StudyProposal,
+    StudyReview,
     TaskOffer,
     UploadHeader,
     Work,
 )
+from ...protos.objections import hash_review
 from ...server.sessions import LiveSession
 from ..ledger import SimulatedLedger
 from ..progress import show_round
@@ -215,7 +218,7 @@ class VirtualSite:
         if self._server is None or not self._online:
             return
         record = self.network.attach(self.name).record.to_bytes()
-        hello = Hello(__version__, (TaskOffer(self.task.name, ""),), self.clock.now(), record, reads_round_files=True)
+        hello = Hello(__version__, (TaskOffer(self.task.name, ""),), self.clock.now(), record)
         try:
             self._session = self._server.welcome(self.name, hello)
         except NotApproved:
@@ -249,6 +252,8 @@ class VirtualSite:
                     self._worker.assign(message)
                 case Delivery():
                     self._peer.send_again(message)
+                case StudyProposal() if message.asks_review:
+                    self._send(StudyReview(message.run, hash_review(message.request_json, message.num_sites)))
                 case Release():
                     self._worker.release(message)
                     self.states.record(message)
