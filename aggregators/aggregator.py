@@ -315,7 +315,7 @@ class Aggregator:
             else set()
         )
         limit = math.inf if self.reject_norm is None else self.reject_norm
-        refused = find_over_norm(norms_N, limit) | dict.fromkeys(bad, NOT_FINITE)
+        refused = _find_over_norm(norms_N, limit) | dict.fromkeys(bad, NOT_FINITE)
         if self.clip_norm is not None:
             kept = [index for index in range(rows.num_rows) if index not in refused]
             factors_N[kept] = self.clip_norm / np.maximum(norms_N[kept], self.clip_norm)
@@ -338,7 +338,7 @@ def _find_max_f(rule: Rule, n: int) -> int:
     return 0
 
 
-def find_over_norm(norms_N: npt.NDArray[np.float64], limit: float) -> dict[int, str]:
+def _find_over_norm(norms_N: npt.NDArray[np.float64], limit: float) -> dict[int, str]:
     """Return a rejection reason, by index, for each update whose norm exceeds the limit."""
     return {
         index: f"its norm is {norms_N[index]:.3g}, above reject_norm {limit:g}"

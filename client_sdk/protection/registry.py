@@ -108,8 +108,7 @@ def _register_built_in() -> None:
         return SessionProtection(site.uploader, site.secagg, site.reporter, site.plan_use)
 
     register_site_protection("none", lambda site: PlainProtection(site.uploader), PlainPreview)
-    for name in ("masks", "groups", "sketch", "shares"):
-        register_site_protection(name, build_session, SessionPreview)
+    register_site_protection("masks", build_session, SessionPreview)
     register_site_protection(
         "committee", lambda site: CommitteeProtection(site.uploader, site.secagg), committee_preview.begin_preview
     )

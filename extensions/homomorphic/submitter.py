@@ -92,7 +92,7 @@ async def _list_receivers(
     if members is None:
         log.warning(
             "roster %d does not name its members, so the server decides which of them receive the run's key. To "
-            "prevent that, upgrade foedus on the server and run 'foedus roster sign' with this release",
+            "prevent that, run 'foedus roster sign' again",
             roster.version,
         )
         return [one.signing_key for one in sites]

@@ -59,9 +59,8 @@ class CliqueMasks:
         norm = l2_norm(values_D)
         if norm > _MAX_NORM:
             raise InvalidUpdate(f"the model's norm is {norm:.3g}, above the limit for masking ({_MAX_NORM:.0f})")
-        words_W = quantise(
-            values_D, scale=_SCALE, clip_norm=_MAX_NORM, ring=Ring.W64, seed=self._rounding_seed, weight=1
-        )
+        words_D = quantise(values_D, scale=_SCALE, clip_norm=_MAX_NORM, ring=Ring.W64, seed=self._rounding_seed)
+        words_W = np.concatenate([words_D, np.ones(1, words_D.dtype)])
         apply_masks(words_W, add=self._plus, subtract=self._minus)
         return words_W
 

@@ -211,7 +211,7 @@ def read_identity(cert_pem: bytes) -> Identity:
 
 
 def serves_peers(cert_pem: bytes) -> bool:
-    """Return whether a site's certificate can accept peer connections. Older certificates are client-only."""
+    """Return whether a site's certificate can accept peer connections. A stored one may be client-only."""
     names = _load_certificate(cert_pem).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return peer_name(read_identity(cert_pem).name) in names.get_values_for_type(x509.DNSName)
 

@@ -21,7 +21,7 @@ NOISY_METHODS: tuple[NoisyMethod, ...] = get_args(NoisyMethod)
 PERMISSIONS: tuple[MethodName, ...] = get_args(MethodName)
 METHODS = tuple(name for name in PERMISSIONS if name != "expressions")
 
-# The server parses this refusal, also from older sites, so its wording must not change.
+# The server parses this refusal to learn the site's limit.
 _COUNTER_LIMIT = re.compile(r"without noise there are \d+ counters of .*, this site expects at most (\d{1,9})$")
 
 

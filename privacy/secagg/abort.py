@@ -16,16 +16,13 @@ class AbortCode(StrEnum):
     BAD_MESSAGE = "bad-message"  # malformed, too long, out of order or from another session
     LATE = "late"  # the phase has closed, or the sender counts as dropped out
     BAD_LIST = "bad-list"  # a list of sites or messages is inconsistent
-    BAD_GROUPING = "bad-grouping"  # groups are too small or too few, or their members are wrong
     BAD_KEY = "bad-key"  # a public key has low order or is duplicated
     BAD_SIGNATURE = "bad-signature"  # of a message or the roster
     NOT_IN_ROSTER = "not-in-roster"
     TOO_FEW = "too-few"  # too few sites, shares or acknowledgements
     BAD_SHARE = "bad-share"  # a revealed share was not requested or is not a field element
     BAD_DEALER = "bad-dealer"  # a site distributed invalid secret shares
-    UNDECODABLE = "undecodable"  # too many wrong shares for error correction
     SELECTION_TOO_SMALL = "selection-too-small"  # the sum would not hide each update well enough
-    SKETCH_MISMATCH = "sketch-mismatch"  # the sum contradicts the random projections that the rule scored
     ALREADY_REVEALED = "already-revealed"  # the site has revealed its shares in another attempt at this round
 
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import cache, partial
 
 from ...core import extensions
-from ...core.protections import MODES
 from ..federation import Federation
 from ..rounds.protection import ServerProtection
 from .committee.mode import CommitteeProtection
@@ -15,9 +14,9 @@ from .session.mode import SessionProtection
 
 IMPLEMENTATIONS: dict[str, Callable[[Federation], ServerProtection]] = {
     "none": PlainProtection,
+    "masks": SessionProtection,
     "committee": CommitteeProtection,
     "homomorphic": lambda fed: extensions.homomorphic.EncryptedRounds(fed),
-    **{name: SessionProtection for name, mode in MODES.items() if mode.uses_session},
 }
 
 

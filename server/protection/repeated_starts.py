@@ -111,9 +111,8 @@ def require_no_strict_site_exposed(fed: Federation, round: Round, uploaded: froz
             reason = (
                 f"the difference between this aggregate and that of run {work.run}, from the same model, "
                 "could reveal the "
-                f"update of {', '.join(sorted(exposed))} (whose policy has strict secure aggregation limits, or "
-                "who ran an older foedus): use the "
-                "participants of that run, or start from another model"
+                f"update of {', '.join(sorted(exposed))} (whose policy has strict secure aggregation limits): use "
+                "the participants of that run, or start from another model"
             )
             fed.rounds.fail(round.run, round.number, reason)
             raise RoundFailed(reason)

@@ -85,19 +85,15 @@ class RunningJob:
 
     def attach(self, member: MemberState, instance: int) -> Events:
         """Replace a member's control stream, and return the new one's events. Raise AccessDenied if it may not join."""
-        if member.instance is not None:
-            if not self.job.resumes_links:
-                raise AccessDenied(f"{member.name!r} has already joined this committee job")
-            if instance != member.instance:
-                self.mark_absent(member, "was restarted")
+        if member.instance not in (None, instance):
+            self.mark_absent(member, "was restarted")
         if member.has_left:
             raise AccessDenied(f"{member.name!r} has left this committee job")
         member.events.put_nowait(None)
         member.events = Events()
         member.instance = instance
         member.attending = True
-        if self.job.resumes_links:
-            member.events.put_nowait(JobEvent(resume_offset=member.output_bytes))
+        member.events.put_nowait(JobEvent(resume_offset=member.output_bytes))
         if self.started:
             member.events.put_nowait(JobEvent(start=True))
             for other in self.members:
@@ -107,18 +103,15 @@ class RunningJob:
 
     def detach(self, member: MemberState, events: Events) -> None:
         """Record the end of the control stream with these events, unless another has replaced it."""
-        if member.events is not events:
-            return
-        member.attending = False
-        if not self.job.resumes_links:
-            self.mark_absent(member, "was disconnected")
+        if member.events is events:
+            member.attending = False
 
     def claim_link(self, member: MemberState, peer: int) -> PipeEnd:
         """Return a member's end of its link to ``peer``, or raise AccessDenied."""
         own = (member.position, peer)
         if not self._may_claim(member, peer):
             raise AccessDenied(f"{member.name} may not open a link to position {peer} of this committee job now")
-        if self.job.resumes_links and own in self._unclaimed and self._ends[own].is_closed:
+        if own in self._unclaimed and self._ends[own].is_closed:
             self._unclaimed.remove(own)
         if own not in self._unclaimed:
             self._replace_pipe(member.position, peer)
@@ -147,11 +140,10 @@ class RunningJob:
             if self.started:
                 self._broadcast(JobEvent(lost=member.position))
             self.changed.set()
-        if self.job.resumes_links:
-            member.events.put_nowait(None)
-            for (position, _), end in self._ends.items():
-                if position == member.position:
-                    end.close()
+        member.events.put_nowait(None)
+        for (position, _), end in self._ends.items():
+            if position == member.position:
+                end.close()
 
     def mark_failed(self, member: MemberState, error: FoedusError) -> None:
         """Record an error while the server handled a member. A storage error is the server's own."""
@@ -170,11 +162,7 @@ class RunningJob:
     def _may_claim(self, member: MemberState, peer: int) -> bool:
         if peer == member.position or peer >= len(self.members):
             return False
-        if self.job.resumes_links:
-            return not member.has_left and not self.members[peer].has_left
-        if (member.position, peer) in self._ends:
-            return (member.position, peer) in self._unclaimed
-        return self.started
+        return not member.has_left and not self.members[peer].has_left
 
     def _replace_pipe(self, one: int, other: int) -> None:
         if (one, other) in self._ends:

@@ -18,7 +18,6 @@ from ...core.inputs import read_pem
 from ...errors import NotFound
 from ...privacy.committee.member.exchange_keys import ExchangeKeys
 from ...privacy.peers.records import SERVER_NAME, PeerRecord, sign_peer_record
-from ...privacy.secagg.crypto.keys import public_key
 from ...privacy.secrets import Secret
 from ..config import ServerHome
 from ..storage.objects.files import StateFiles
@@ -80,12 +79,9 @@ class ServerIdentity:
 
     def private_key(self, exchange_key: bytes) -> Secret:
         """Return the private key for a public one, or raise NotFound if it has been erased."""
-        if (private := self.keys.find(exchange_key)) is not None:
-            return private
-        permanent = Secret(_derive_key(self.home, b"exchange"))  # named only by rounds that release 0.2.0 opened
-        if exchange_key != public_key(permanent):
+        if (private := self.keys.find(exchange_key)) is None:
             raise NotFound("the uploads are encrypted to a key that this server no longer has")
-        return permanent
+        return private
 
 
 def _derive_key(home: ServerHome, purpose: bytes) -> bytes:

@@ -3,31 +3,22 @@
 from __future__ import annotations
 
 import hashlib
-import secrets
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 
 import numpy as np
 
-from ...core import extensions
 from ...errors import AccessDenied, SecureSumFailed, StaleRound, StoreError
 from ...privacy.secagg.abort import Rejection, to_rejection
-from ...privacy.secagg.crypto.encoding import Reader
 from ...privacy.secagg.crypto.prg import Words
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.crypto.signing import Kind, SignedMessage, site_id
-from ...privacy.secagg.parameters.descriptor import SessionDescriptor
+from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ...privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
-from ...privacy.secrets import Secret
 from ...protos.messages import SecureMessage, Work
-from ..storage.blobs import FileSlice, Inbox
 from ..storage.registry import Registry
 from ..storage.rosters import Rosters
 from ..storage.secagg import SecAggRecords, StoredSession
-from .session_state import SecAggState, apply_message, compute_upload_size, get_uploaders, is_sharing, new_state
-
-SECRET_BYTES = 32  # size of the seed for the server's private randomness in a session
 
 
 @dataclass(slots=True, eq=False)
@@ -42,7 +33,7 @@ class SecAggSession:
     """
 
     attempt: int
-    state: SecAggState
+    state: MaskingServer
     names: Mapping[bytes, str]
     outgoing: Mapping[bytes, bytes] = field(default_factory=dict)
     recorded: set[tuple[bytes, Kind]] = field(default_factory=set)  # (sender, kind) of the stored messages
@@ -71,12 +62,12 @@ class SecAggSession:
     @property
     def masked(self) -> frozenset[str]:
         """Names of the sites whose masked updates have arrived."""
-        return frozenset(self.names[id] for id in get_uploaders(self.state))
+        return frozenset(self.names[id] for id in self.state.masked)
 
     @property
     def trained(self) -> frozenset[str]:
         """``masked``, or the names of the sites that are ready to mask while the session waits for that."""
-        if isinstance(self.state, MaskingServer) and self.state.phase is MaskingPhase.READY:
+        if self.state.phase is MaskingPhase.READY:
             return frozenset(self.names[id] for id in self.state.ready)
         return self.masked
 
@@ -92,8 +83,6 @@ class SecAggSessions:
     records: SecAggRecords
     rosters: Rosters
     registry: Registry
-    choose: Callable[[str, SessionDescriptor, extensions.frozen_modes.Candidates], Collection[bytes]]  # the selection
-    inbox: Inbox
     _live: dict[Work, SecAggSession] = field(default_factory=dict)
 
     def open(self, work: Work, attempt: int, descriptor: SessionDescriptor, roster: Roster) -> SecAggSession:
@@ -102,16 +91,17 @@ class SecAggSessions:
         Raises:
             ConfigError: A participant is not in the roster.
         """
-        secret = Secret(secrets.token_bytes(SECRET_BYTES))
-        session = self._create(work, attempt, descriptor, roster, secret)
-        self.records.open(work, attempt, descriptor.to_bytes(), roster.version, secret)
+        session = self._create(attempt, descriptor, roster)
+        self.records.open(work, attempt, descriptor.to_bytes(), roster.version)
         self._live[work] = session
         return session
 
     def find(self, work: Work) -> SecAggSession | None:
-        """Return the newest session for ``work``, or None."""
+        """Return the newest session for ``work``, or None. A stored session of another mode than masks is ignored."""
         if work not in self._live and (stored := self.records.newest(work)) is not None:
-            self._live[work] = self._rebuild(work, stored)
+            descriptor = SessionDescriptor.from_bytes(stored.descriptor)
+            if descriptor.mode is Mode.MASKS:
+                self._live[work] = self._rebuild(descriptor, stored)
         return self._live.get(work)
 
     def current(self, work: Work) -> SecAggSession:
@@ -130,13 +120,10 @@ class SecAggSessions:
         words_digest: bytes | None = None,
         num_bytes: int = 0,
         words: bytes | None = None,
-        boxes: Mapping[bytes, extensions.frozen_modes.ShareInfo] | None = None,
-        sums: extensions.frozen_modes.ColumnReader | None = None,
     ) -> Rejection | None:
         """Apply and store a site's message. Return the rejection if the protocol does not accept it.
 
-        A masked vector is either passed as ``words``, or already uploaded and identified by digest and size. ``boxes``
-        (encrypted shares) and ``sums`` describe the contents of files that were uploaded out of band.
+        A masked vector is either passed as ``words``, or already uploaded and identified by digest and size.
 
         Raises:
             StaleRound: There is no active session.
@@ -144,13 +131,13 @@ class SecAggSessions:
         """
         session = self.current(work)
         try:
-            signed = SignedMessage.read(Reader(message, "a signed message"))  # encrypted shares may follow it
+            signed = SignedMessage.from_bytes(message)
         except SecureSumFailed as error:
             return to_rejection(error)
         session.require_own(site, signed)
         if words is not None:
             words_digest, num_bytes = hashlib.sha256(words).digest(), len(words)
-        rejection = apply_message(session.state, message, words_digest, num_bytes, boxes, sums)
+        rejection = session.state.receive(message, words_digest=words_digest, num_bytes=num_bytes)
         # Only a sender's first message of each kind is stored. A re-signed duplicate has no effect.
         if rejection is None and (signed.sender, signed.kind) not in session.recorded:
             self._record(work, session, message, words if signed.kind is Kind.MASKED else None)
@@ -164,7 +151,7 @@ class SecAggSessions:
             (SignedMessage.from_bytes(message).sender, words)
             for message, words in self.records.list_masked_vectors(work, session.attempt)
         )
-        unsigned, masked = session.descriptor.ring.unsigned, get_uploaders(session.state)
+        unsigned, masked = session.descriptor.ring.unsigned, session.state.masked
         return [(id, np.frombuffer(words, unsigned)) for id, words in rows if id in masked]
 
     def list_answered(self, site: str, work: Work) -> list[str]:
@@ -210,11 +197,6 @@ class SecAggSessions:
         ids = {SignedMessage.from_bytes(message).sender for message in self.records.list_messages(work, Kind.READY)}
         return frozenset(map(self.registry.find_signer, ids))
 
-    def first_participants(self, run: str) -> tuple[bytes, ...]:
-        """Return the participants of a run's first session, or () if it has had none."""
-        stored = self.records.first_descriptor(run)
-        return SessionDescriptor.from_bytes(stored).participants if stored else ()
-
     def forget(self, run: str, through: int) -> None:
         """Discard the sessions of a run up to and including round ``through``."""
         for work in [work for work in self._live if work.run == run and work.round <= through]:
@@ -228,22 +210,6 @@ class SecAggSessions:
             if id is not None and (message := session.outgoing.get(id)) is not None:
                 yield SecureMessage(work, message)
 
-    def find_share(self, site: str, sha256: str) -> FileSlice | None:
-        """Locate the encrypted share with this digest, if the site needs it in the current phase."""
-        found = self.locate_share(site, sha256)
-        return found[0] if found else None
-
-    def locate_share(self, site: str, sha256: str) -> tuple[FileSlice, Work] | None:
-        """Return the result of ``find_share`` with the work that the share belongs to."""
-        for work, session in self._live.items():
-            id, state = session.id_of(site), session.state
-            if id is None or not is_sharing(state):
-                continue
-            if (place := state.locate_share(id, bytes.fromhex(sha256))) is not None:
-                path = self.inbox.update(work.run, work.round, session.names[place.dealer])
-                return FileSlice(path, place.offset, place.num_bytes), work
-        return None
-
     def _record(self, work: Work, session: SecAggSession, message: bytes | None, words: bytes | None = None) -> None:
         try:
             self.records.append(work, session.attempt, message, words)
@@ -251,34 +217,22 @@ class SecAggSessions:
             self._live.pop(work, None)
             raise
 
-    def _create(
-        self, work: Work, attempt: int, descriptor: SessionDescriptor, roster: Roster, secret: Secret
-    ) -> SecAggSession:
-        state = new_state(descriptor, roster, secret, partial(self.choose, work.run))
+    def _create(self, attempt: int, descriptor: SessionDescriptor, roster: Roster) -> SecAggSession:
+        state = MaskingServer(descriptor, roster)
         active = {site_id(key): site for site, key in self.registry.signing_keys().items()}
         names = {id: active.get(id) or self.registry.find_signer(id) for id in descriptor.participants}
         return SecAggSession(attempt, state, names, dict.fromkeys(descriptor.participants, state.offer()))
 
-    def _rebuild(self, work: Work, stored: StoredSession) -> SecAggSession:
-        descriptor = SessionDescriptor.from_bytes(stored.descriptor)
-        roster = self.rosters.roster(stored.roster_version)
-        session = self._create(work, stored.attempt, descriptor, roster, stored.secret)
+    def _rebuild(self, descriptor: SessionDescriptor, stored: StoredSession) -> SecAggSession:
+        session = self._create(stored.attempt, descriptor, self.rosters.roster(stored.roster_version))
         for message in stored.messages:
             if message is None:
                 session.outgoing = session.state.close()
                 continue
-            signed = SignedMessage.read(Reader(message, "a recorded message"))
-            rejection = self._replay(work, session, message, signed)
+            signed = SignedMessage.from_bytes(message)
+            # A masked vector was checked against its signed digest when it first arrived.
+            rejection = session.state.receive(message, words_digest=signed.body, num_bytes=session.state.upload_bytes)
             if rejection is not None:
                 raise StoreError(f"a stored secure aggregation message was rejected on replay: {rejection.reason}")
             session.recorded.add((signed.sender, signed.kind))
         return session
-
-    def _replay(self, work: Work, session: SecAggSession, message: bytes, signed: SignedMessage) -> Rejection | None:
-        """Replay a stored message. Its accompanying file was verified when it first arrived."""
-        state = session.state
-        if is_sharing(state) and state.out_of_band and signed.kind in (Kind.DEAL, Kind.SUM):
-            sums = self.inbox.sums(work.run, work.round, session.names[signed.sender])
-            return extensions.frozen_modes.replay_upload(state, message, signed, sums)
-        digest = signed.body if signed.kind is Kind.MASKED else None
-        return apply_message(state, message, digest, compute_upload_size(state, signed.sender) if digest else 0)

@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -21,22 +20,21 @@ import numpy.typing as npt
 from ....core import extensions
 from ....core.files import storage_errors
 from ....core.logs import log_event
+from ....core.review_rules import ROUND_FINISHED
 from ....errors import ConfigError, FoedusError, Objection, PolicyRefused, SecureSumFailed, SiteVeto, StoreError
 from ....privacy.secagg.abort import AbortCode
 from ....privacy.secagg.abort import Rejection as SumRefusal
 from ....privacy.secagg.client.member import BufferedUpdate, LocalContext
 from ....privacy.secagg.client.policy import UNEQUAL_WEIGHTS
-from ....privacy.secagg.client.state import SiteState, Stage, Step
+from ....privacy.secagg.client.state import Stage, Step
 from ....privacy.secagg.crypto.signing import Kind
-from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.protocol.messages import unframe
 from ....protos.config_digest import config_sha256, training_sha256
 from ....protos.messages import Assignment, Question, Refusal, SecureMessage, SiteMessage, Work
 from ...storage.home import SiteHome
-from ...storage.payload import UploadPayload
 from ...storage.secagg_store import SecAggStore
 from .steps import SecAggSteps, SummedInput, Update
-from .transfers import BackgroundTransfers
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +54,6 @@ async def run_to_completion(coroutine: Coroutine[None, None, None]) -> None:
 
 MAX_WAITING = 64  # limit on queued server messages, and on offers that await the policy check
 _MASKING_STAGES = (Stage.DELIVERED, Stage.RANGED, Stage.MASKED)
-_SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
 _AGREEING_STAGES = (Stage.READY, Stage.VOTED)  # on the ranges of narrow words
 
 
@@ -92,30 +89,23 @@ class SecAggClient:
         store: the durable protocol state.
         send: sends a message, or drops it while disconnected; the server repeats open requests.
         refused: called when the site leaves a session.
-        kept: reads the unmasked update of a session whose round is still open.
-        fetch: downloads an encrypted share, given a folder, its hex digest and its size.
-        upload: uploads shares of sums that are too large for a message.
     """
 
     home: SiteHome
     store: SecAggStore
     send: Callable[[SiteMessage], None]
     refused: Callable[[Work], None]
-    kept: Callable[[SessionDescriptor], npt.NDArray[np.float32]]
-    fetch: Callable[[Path, str, int], Awaitable[None]]
-    upload: Callable[[UploadPayload], Awaitable[None]]
     _steps: SecAggSteps = field(init=False)
     _expected: dict[Work, ExpectedWork] = field(default_factory=dict)
     _early: dict[Work, SecureMessage] = field(default_factory=dict)  # offers that await the policy check
     _current: dict[Work, bytes] = field(default_factory=dict)  # the session ID joined since the latest request
     _queue: asyncio.Queue[QueuedMessage] = field(default_factory=lambda: asyncio.Queue(MAX_WAITING))
-    _transfers: BackgroundTransfers = field(default_factory=BackgroundTransfers)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
     _weights_refused: tuple[str, bytes] = ("", b"")  # the run and session in which equal weights were last asked for
 
     def __post_init__(self) -> None:
-        self._steps = SecAggSteps(self.home, self.store, self.kept)
+        self._steps = SecAggSteps(self.home, self.store)
 
     @property
     def lock(self) -> asyncio.Lock:
@@ -126,7 +116,6 @@ class SecAggClient:
         """Register a request, which supersedes any earlier attempt at the same work."""
         self._expected[request.work] = ExpectedWork(request)
         self._current.pop(request.work, None)
-        self._transfers.stop(request.work)
 
     async def expect(
         self,
@@ -169,22 +158,14 @@ class SecAggClient:
         await self._queue.put(QueuedMessage(message, self._latest_request(message.work)))
 
     async def run(self) -> None:
-        """Remove files left by a crash, then answer messages in order until cancelled.
-
-        Large transfers run in the background, so that they do not delay other sessions.
-        """
-        try:
-            await asyncio.to_thread(self._remove_stale_files)
-            while True:
-                queued = await self._queue.get()
-                await self._run_handler(queued.message.work, partial(self._handle, queued))
-        finally:
-            await self._transfers.interrupt()
+        """Answer messages in order until cancelled."""
+        while True:
+            await self._handle(await self._queue.get())
 
     async def mask(
         self, request: Assignment | Question, update: Callable[[SessionDescriptor], Update], weight: int | None = None
     ) -> Step:
-        """Wait for the key exchange to finish, then mask or secret-share an update or a query's counters.
+        """Wait for the key exchange to finish, then mask an update or a query's counters.
 
         Args:
             request: the request that the update was computed for; it enters no other request's session.
@@ -205,7 +186,7 @@ class SecAggClient:
                 joined = state is not None and state.descriptor.sid == self._current.get(work)
                 expected = self._expected.get(work)
                 if state and joined and expected and expected.local and _is_same_work(expected.request, request):
-                    if state.stage in _SENDING_STAGES.get(state.descriptor.mode, _MASKING_STAGES):
+                    if state.stage in _MASKING_STAGES:
                         step = await asyncio.to_thread(self._steps.mask, state, update, weight, expected.summed)
                         if step.refusal is not None:
                             self._leave(work, step.refusal)
@@ -219,48 +200,20 @@ class SecAggClient:
 
     def forget(self, run: str, through: int) -> None:
         """Discard a run's sessions up to and including round ``through``."""
-        self._transfers.forget(run, through)
         for known in (self._expected, self._early, self._current):
             for work in [work for work in known if work.run == run and work.round <= through]:
                 del known[work]
         self.store.forget(run, through)
-        self._remove_stale_files()
-
-    def attachment_path(self, state: SiteState, reply: bytes) -> Path:
-        """Return the path of the out-of-band file that accompanies a reply."""
-        return self._steps.files.path(state.descriptor.sid, extensions.frozen_modes.get_attachment_name(state, reply))
-
-    def _remove_stale_files(self) -> None:
-        self._steps.files.keep_sessions(self.store.sessions())
 
     def _latest_request(self, work: Work) -> Assignment | Question | None:
         return self._expected[work].request if work in self._expected else None
 
     async def _handle(self, queued: QueuedMessage) -> None:
-        """Answer a message, first downloading any encrypted shares that it refers to."""
-        message = queued.message
-        kind, sid, _ = unframe(message.body)
-        wanted = (
-            await asyncio.to_thread(self._steps.list_shares_to_fetch, message.work, message.body)
-            if kind is Kind.BOXES  # the message that delivers other sites' encrypted shares
-            else {}
-        )
-        if not wanted:
-            await self._answer(queued)
-            return
-
-        async def fetch_and_answer() -> None:
-            folder = self._steps.files.folder(sid)
-            for sha256, num_bytes in wanted.values():
-                await self.fetch(folder, sha256.hex(), num_bytes)
-            await self._answer(queued)
-
-        self._transfers.begin(message, partial(self._run_handler, message.work, fetch_and_answer))
-
-    async def _run_handler(self, work: Work, answer: Callable[[], Awaitable[None]]) -> None:
-        """Run a message handler, contain its errors, and wake the callers waiting in ``mask``."""
+        """Answer a message, contain its errors, and wake the callers waiting in ``mask``."""
+        work = queued.message.work
         try:
-            await answer()
+            async with self._lock:
+                await run_to_completion(self._answer(queued))
         except (ConfigError, SiteVeto, StoreError) as error:  # a local problem, or work that the site refuses
             self._refuse(work, error.code, str(error), error.objections)
         except FoedusError as error:  # a malformed message or an unknown session
@@ -274,10 +227,6 @@ class SecAggClient:
         changed.set()
 
     async def _answer(self, queued: QueuedMessage) -> None:
-        async with self._lock:
-            await run_to_completion(self._answer_locked(queued))
-
-    async def _answer_locked(self, queued: QueuedMessage) -> None:
         work, body = queued.message.work, queued.message.body
         kind, sid, _ = unframe(body)
         if kind is Kind.OFFER:
@@ -303,15 +252,8 @@ class SecAggClient:
                 self._leave(work, step.refusal)
         else:
             if self._latest_request(work) is queued.request:
-                self._current[work] = step.state.descriptor.sid  # with groups, the ID of the group's session
-            if kind is Kind.SURVIVORS:
-                step = await asyncio.to_thread(self._steps.sketch, step)
-            shares = step.state.descriptor.mode is Mode.SHARES
-            if step.reply and shares and extensions.frozen_modes.get_attachment_name(step.state, step.reply):
-                path = self.attachment_path(step.state, step.reply)
-                payload = extensions.frozen_modes.build_sum_shares_payload(step, path)
-                self._transfers.begin(queued.message, partial(self._run_handler, work, partial(self.upload, payload)))
-            elif step.reply:
+                self._current[work] = step.state.descriptor.sid
+            if step.reply:
                 self.send(SecureMessage(work, step.reply))
             if kind is Kind.DELIVER and step.state.stage is Stage.READY:  # the server may have missed the message
                 self.send(SecureMessage(work, step.state.ready))
@@ -337,8 +279,11 @@ class SecAggClient:
             self.refused(work)  # the server knows
             return
         code = PolicyRefused if refusal.code in (AbortCode.POLICY, AbortCode.ALREADY_REVEALED) else SecureSumFailed
-        reason = refusal.objections[0] if refusal.objections else refusal.reason
-        self._refuse(work, code.__name__, f"{refusal.code}: {reason}", refusal.objections)
+        objections = refusal.objections
+        reason = f"{refusal.code}: {objections[0] if objections else refusal.reason}"
+        if refusal.code is AbortCode.ALREADY_REVEALED:  # a restored server then skips the round
+            objections = (Objection(ROUND_FINISHED, refusal.reason, code=code.__name__),)
+        self._refuse(work, code.__name__, reason, objections)
 
     def _refuse(self, work: Work, code: str, reason: str, objections: tuple[Objection, ...] = ()) -> None:
         log_event(log, "secure_sum_left", logging.WARNING, work=str(work), code=code, reason=reason)
@@ -382,8 +327,3 @@ def read_update(path: Path, num_coordinates: int) -> npt.NDArray[np.float32]:
     """
     with storage_errors(f"reading {path}"):
         return np.fromfile(path, "<f4", num_coordinates)
-
-
-def compute_weight(num_examples: int, examples_per_weight: int) -> int:
-    """Return a site's weight before the session caps it: units of ``examples_per_weight``, rounded up."""
-    return -(-num_examples // examples_per_weight)

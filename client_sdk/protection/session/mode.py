@@ -1,4 +1,4 @@
-"""Delivery of updates through a secure aggregation session: ``masks``, and the frozen modes that extend it."""
+"""Delivery of updates through a secure aggregation session (``masks``)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from ...rounds.upload import Uploader, find_update, require_prepared
 from ...storage.layouts import LayoutStore
 from ...storage.payload import UploadPayload
 from ..interface import Admit, SiteProtection, store_layout
-from .client import SecAggClient, build_local_context, compute_weight, read_update
+from .client import SecAggClient, build_local_context, read_update
 from .shared_noise import HeldSums, sum_gradients
 from .steps import Update
 
@@ -107,8 +107,7 @@ class SessionProtection(SiteProtection):
 
     async def _mask(self, job: Job, payload: UploadPayload) -> UploadPayload:
         """Mask an update once the other sites' shares have arrived. The result is the same within a session."""
-        per_weight = job.assignment.examples_per_weight
-        weight = compute_weight(payload.header.num_examples, per_weight) if per_weight else None
+        weight = payload.header.num_examples if job.assignment.examples_per_weight else None
         repeated = False  # whether this attempt's update was masked before
 
         def update(session: SessionDescriptor) -> Update:
@@ -129,7 +128,7 @@ class SessionProtection(SiteProtection):
             return read_update(payload.path, session.num_values)
 
         step = await job.run_until_cancelled(self._secagg.mask(job.assignment, update, weight))
-        if step.reply is None:
+        if step.reply is None or step.words is None:
             raise Interrupted  # the site has already refused, or the server has the update
         if not repeated:
             log_spent(step.state)
@@ -141,6 +140,4 @@ class SessionProtection(SiteProtection):
         task, mode = job.assignment.task, step.state.descriptor.mode
         limits = policy.for_training(task, mode, dp_sgd=job.assignment.privacy is not None)
         summed = replace(payload, header=replace(header, allows_repeats=limits.repeats == "always"))
-        if step.words is None:  # no masked vector: the update was secret-shared into a file
-            return summed.to_shared(self._secagg.attachment_path(step.state, step.reply), step.reply)
         return summed.to_masked(step.words.data.cast("B"), step.reply)

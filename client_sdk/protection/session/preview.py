@@ -19,7 +19,6 @@ from ....privacy.secagg.planning.session import count_averaged_buffers, is_examp
 from ...rounds.budget import compute_session_epsilon
 from ..interface import Disclosure, PreviewRound, PreviewUpdate
 from ..plain.preview import write_upload
-from .client import compute_weight
 from .dry_run import DryRun, describe_payload, dry_run_plan
 
 
@@ -30,7 +29,7 @@ class SessionPreview:
     round: PreviewRound
 
     def write(self, update: PreviewUpdate, folder: Path) -> Disclosure:
-        """Run the session, and write the masked update or its encrypted shares to ``update.bin``."""
+        """Run the session, and write the masked update to ``update.bin``."""
         round, dry_run = self.round, self._run_session(update)
         session = dry_run.session
         use = round.use if round.use.events else round.budgets.plan_secagg_use(round.task, session)
@@ -54,21 +53,19 @@ class SessionPreview:
         sent = shrink_layout(layout, plan.upload_compression)
         num_values = sent.num_trainable + num_buffers
         values = update.clipped or np.frombuffer(b"".join(update.chunks), "<f4", num_values)
-        weight = None
-        if is_example_weighted(plan):
-            weight = compute_weight(update.result.num_examples, plan.secure.examples_per_weight)
+        weight = update.result.num_examples if is_example_weighted(plan) else None
         dp_sgd, epsilon = plan.example_privacy is not None, math.inf
         if dp_sgd:
             epsilon = round.budgets.forecast_run_epsilon(round.task, round.use.run, plan.rounds, round.use, plan)
         limits = round.policy.for_training(
             round.task,
-            Mode[plan.protection.upper()],
+            Mode.MASKS,
             noised=plan.noises_sum,
             dp_sgd=dp_sgd,
             epsilon=epsilon,
         )
-        scratch, tensor_sizes = round.budgets.home.path, list_tensor_sizes(sent)
-        return dry_run_plan(values, weight, self._choose_cohort(), limits, scratch, num_buffers, tensor_sizes)
+        tensor_sizes = list_tensor_sizes(sent)
+        return dry_run_plan(values, weight, self._choose_cohort(), limits, num_buffers, tensor_sizes)
 
     def _choose_cohort(self) -> Plan:
         """Return the plan of one round, with a cohort that is large enough for the policy."""

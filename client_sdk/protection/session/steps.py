@@ -25,10 +25,10 @@ from ....privacy.secagg.abort import AbortCode, Rejection, abort, to_rejection
 from ....privacy.secagg.client.join import UNVERIFIED_ROSTER, join, require_safe_reuse
 from ....privacy.secagg.client.masking import mask
 from ....privacy.secagg.client.member import LocalContext, Member
-from ....privacy.secagg.client.state import SiteState, Stage, Step
+from ....privacy.secagg.client.state import SiteState, Step
 from ....privacy.secagg.client.state_machine import receive
 from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
+from ....privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....privacy.secagg.protocol.messages import Offer, unframe
 from ....protos.messages import Phase, Work
@@ -36,7 +36,6 @@ from ...policy import Policy, check_shared_noise
 from ...policy.current import open_policy
 from ...storage.home import PIN_ROSTER_KEY, SiteHome
 from ...storage.residuals import ResidualStore
-from ...storage.secagg_files import SecAggFiles
 from ...storage.secagg_store import SecAggStore
 from ...studies.gate import StudyGate
 from ...studies.scopes import list_scopes, name_tables, select_cohorts
@@ -77,21 +76,14 @@ class SecAggSteps:
     Args:
         home: holds the keys and the policy, which is read once for each step.
         store: the durable protocol state.
-        kept: reads the unmasked update of a session whose round is still open.
     """
 
     home: SiteHome
     store: SecAggStore
-    kept: Callable[[SessionDescriptor], npt.NDArray[np.float32]]
     _studies: StudyGate = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_studies", StudyGate(self.home))
-
-    @property
-    def files(self) -> SecAggFiles:
-        """The storage for out-of-band data."""
-        return SecAggFiles(self.home.sum_files)
 
     def load_member(self, task: str = "") -> Member:
         """Return this site's identity and unrelaxed limits.
@@ -111,7 +103,7 @@ class SecAggSteps:
             )
         if operator_key is None and policy.for_task(task).needs_roster_key:
             raise ConfigError(f"this site has pinned no roster key, which its policy needs: {PIN_ROSTER_KEY}")
-        return Member(key, federation, operator_key, policy.for_sums(), self.files)
+        return Member(key, federation, operator_key, policy.for_sums())
 
     def _build_member_for(self, policy: Policy, session: SessionDescriptor, summed: SummedInput) -> Member:
         """Return this site's identity with the limits that apply to a session.
@@ -168,8 +160,7 @@ class SecAggSteps:
             return refusal
         # Queries may be repeated; the differencing check in ``answer`` protects them instead.
         trainings = () if query else self.store.trainings(local.base_digest.hex(), work)
-        group = self.store.group_in(work.run)
-        local = replace(local, trainings=trainings, roster_version=self.store.roster_version(), group=group)
+        local = replace(local, trainings=trainings, roster_version=self.store.roster_version())
         before = self.store.find(work.run, work.round)
         step = join(offer, member, local, before)
         if not isinstance(step, Step):
@@ -193,14 +184,6 @@ class SecAggSteps:
         risk = find_scoped_risk(cohort, answered, session.colluders + policy.for_sums().min_honest)
         return self._studies.check_cohort(session.run, name_tables(scopes), cohort, risk)
 
-    def list_shares_to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
-        """Return, by sending site, the digest and size of each encrypted share needed to answer a message."""
-        state = self.store.find(work.run, work.round)
-        if state is None or state.stage is not Stage.CONFIRMED or unframe(message)[1] != state.descriptor.sid:
-            return {}
-        out_of_band = extensions.frozen_modes.is_out_of_band(state.descriptor)
-        return extensions.frozen_modes.list_expected_shares(state) if out_of_band else {}
-
     def mask(
         self,
         state: SiteState,
@@ -208,7 +191,7 @@ class SecAggSteps:
         weight: int | None,
         summed: SummedInput,
     ) -> Step:
-        """Mask or secret-share an update, if the policy still allows the session.
+        """Mask an update, if the policy still allows the session.
 
         Raises:
             InvalidUpdate: the update cannot be used.
@@ -218,10 +201,6 @@ class SecAggSteps:
         session, policy = state.descriptor, open_policy(self.home).read()
         if refusal := self._recheck(policy, state, summed):
             step = Step(state.to_aborted(refusal), refusal=refusal)
-        elif session.mode is Mode.SHARES:
-            update_D = update(session)
-            assert not isinstance(update_D, ClippedSum)  # noqa: S101  (``HeldSums.take`` refuses this mode)
-            step = extensions.frozen_modes.share_update(state, update_D, self._build_member(policy))
         elif self._keeps_residual(policy, session, summed):
             step = self._mask_with_feedback(policy, state, update(session), weight, summed)
         else:
@@ -239,7 +218,7 @@ class SecAggSteps:
     ) -> Step:
         session, residuals = state.descriptor, ResidualStore(self.home.residuals)
         # A residual from training without noise must not enter an update that is accounted as private.
-        privacy = summed.privacy.model_dump_json() if summed.privacy else ""
+        privacy = summed.privacy.fingerprint() if summed.privacy else ""
         scope = f"{summed.task}/{session.layout_digest.hex()}/{min(weight or 1, session.max_weight)}/{privacy}"
         residual_D = residuals.read(session.run, session.round, scope, session.num_coordinates)
         step = mask(state, update_D, self._build_member(policy), weight=weight, residual_D=residual_D)
@@ -247,26 +226,9 @@ class SecAggSteps:
             residuals.write(session.run, session.round, scope, residual_D)
         return step
 
-    def sketch(self, step: Step) -> Step:
-        """In sketch mode, answer the list of remaining sites with secret shares of the update's random projection.
-
-        Raises:
-            InvalidUpdate, StoreError: the update has changed or is missing.
-        """
-        state = step.state
-        if state.descriptor.mode is not Mode.SKETCH or state.stage not in (Stage.SETTLED, Stage.DEALT):
-            return step
-        dealt = extensions.frozen_modes.share_sketch(state, self.kept(state.descriptor), self.load_member())
-        return self._save(dealt, state)
-
     def _save(self, step: Step, before: SiteState | None) -> Step:
         if step.state != before:
             self.store.save(step.state, before)
-            if before is not None and before.descriptor.sid != step.state.descriptor.sid:
-                self.files.keep_only(before.descriptor.sid, ())
-            shares = step.state.descriptor.mode is Mode.SHARES
-            needed = extensions.frozen_modes.list_needed_files(step.state) if shares else ()
-            self.files.keep_only(step.state.descriptor.sid, needed)
         return step
 
     def _record_roster(self, offer: bytes, member: Member) -> None:
@@ -293,10 +255,9 @@ class SecAggSteps:
                     "this site joined secure aggregation without verifying the roster of site keys, "
                     "which its policy now requires",
                 )
-            if session.mode is not Mode.GROUPS:  # there the state has the descriptor of one group only
-                limits.require(session)
+            limits.require(session)
             trainings = self.store.trainings(state.base_digest.hex(), work)
-            require_safe_reuse(state.asked, trainings, limits, session)
+            require_safe_reuse(session.participants, trainings, limits, session)
         except SecureSumFailed as error:
             return to_rejection(error)
         return None

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from ..abort import AbortCode, abort
 from ..crypto.signing import Kind, SignedMessage
-from ..protocol.checks import require_distinct_keys, require_enough, require_group, require_signed, view_digest
+from ..protocol.checks import require_distinct_keys, require_enough, require_signed, view_digest
 from ..protocol.messages import RevealedShare, SecretKind, read_signed_list
 from .state import SiteState
 
@@ -22,7 +22,6 @@ def accept_key_list(state: SiteState, body: bytes) -> SiteState:
         SecureSumFailed: the list is invalid or too short, omits this site's keys, or has a duplicate key.
     """
     session, sid = state.descriptor, state.descriptor.sid
-    require_group(session, body)
     keys = read_signed_list(body, Kind.KEYS, sid)
     require_signed(keys, state.keys_by_site)
     own = next((answer.reply for answer in state.answers if answer.reply[:1] == bytes([Kind.KEYS])), None)

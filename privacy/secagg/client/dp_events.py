@@ -20,8 +20,6 @@ _NORM_MARGIN = 1 + 2.0**-20  # margin for checking the norm bound in floating po
 def make_site_event(session: SessionDescriptor) -> Event:
     """Return the site-level event of releasing the sum, where one site's update is zero in the adjacent input.
 
-    In groups mode, pass the session of the site's group.
-
     Raises:
         ConfigError: the session sums integers, whose sensitivity depends on the query.
     """

@@ -1,19 +1,15 @@
-"""First client step (AdvertiseKeys in Bonawitz et al. 2017): validate the server's offer and generate keys.
-
-In groups mode, the site computes its group and from then on takes part only in that group's session.
-"""
+"""First client step (AdvertiseKeys in Bonawitz et al. 2017): validate the server's offer and generate keys."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from ....core import extensions
 from ....errors import SecureSumFailed
 from ..abort import AbortCode, Rejection, abort, to_rejection
 from ..crypto.keys import commit_to_seed, generate_secret, public_key
 from ..crypto.roster import Roster
 from ..crypto.signing import Kind, sign
-from ..parameters.descriptor import Mode, SessionDescriptor
+from ..parameters.descriptor import SessionDescriptor
 from ..protocol.messages import Keys, Offer, unframe
 from .member import LocalContext, Member
 from .model_reuse import ModelUse, check_model_reuse, check_same_participants, object_to_reuse
@@ -22,7 +18,6 @@ from .state import SiteState, Stage, Step, record_reply
 
 UNVERIFIED_ROSTER = 0  # in place of the version, which starts at 1
 MAX_OFFER_BYTES = 2 << 20
-MAX_SHARING_ATTEMPTS = 2  # every attempt reveals new inner products of the update, and gives each colluder a probe
 
 
 def join(message: bytes, member: Member, local: LocalContext, previous: SiteState | None = None) -> Step | Rejection:
@@ -79,10 +74,6 @@ def _accept_offer(message: bytes, member: Member, local: LocalContext, previous:
     require_safe_reuse(session.participants, local.trainings, member.policy, session)
     _require_fresh(session, previous)
     member.policy.require_equal_weights(session)  # last, so that the run gives up its weights only if that helps
-    asked = session.participants
-    if session.mode is Mode.GROUPS:
-        session = extensions.frozen_modes.find_group_session(session, site)
-        _require_same_group(session, local)
     return SiteState(
         stage=Stage.KEYS_SENT,
         descriptor=session,
@@ -94,7 +85,6 @@ def _accept_offer(message: bytes, member: Member, local: LocalContext, previous:
         mask_key=generate_secret(),
         seed=generate_secret(),
         rounding=generate_secret(),
-        asked=asked,
         earlier=previous.exposures if previous else (),
     )
 
@@ -141,22 +131,13 @@ def _require_own_staleness(session: SessionDescriptor, site: bytes, local: Local
         raise abort(AbortCode.POLICY, reason)
 
 
-def _require_same_group(session: SessionDescriptor, local: LocalContext) -> None:
-    if local.group and not session.regroups and local.group != session.participants:
-        reason = (
-            "this site's secure aggregation group changed during the run: comparing both groups' sums could reveal "
-            "its update"
-        )
-        raise abort(AbortCode.BAD_GROUPING, reason)
-
-
 def require_safe_reuse(
     asked: Collection[bytes], trainings: Sequence[ModelUse], policy: SumPolicy, session: SessionDescriptor | None = None
 ) -> None:
     """Check that this sum cannot be differenced against earlier sums of updates from the same model.
 
     Args:
-        asked: the ids of all participants, across all groups.
+        asked: the ids of all participants.
         trainings: the attempts in which this site sent an update of the model.
         session: needed to recognise a repeat with the same participants.
 
@@ -188,9 +169,6 @@ def _require_fresh(session: SessionDescriptor, previous: SiteState | None) -> No
             AbortCode.POLICY,
             "cannot retry secure aggregation: this site already sent an update of another model in this round",
         )
-    if session.mode in (Mode.SKETCH, Mode.SHARES) and len(previous.exposures) >= MAX_SHARING_ATTEMPTS:
-        reason = f"this site has sent its update in {MAX_SHARING_ATTEMPTS} attempts at secure aggregation"
-        raise abort(AbortCode.POLICY, f"{reason}; another would reveal more of its inner products with other updates")
     if session.attempt <= before.attempt:
         raise abort(
             AbortCode.POLICY, f"secure aggregation attempt {session.attempt} is not after attempt {before.attempt}"

@@ -16,12 +16,11 @@ import numpy.typing as npt
 from ....errors import InvalidUpdate
 from ...secrets import Secret
 from ..abort import AbortCode, Rejection
-from ..crypto.keys import derive, derive_pairwise_seed, derive_self_seed, load_private_key
-from ..crypto.padding import append_padding
-from ..crypto.prg import Words, stream
-from ..crypto.quantise import MAX_WEIGHT, encode_integers, quantise
+from ..crypto.keys import derive_pairwise_seed, derive_self_seed, load_private_key
+from ..crypto.prg import Words
+from ..crypto.quantise import encode_integers, quantise
 from ..crypto.signing import Kind, sign
-from ..parameters.descriptor import Mode, SessionDescriptor
+from ..parameters.descriptor import SessionDescriptor
 from ..parameters.narrow_words import Ranges
 from ..parameters.noise import add_noise
 from ..parameters.shared_noise import ClippedSum, encode_clipped_sum
@@ -30,7 +29,7 @@ from ..protocol.messages import Keys
 from ..protocol.vectors import apply_session_masks, encode_vector, find_exponents
 from .member import Member
 from .ranges import report_ready
-from .state import SharingState, SiteState, Stage, Step
+from .state import SiteState, Stage, Step
 
 
 def mask(
@@ -80,18 +79,13 @@ def mask(
     words_D = encode_input(
         session, update_D, state.rounding, weight, discount, site_clip_norm, ranges=state.ranges, residual_D=residual_D
     )
-    sharing = SharingState(hash_input(words_D)) if session.mode is Mode.SKETCH else None
     digest = _apply_masks(state, words_D)
     if state.masked is not None:
-        if digest != state.masked_digest and session.weighted and session.fixed_point is None:
-            # An earlier release may have signed this session's vector before the site was upgraded.
-            words_D = encode_input(session, update_D, state.rounding, weight, discount, rounds_first=True)
-            digest = _apply_masks(state, words_D)
         if digest != state.masked_digest:
             raise InvalidUpdate("the update is not the one that was masked before; the round continues without it")
         return Step(state, state.masked.to_bytes(), words_D)
     masked = sign(member.key, Kind.MASKED, sid, digest)
-    after = replace(state, stage=Stage.MASKED, masked_digest=digest, masked=masked, sharing=sharing)
+    after = replace(state, stage=Stage.MASKED, masked_digest=digest, masked=masked)
     return Step(after, masked.to_bytes(), words_D)
 
 
@@ -103,13 +97,12 @@ def encode_input(
     discount: float = 1.0,
     site_clip_norm: float = math.inf,
     *,
-    rounds_first: bool = False,
     ranges: Ranges = (),
     residual_D: npt.NDArray[np.float32] | None = None,
 ) -> Words:
-    """Encode this site's unmasked input as ring elements, with noise and padding if the session uses them.
+    """Encode this site's unmasked input as ring elements, with noise if the session uses it.
 
-    The rounding, noise and padding are determined by ``seed``.
+    The rounding and the noise are determined by ``seed``.
 
     Raises:
         InvalidUpdate: see ``encode_vector``, ``quantise`` and ``encode_integers``.
@@ -138,19 +131,10 @@ def encode_input(
             clip_norm=session.clip_norm,
             ring=session.ring,
             seed=seed,
-            weight=weight and min(weight, MAX_WEIGHT),
             discount=discount,
-            rounds_first=rounds_first,
         )
     add_noise(words_D, session, seed)
-    if session.num_blinds:  # number of random padding values
-        words_D = append_padding(words_D, session.ring, stream(derive(session.sid, seed, "blinds")))
     return words_D
-
-
-def hash_input(words_D: Words) -> Secret:
-    """Hash the unmasked input, so that the site can later verify that it has the same update."""
-    return Secret(hashlib.sha256(words_D.data).digest())
 
 
 def _apply_masks(state: SiteState, words_D: Words) -> bytes:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from ....errors import Objection
-from ..parameters.descriptor import Mode, SessionDescriptor
+from ..parameters.descriptor import SessionDescriptor
 from .policy import describe_cause
 
 Cohort = frozenset[bytes]
@@ -22,7 +22,7 @@ _FIX = (
 
 @dataclass(frozen=True, slots=True)
 class ModelUse:
-    """An attempt in which this site sent a masked or shared update of a given model.
+    """An attempt in which this site sent a masked update of a given model.
 
     Attributes:
         colluders: the number of participants that may collude with the server.
@@ -49,7 +49,7 @@ def object_to_reuse(reason: str, key: str) -> Objection:
 
 def find_fixed_cohort(session: SessionDescriptor) -> Cohort:
     """Return the participants if the session can open only the sum over all of them, else the empty set."""
-    fixed = session.mode is Mode.MASKS and not session.staleness and session.needed_survivors == session.num_sites
+    fixed = not session.staleness and session.needed_survivors == session.num_sites
     return frozenset(session.participants if fixed else ())
 
 

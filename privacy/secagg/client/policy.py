@@ -1,6 +1,6 @@
 """Site policy for secure aggregation. The site recomputes every threshold, so the server cannot weaken it.
 
-Of n sites, c may collude and f may be Byzantine. ``session.whole`` marks a sum of integers instead of model updates.
+Of n sites, c may collude. ``session.whole`` marks a sum of integers instead of model updates.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Literal
 
-from ....core import extensions
 from ....errors import ConfigError, Objection, SecureSumFailed
 from ....plan import DEFAULT_MIN_SITES
 from ..abort import AbortCode, abort, raise_objections, require_all
@@ -27,22 +26,16 @@ UNEQUAL_WEIGHTS = "unequal-weights"  # in a refusal's reason, asks the server fo
 class SumPolicy:
     """A site's conditions for joining a secure aggregation session.
 
-    If updates are summed in groups, ``min_sites``, ``min_survivors`` and ``min_honest`` apply to every group.
-
     Attributes:
-        modes: the allowed secure aggregation modes.
+        modes: empty if the site does not allow masks. No other mode is ever joined.
         min_sites: minimum number of sites in any phase.
         min_survivors: minimum number of sites in a sum. Half of the participants are always required too.
         min_honest: minimum number of non-colluding sites in a sum. With 2, either can derive the other's update.
         colluding_percent: percentage of participants, rounded up, that must be assumed to collude with the server.
         colluding_all_but: if set, all sites on the roster except this many must be assumed to collude.
-        colluding_percent_in_groups: that percentage for sessions with groups, where all may be in one group.
-        regrouping: whether groups may change every round.
         trainings_per_model: maximum number of rounds with an update of the same model. Above 1, the site rules out
             differencing among the sums it takes part in, but cannot see the sums unmasked without it.
         repeats: when a model may be trained from again regardless of ``trainings_per_model``.
-        unequal_weights: whether a rule may weight updates unequally. The sum modulo a common divisor of some weights
-            then leaks the remaining updates, up to an entire update.
         example_weights: whether updates may be weighted by example counts or staleness, which can reveal one update.
         mixed_models: whether summed updates may start from different models, as in asynchronous runs. A malicious
             server can then isolate one update by giving all other sites models from which they learn nothing.
@@ -61,9 +54,6 @@ class SumPolicy:
     min_survivors: int = 5
     min_honest: int = 3
     colluding_percent: int = 20
-    colluding_percent_in_groups: int = 20
-    regrouping: bool = False
-    unequal_weights: bool = False
     trainings_per_model: int = 1
     repeats: Literal["never", "same-participants", "always"] = "never"
     mixed_models: bool = False
@@ -80,19 +70,17 @@ class SumPolicy:
             raise ConfigError(f"min_honest is {self.min_honest}; a sum with one honest site is that site's update")
         if self.trainings_per_model < 1:
             raise ConfigError(f"trainings_per_model is {self.trainings_per_model}, expected 1 or more")
-        for name in ("colluding_percent", "colluding_percent_in_groups"):
-            if not 0 <= getattr(self, name) < 100:
-                raise ConfigError(f"{name} is {getattr(self, name)}, expected 0 to 99")
+        if not 0 <= self.colluding_percent < 100:
+            raise ConfigError(f"colluding_percent is {self.colluding_percent}, expected 0 to 99")
         for name, (low, high) in (("clip_norms", self.clip_norms), ("scales", self.scales)):
             if not 0 < low <= high:
                 raise ConfigError(f"{name} is {low} to {high}, expected positive numbers in order")
         if not self.min_noise_multiplier >= 0:
             raise ConfigError(f"min_noise_multiplier is {self.min_noise_multiplier}, expected 0 or more")
 
-    def colluders(self, num_sites: int, mode: Mode = Mode.MASKS) -> int:
+    def colluders(self, num_sites: int) -> int:
         """Return the minimum number of colluders that a session of this size must tolerate."""
-        percent = self.colluding_percent_in_groups if mode is Mode.GROUPS else self.colluding_percent
-        return max(-(-num_sites * percent // 100), num_sites - (self.colluding_all_but or num_sites))
+        return max(-(-num_sites * self.colluding_percent // 100), num_sites - (self.colluding_all_but or num_sites))
 
     def count_needed(self, colluders: int = 0) -> int:
         """Return the fewest sites in a masked sum that meets the limits and tolerates at least ``colluders``."""
@@ -133,7 +121,7 @@ class SumPolicy:
         """Check every condition on which the privacy of an update depends.
 
         Raises:
-            SecureSumFailed: "policy" for the first violated condition, or "bad-grouping" if groups are too small.
+            SecureSumFailed: "policy" for the first violated condition.
         """
         self.require_parameters(session)
         self.require_equal_weights(session)
@@ -151,14 +139,11 @@ class SumPolicy:
 
     def require_parameters(self, session: SessionDescriptor) -> None:
         """Check everything that ``require`` does except the weights."""
-        mode, objections = session.mode, list(self._check_settings(session))
-        if objections and mode is Mode.MASKS:
+        objections = list(self._check_settings(session))
+        if objections:
             objections += self._check_size(session)
         raise_objections(objections)
         self.require_mixed(session, session.participants)
-        if mode is not Mode.MASKS:
-            extensions.frozen_modes.require_frozen_session(self, session)
-            return
         require_all(
             (
                 session.rule in ("mean", INTEGER_SUM, GRADIENT_SUM),
@@ -166,21 +151,6 @@ class SumPolicy:
             )
         )
         self.require_sum(session)
-
-    def require_weights(self, weights: Collection[int]) -> None:
-        """Check a selection's weights before acknowledging it. Equal weights must all be 1.
-
-        Unequal weights leak: if one is 1024 and the rest are 1023, the sum modulo 1023 depends on one update only.
-
-        Raises:
-            SecureSumFailed: "policy".
-        """
-        equal = set(weights) == {1}
-        reason = (
-            f"the aggregation rule gave the selected updates weights from {min(weights)} to {max(weights)}, this "
-            "site expects 1 for each"
-        )
-        require_all((self.unequal_weights or equal, reason))
 
     def require_mixed(self, session: SessionDescriptor, summed: Collection[bytes]) -> None:
         """Check that no update dominates the sum because the others are discounted for staleness.
@@ -201,17 +171,15 @@ class SumPolicy:
 
     def _check_settings(self, session: SessionDescriptor) -> Iterator[Objection]:
         n, c, mode, z = session.num_sites, session.colluders, session.mode, session.noise_multiplier
-        if mode not in self.modes:
+        if mode is not Mode.MASKS or mode not in self.modes:
             yield Objection("sum/mode", f"this site does not allow the protection {mode.name.lower()!r}", "protections")
         if not session.whole and not z >= self.min_noise_multiplier:
             reason = f"the noise multiplier is {z:g}, this site expects at least {self.min_noise_multiplier:g}"
             yield Objection("sum/noise", reason, "secure.min_noise_multiplier")
-        for holds, reason in self._noise_conditions(session):
+        for holds, reason in self._format_conditions(session):
             if not holds:
                 yield Objection("sum/parameters", reason)
-        expected = self.colluders(n, mode)
-        if session.in_groups:
-            expected = max(expected, self.colluders(n, Mode.GROUPS))
+        expected = self.colluders(n)
         if c < expected:
             reason = f"secure aggregation tolerates {c} colluding sites, this site expects {expected} of {n}"
             objection = self._object("sum/colluders", "colluding_percent", reason)
@@ -266,22 +234,18 @@ class SumPolicy:
         key = self.causes.get(limit, "")
         return Objection(rule, reason + describe_cause(limit, key), key)
 
-    def _noise_conditions(self, session: SessionDescriptor) -> tuple[tuple[bool, str], ...]:
-        """Return the conditions on distributed DP noise and on integer sums."""
-        mode, noiseless = session.mode, session.noise is Noise.NONE
+    def _format_conditions(self, session: SessionDescriptor) -> tuple[tuple[bool, str], ...]:
+        """Return the conditions on weights, distributed DP noise and integer sums."""
         return (
             (
-                noiseless or mode in (Mode.MASKS, Mode.GROUPS),
-                f"noise would distort the distances that protection {mode.name.lower()!r} uses",
+                session.noise is Noise.NONE or not session.weighted,
+                "noise requires equal weights: a weight would multiply a site's sensitivity",
             ),
             (
-                noiseless or not session.weighted,
-                "noise requires equal weights: a weight would multiply a site's sensitivity by up to 1024",
-            ),
-            (
-                not session.whole or (mode is Mode.MASKS and not session.weighted and session.scale == 1),
+                not session.whole or (not session.weighted and session.scale == 1),
                 "analytics counts must be aggregated with protection 'masks', unweighted, with scale 1",
             ),
+            (session.fixed_point is not None or not session.weighted, "example weights need the fixed-point format"),
         )
 
     def require_sum(self, session: SessionDescriptor) -> None:
@@ -300,8 +264,7 @@ class SumPolicy:
             ),
             (
                 session.fits,
-                f"a sum of {n} sites can overflow the {session.ring.value}-bit integers of secure aggregation: lower "
-                "secure.scale",
+                f"a sum of {n} sites can overflow the {session.ring.value}-bit integers of secure aggregation",
             ),
             (not (fault := check_noise(session)), fault),
         )

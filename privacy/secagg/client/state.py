@@ -22,7 +22,7 @@ ERASED = Secret(b"")
 
 
 class Stage(IntEnum):
-    """Last protocol step that a site has completed. The values are stored."""
+    """Last protocol step that a site has completed. The values are stored; 8-12 are reserved."""
 
     KEYS_SENT = 1
     SHARES_SENT = 2
@@ -31,17 +31,9 @@ class Stage(IntEnum):
     ACKED = 5
     REVEALED = 6  # sent its shares for unmasking
     ENDED = 7  # aborted
-    SETTLED = 8  # the sites that send shares ("dealers") are fixed; the sketch or update is yet to be shared
-    DEALT = 9  # sent the shares of its sketch or update (its "deal")
-    AGREED = 10  # signed the list of deals
-    CONFIRMED = 11  # signed the list of norm proofs
-    ANSWERED = 12  # sent its shares of the inner products
     READY = 13  # with narrow words: has trained, and waits for the other sites
     VOTED = 14  # sent its vote on the ranges
     RANGED = 15  # knows the ranges, and has yet to mask
-
-
-_DEALT = (Stage.DEALT, Stage.AGREED, Stage.CONFIRMED, Stage.ANSWERED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +47,9 @@ class HeldShares:
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """An attempt in which this site sent its masked or shared update, with its members and unmasking threshold.
+    """An attempt in which this site sent its masked update, with its members and unmasking threshold.
 
-    A threshold of 0 means that the site acknowledged a selection, and must not help to unmask any other attempt.
+    A stored record may have a threshold of 0. The site must then not help to unmask any other attempt.
     """
 
     members: tuple[bytes, ...]
@@ -72,39 +64,6 @@ class CachedReply:
     reply: bytes = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
-class SharingState:
-    """Additional client state of the sketch and shares modes. Out of band, large values are replaced by file keys.
-
-    Attributes:
-        update_digest: SHA-256 of the quantised update, which ensures that the masked update is the one sketched.
-        vector: the site's sketch or quantised update, until its norm is proved.
-        draw: the seed from which the update's shares can be regenerated.
-        deal: the latest deal as sent, without the encrypted shares if those can be regenerated.
-        own, own_proof: the site's shares of its own deal and proof.
-        deals, proofs: the agreed messages of all dealers.
-        agreement: the digest of the agreed deals.
-        challenge: the latest agreed digest, of the deals or of the proofs.
-        shares: the site's share of each dealer's vector, until the selection is known.
-        selected: the sites whose vectors are summed.
-        summed: the site's share of their sum.
-    """
-
-    update_digest: Secret = field(default_factory=lambda: ERASED)
-    vector: Secret = field(default_factory=lambda: ERASED)
-    draw: Secret = field(default_factory=lambda: ERASED)
-    deal: bytes = field(default=b"", repr=False)
-    own: Secret = field(default_factory=lambda: ERASED)
-    own_proof: Secret = field(default_factory=lambda: ERASED)
-    deals: tuple[SignedMessage, ...] = ()
-    proofs: tuple[SignedMessage, ...] = ()
-    agreement: bytes = b""
-    challenge: bytes = b""
-    shares: tuple[tuple[bytes, Secret], ...] = ()
-    selected: tuple[bytes, ...] = ()
-    summed: Secret = field(default_factory=lambda: ERASED)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteState:
     """Immutable state of one session at one site.
@@ -116,7 +75,7 @@ class SiteState:
         base_digest: SHA-256 of the model that this site's update starts from.
         seal_key, mask_key: X25519 private keys for share encryption and pairwise masks. Erased secrets are empty.
         seed: the self-mask seed.
-        rounding: the seed for stochastic rounding, noise and padding.
+        rounding: the seed for stochastic rounding and noise.
         keys: all sites' Keys messages (U1), once known.
         dealers: the sites that dealt shares (U2).
         held: the shares this site holds, its own among them, sorted by owner.
@@ -125,12 +84,10 @@ class SiteState:
         ranges: the ranges that the server has announced.
         masked_digest: SHA-256 of the masked vector.
         masked: this site's Masked message.
-        survivors: the sites in the sum (U3). In the sketch and shares modes, the selected sites once revealed.
+        survivors: the sites in the sum (U3).
         view: the digest of the only view of U1, U2 and U3 for which this site reveals shares.
         answers: the replies sent so far.
-        asked: the ids of all invited sites, across all groups.
-        earlier: attempts at this round in which the update was sent, including this one if it was secret-shared.
-        sharing: additional state of the sketch and shares modes.
+        earlier: earlier attempts at this round in which the update was sent.
         refusal: the reason for the abort, if there was one.
     """
 
@@ -155,9 +112,7 @@ class SiteState:
     survivors: tuple[bytes, ...] = ()
     view: bytes = b""
     answers: tuple[CachedReply, ...] = ()
-    asked: tuple[bytes, ...] = ()
     earlier: tuple[Exposure, ...] = ()
-    sharing: SharingState | None = None
     refusal: Rejection | None = None
 
     @property
@@ -186,18 +141,14 @@ class SiteState:
     def summed(self) -> frozenset[bytes]:
         """Sites in the only sum that can be unmasked, once this site has seen a quorum and revealed its shares.
 
-        Empty before that, when others may have acknowledged a different sum, and if selected sites are grouped.
+        Empty before that, when others may have acknowledged a different sum.
         """
-        session = self.descriptor
-        if self.stage is not Stage.REVEALED or (session.mode is Mode.SHARES and session.group_size):
-            return frozenset()
-        return frozenset(self.survivors)
+        return frozenset(self.survivors if self.stage is Stage.REVEALED else ())
 
     @property
     def sent(self) -> bool:
-        """Whether this site has sent its masked or shared update in this attempt."""
-        shared = self.descriptor.mode is Mode.SHARES and self.stage in _DEALT
-        return self.masked is not None or shared or self.stage in (Stage.ACKED, Stage.REVEALED)
+        """Whether this site has sent its masked update in this attempt."""
+        return self.masked is not None or self.stage in (Stage.ACKED, Stage.REVEALED)
 
     def find_reply(self, message: bytes) -> CachedReply | None:
         """Return the cached reply to this exact message, if there is one."""
@@ -206,7 +157,7 @@ class SiteState:
 
     def to_aborted(self, refusal: Rejection) -> SiteState:
         """Return the aborted state, without secrets or replies. It keeps the data needed to check a retry."""
-        erased = replace(self.without_secrets(), held=(), answers=(), dealers=(), survivors=(), view=b"", sharing=None)
+        erased = replace(self.without_secrets(), held=(), answers=(), dealers=(), survivors=(), view=b"")
         return replace(erased, stage=Stage.ENDED, refusal=refusal)
 
     def to_tombstone(self) -> SiteState:
@@ -220,7 +171,6 @@ class SiteState:
             survivors=(),
             view=b"",
             answers=(),
-            sharing=None,
             earlier=self.exposures,
         )
 
@@ -262,8 +212,17 @@ def serialise_state(state: SiteState) -> Secret:
 
 
 def deserialise_state(secret: Secret) -> SiteState:
-    """Restore a state written by ``serialise_state``."""
-    return _state_from_json(json.loads(secret.reveal()))
+    """Restore a state written by ``serialise_state``.
+
+    A session of another mode than masks is read as over. It keeps its exposures, and whether it was unmasked.
+    """
+    table = json.loads(secret.reveal())
+    descriptor = SessionDescriptor.from_bytes(bytes.fromhex(table["descriptor"]))
+    if descriptor.mode is not Mode.MASKS:
+        stage = Stage.REVEALED if table["stage"] == Stage.REVEALED else Stage.ENDED
+        reason = f"the protection {descriptor.mode.name.lower()!r} has been removed"
+        table |= {"stage": stage, "answers": [], "refusal": [AbortCode.POLICY, reason, []]}
+    return _state_from_json(table, descriptor)
 
 
 def _state_to_json(state: SiteState) -> dict[str, Any]:
@@ -292,17 +251,14 @@ def _state_to_json(state: SiteState) -> dict[str, Any]:
         "survivors": [site.hex() for site in state.survivors],
         "view": state.view.hex(),
         "answers": [[answer.request.hex(), answer.reply.hex()] for answer in state.answers],
-        "asked": [site.hex() for site in state.asked],
         "earlier": [[[site.hex() for site in item.members], item.threshold] for item in state.earlier],
-        "sharing": _sharing_to_json(state.sharing) if state.sharing else None,
         "refusal": [refusal.code, refusal.reason, [site.hex() for site in refusal.blamed]] if refusal else None,
     }
 
 
-def _state_from_json(table: dict[str, Any]) -> SiteState:
+def _state_from_json(table: dict[str, Any], descriptor: SessionDescriptor) -> SiteState:
     seal_key, mask_key, seed, rounding = (Secret(bytes.fromhex(text)) for text in table["secrets"])
-    descriptor = SessionDescriptor.from_bytes(bytes.fromhex(table["descriptor"]))
-    base = table.get("base_digest")  # absent in older states, whose updates start from the session's model
+    base = table.get("base_digest")  # if absent, the update starts from the session's model
     return SiteState(
         stage=Stage(table["stage"]),
         descriptor=descriptor,
@@ -328,46 +284,8 @@ def _state_from_json(table: dict[str, Any]) -> SiteState:
         survivors=_parse_ids(table["survivors"]),
         view=bytes.fromhex(table["view"]),
         answers=tuple(CachedReply(bytes.fromhex(request), bytes.fromhex(reply)) for request, reply in table["answers"]),
-        asked=_parse_ids(table["asked"]),
         earlier=tuple(Exposure(_parse_ids(members), threshold) for members, threshold in table["earlier"]),
-        sharing=_sharing_from_json(table["sharing"]) if table["sharing"] else None,
         refusal=_parse_rejection(table["refusal"]),
-    )
-
-
-def _sharing_to_json(sharing: SharingState) -> dict[str, Any]:
-    return {
-        "update_digest": sharing.update_digest.reveal_bytes().hex(),
-        "vector": sharing.vector.reveal_bytes().hex(),
-        "draw": sharing.draw.reveal_bytes().hex(),
-        "deal": sharing.deal.hex(),
-        "own": sharing.own.reveal_bytes().hex(),
-        "own_proof": sharing.own_proof.reveal_bytes().hex(),
-        "deals": encode_signed_list(sharing.deals).hex(),
-        "proofs": encode_signed_list(sharing.proofs).hex(),
-        "agreement": sharing.agreement.hex(),
-        "challenge": sharing.challenge.hex(),
-        "shares": [[dealer.hex(), share.reveal_bytes().hex()] for dealer, share in sharing.shares],
-        "selected": [site.hex() for site in sharing.selected],
-        "summed": sharing.summed.reveal_bytes().hex(),
-    }
-
-
-def _sharing_from_json(table: dict[str, Any]) -> SharingState:
-    return SharingState(
-        update_digest=Secret(bytes.fromhex(table["update_digest"])),
-        vector=Secret(bytes.fromhex(table["vector"])),
-        draw=Secret(bytes.fromhex(table["draw"])),
-        deal=bytes.fromhex(table["deal"]),
-        own=Secret(bytes.fromhex(table["own"])),
-        own_proof=Secret(bytes.fromhex(table["own_proof"])),
-        deals=_parse_messages(table["deals"]),
-        proofs=_parse_messages(table["proofs"]),
-        agreement=bytes.fromhex(table["agreement"]),
-        challenge=bytes.fromhex(table["challenge"]),
-        shares=tuple((bytes.fromhex(dealer), Secret(bytes.fromhex(share))) for dealer, share in table["shares"]),
-        selected=_parse_ids(table["selected"]),
-        summed=Secret(bytes.fromhex(table["summed"])),
     )
 
 

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ....core import extensions
 from ....errors import SecureSumFailed
 from ...secrets import Secret
 from ..abort import AbortCode, Rejection, abort, to_rejection
 from ..crypto.keys import agree, decrypt, derive, encrypt, load_private_key
 from ..crypto.shamir import SHARE_BYTES, is_share, share
 from ..crypto.signing import Kind, sign
-from ..parameters.descriptor import Mode, SessionDescriptor
 from ..protocol.checks import require_enough, session_graph
 from ..protocol.messages import (
     Complaint,
@@ -63,7 +61,7 @@ def receive(state: SiteState, message: bytes, member: Member) -> Step:
         reason = "the round is over, so no further secure aggregation message is expected"
         return Step(state, refusal=Rejection(AbortCode.BAD_MESSAGE, reason))
     try:
-        expected, handler = _get_handlers(state.descriptor).get(kind, (None, None))
+        expected, handler = _HANDLERS.get(kind, (None, None))
         if handler is None or state.stage is not expected:
             raise abort(
                 AbortCode.BAD_MESSAGE,
@@ -78,8 +76,6 @@ def receive(state: SiteState, message: bytes, member: Member) -> Step:
 
 def _parse_frame(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
     limit = max_message_bytes(state.descriptor.num_sites)
-    if state.descriptor.mode in (Mode.SKETCH, Mode.SHARES):
-        limit = extensions.frozen_modes.max_session_message_bytes(state.descriptor)
     if len(message) > limit:
         raise abort(
             AbortCode.BAD_MESSAGE, f"the secure aggregation message has {len(message)} bytes, expected at most {limit}"
@@ -175,19 +171,10 @@ def _handle_acks(state: SiteState, body: bytes, member: Member) -> tuple[SiteSta
     return after, sign(member.key, Kind.UNMASK, sid, unmask.to_bytes()).to_bytes()
 
 
-_SETUP_HANDLERS: Handlers = {
+_HANDLERS: Handlers = {
     Kind.KEY_LIST: (Stage.KEYS_SENT, _handle_key_list),
     Kind.DELIVER: (Stage.SHARES_SENT, _handle_delivery),
-}
-_MASKING_HANDLERS: Handlers = {
-    **_SETUP_HANDLERS,
     **RANGE_HANDLERS,
     Kind.SURVIVORS: (Stage.MASKED, _handle_survivors),
     Kind.ACK_LIST: (Stage.ACKED, _handle_acks),
 }
-
-
-def _get_handlers(session: SessionDescriptor) -> Handlers:
-    if session.mode in (Mode.SKETCH, Mode.SHARES):
-        return extensions.frozen_modes.get_sharing_handlers(session, _SETUP_HANDLERS)
-    return _MASKING_HANDLERS

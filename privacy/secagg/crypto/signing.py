@@ -18,7 +18,7 @@ HEADER_BYTES = 1 + DIGEST_BYTES + SITE_ID_BYTES + 4
 
 
 class Kind(IntEnum):
-    """Message kinds: 1-11 are the masking protocol in order, and 12-20 belong to the sketch and shares modes."""
+    """Message kinds: 1-11 are the masking protocol in order. 12-20 are reserved."""
 
     OFFER = 1
     KEYS = 2
@@ -31,15 +31,6 @@ class Kind(IntEnum):
     ACK = 9
     ACK_LIST = 10
     UNMASK = 11
-    DEAL = 12  # a site's secret shares of its sketch or update
-    DEALS = 13
-    AGREE = 14
-    BOXES = 15  # the encrypted shares that the server forwards to a site
-    PRODUCTS = 16
-    SELECT = 17
-    SUM = 18
-    PROOFS = 19
-    CONFIRM = 20
     READY = 21  # this and the following: sessions with narrow words, before MASKED
     READY_LIST = 22
     VOTE = 23

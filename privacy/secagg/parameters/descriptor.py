@@ -20,9 +20,8 @@ from ..crypto.encoding import (
     encode_uint,
 )
 from ..crypto.keys import PROTOCOL
-from ..crypto.padding import count_padding
 from ..crypto.prg import Ring, Suite
-from ..crypto.quantise import MAX_STEPS, MAX_WEIGHT, fits_ring, largest_coordinate
+from ..crypto.quantise import MAX_STEPS, fits_ring
 from .fixed_point import FixedPoint
 from .narrow_words import NarrowWords, Ranges
 from .thresholds import majority, share_threshold
@@ -31,21 +30,22 @@ VERSION = 1
 STALE_VERSION = 2  # adds staleness weights
 FIXED_POINT_VERSION = 3  # adds the fixed-point format
 NARROW_VERSION = 4  # adds narrow words
-FRESH_WEIGHT = MAX_WEIGHT  # staleness weight of an update trained from the newest model
+FRESH_WEIGHT = 1024  # staleness weight of an update trained from the newest model
 MAX_SITES = 10_000
 INTEGER_SUM = "sum"  # rule name of sessions that sum integers, as federated analytics does
 GRADIENT_SUM = "gradient-sum"  # rule name of sessions that sum clipped gradients with shared noise
 SHARED_NOISE_TRAILER = 3  # words after the values of such a session: two weights and the number of examples
 NUM_DEADLINES = 5  # for Keys, Shares, Masked, Ack, Unmask
+RESERVED_BYTES = 22
 
 
 class Mode(IntEnum):
-    """Secure aggregation mode, set by a plan's ``protection``."""
+    """Secure aggregation mode. Sites join only ``MASKS``; the other numbers occur in stored records."""
 
     MASKS = 1  # pairwise masking: the server learns one sum
-    GROUPS = 2  # one masked sum per group of sites, for a robust rule to compare
-    SKETCH = 3  # masking, with a robust rule that scores secret-shared random projections of the updates
-    SHARES = 4  # a robust rule scores secret-shared full updates
+    GROUPS = 2
+    SKETCH = 3
+    SHARES = 4
 
 
 class Noise(IntEnum):
@@ -77,27 +77,22 @@ class SessionDescriptor:
         clip_norm: C, the L2 bound on each update. With the rule "sum", the largest magnitude of an input integer.
             With the rule "gradient-sum" it is 1, and unused.
         scale: s, quantisation steps per unit; 1 with the rules "sum" and "gradient-sum".
-        weighted: whether each update is multiplied by an integer weight, which is also summed.
+        weighted: whether each update is multiplied by an integer weight, which is also summed. Sites require
+            ``fixed_point`` for this.
         degree: k, the number of neighbours in the masking graph; 0 for the complete graph.
-        threshold: t, the Shamir threshold if every participant sends keys. In groups mode, that of the smallest group.
+        threshold: t, the Shamir threshold if every participant sends keys.
         dropouts: D, the number of tolerated dropouts.
         colluders: c, the number of sites that may collude with the server.
         rule: the name of the aggregation rule.
-        min_sites: minimum number of sites in any phase; per group in groups mode.
+        min_sites: minimum number of sites in any phase.
         min_survivors: minimum number of sites in a sum.
         deadlines_seconds: deadlines of the Keys, Shares, Masked, Ack and Unmask phases.
-        group_size: g, the minimum group size; 0 without groups. In shares mode, the selected sites are grouped.
-        regroups: whether groups are drawn every round instead of once per run.
-        byzantine: f, the number of sites that may send arbitrary updates.
-        privacy_threshold: T. Any T holders learn nothing about a shared vector; 0 if no vectors are shared.
-        packing: K, the number of blocks packed into one polynomial.
-        wrong_holders: E, the number of tolerated faulty holders.
-        strict: whether shared vectors come with a norm proof.
+        reserved: unused, but part of the session id. It is zero except in stored records.
         noise: the distribution of each site's noise.
         noise_multiplier: z, the standard deviation of the sum's noise divided by the clip norm; 0 without noise.
         staleness: each participant's staleness weight in 1024ths; empty if all start from the session's model.
-        fixed_point: format of the masked vectors. If None, updates are clipped, rounded and then multiplied by a weight
-            of at most 1024, in words of ``ring``.
+        fixed_point: format of the masked vectors. If None, unweighted updates are clipped and rounded to words of
+            ``ring``, as distributed and central DP need.
         narrow: if set, the sites agree on ranges before they mask, and use these words instead if that succeeds.
 
     Raises:
@@ -128,13 +123,7 @@ class SessionDescriptor:
     min_sites: int
     min_survivors: int
     deadlines_seconds: tuple[int, ...]
-    group_size: int = 0
-    regroups: bool = False
-    byzantine: int = 0
-    privacy_threshold: int = 0
-    packing: int = 0
-    wrong_holders: int = 0
-    strict: bool = False
+    reserved: bytes = bytes(RESERVED_BYTES)
     noise: Noise = Noise.NONE
     noise_multiplier: float = 0.0
     staleness: tuple[int, ...] = ()
@@ -143,10 +132,7 @@ class SessionDescriptor:
 
     def __post_init__(self) -> None:
         sites = self.participants
-        counts = (
-            *(self.degree, self.threshold, self.dropouts, self.colluders, self.min_sites, self.min_survivors),
-            *(self.group_size, self.byzantine, self.privacy_threshold, self.packing, self.wrong_holders),
-        )
+        counts = (self.degree, self.threshold, self.dropouts, self.colluders, self.min_sites, self.min_survivors)
         digests = (self.roster_digest, self.layout_digest, self.model_digest, self.config_digest)
         for wrong, reason in (
             (list(sites) != sorted(set(sites)), "the participants are not sorted, or one is named twice"),
@@ -192,24 +178,20 @@ class SessionDescriptor:
                 or any(not 1 <= part <= FRESH_WEIGHT for part in self.staleness),
                 f"each site needs a staleness weight from 1 to {FRESH_WEIGHT}",
             ),
-            (
-                bool(self.staleness) and (self.mode not in (Mode.MASKS, Mode.SKETCH) or self.whole),
-                "staleness weights are only for model updates under masks or sketch",
-            ),
+            (bool(self.staleness) and self.whole, "staleness weights are only for model updates"),
+            (len(self.reserved) != RESERVED_BYTES, f"expected {RESERVED_BYTES} reserved bytes"),
             (len(self.deadlines_seconds) != NUM_DEADLINES, f"expected {NUM_DEADLINES} deadlines"),
             (
-                self.fixed_point is not None
-                and (self.mode not in (Mode.MASKS, Mode.GROUPS) or self.noise is not Noise.NONE or self.whole),
-                "the fixed-point format is only for updates under masks or groups, without noise",
+                self.fixed_point is not None and (self.noise is not Noise.NONE or self.whole),
+                "the fixed-point format is only for updates without noise",
             ),
             (
                 self.fixed_point is not None and self.fixed_point.ring is not self.ring,
                 "the integer width does not match the fixed-point format",
             ),
             (
-                self.narrow is not None
-                and (self.fixed_point is None or self.mode is not Mode.MASKS or self.degree > 0),
-                "narrow words need masks in the fixed-point format, on the complete graph",
+                self.narrow is not None and (self.fixed_point is None or self.degree > 0),
+                "narrow words need the fixed-point format, on the complete graph",
             ),
             (
                 self.narrow is not None
@@ -219,7 +201,7 @@ class SessionDescriptor:
             (
                 self.shares_noise
                 and (
-                    (self.mode, self.ring, self.noise) != (Mode.MASKS, Ring.W64, Noise.NONE)
+                    (self.ring, self.noise) != (Ring.W64, Noise.NONE)
                     or bool(self.weighted or self.staleness or self.fixed_point)
                 ),
                 "shared noise needs one masked sum of 64-bit integers, without weights or other noise",
@@ -237,12 +219,12 @@ class SessionDescriptor:
 
     @property
     def num_words(self) -> int:
-        """Length of a masked or shared vector, including any padding, weight or trailer."""
+        """Length of a masked vector, including any weight or trailer."""
         if self.fixed_point is not None:
             return self.fixed_point.count_words(self.num_coordinates)
         if self.shares_noise:
             return self.num_coordinates + SHARED_NOISE_TRAILER
-        return self.num_coordinates + self.num_blinds + self.weighted
+        return self.num_coordinates + self.weighted
 
     def count_words(self, ranges: Ranges) -> int:
         """Return ``num_words``, or the length of a vector of narrow words if the sites have agreed on ranges."""
@@ -267,11 +249,6 @@ class SessionDescriptor:
             return NARROW_VERSION
         return FIXED_POINT_VERSION if self.fixed_point else STALE_VERSION if self.staleness else VERSION
 
-    @property
-    def num_blinds(self) -> int:
-        """Number of random padding values; see ``crypto.padding``."""
-        return count_padding(self.num_coordinates) if self.mode in (Mode.SKETCH, Mode.SHARES) else 0
-
     def discount(self, site: bytes) -> float:
         """Return the staleness factor, at most 1, that a participant applies before quantising its update."""
         return self.staleness[self.participants.index(site)] / FRESH_WEIGHT if self.staleness else 1.0
@@ -279,9 +256,7 @@ class SessionDescriptor:
     @property
     def max_weight(self) -> int:
         """Cap on a site's example weight."""
-        if not self.weighted:
-            return 1
-        return self.fixed_point.max_weight if self.fixed_point else MAX_WEIGHT
+        return self.fixed_point.max_weight if self.weighted and self.fixed_point else 1
 
     @property
     def has_equal_weights(self) -> bool:
@@ -301,11 +276,6 @@ class SessionDescriptor:
     def share_threshold(self, num_sites: int) -> int:
         """Return the Shamir threshold t if ``num_sites`` sites sent keys."""
         return share_threshold(num_sites, self.colluders, self.degree)
-
-    @property
-    def in_groups(self) -> bool:
-        """Whether the selected updates are summed in groups (Bulyan over shares)."""
-        return self.mode is Mode.SHARES and self.group_size > 0
 
     @property
     def whole(self) -> bool:
@@ -329,14 +299,7 @@ class SessionDescriptor:
             return True  # each site keeps within its share of the ring
         noise = self.noise_multiplier * self.scale * self.clip_norm  # of the honest survivors
         noise *= math.sqrt(self.num_sites / max(self.honest_survivors, 1))
-        return fits_ring(
-            self.ring, self.num_sites, self.scale, self.clip_norm, weighted=self.weighted, noise_deviation=noise
-        )
-
-    @property
-    def largest_coordinate(self) -> int:
-        """Bound on the magnitude of a quantised coordinate, x_max."""
-        return largest_coordinate(self.scale, self.clip_norm)
+        return fits_ring(self.ring, self.num_sites, self.scale, self.clip_norm, noise_deviation=noise)
 
     @property
     def sid(self) -> bytes:
@@ -370,13 +333,7 @@ class SessionDescriptor:
                 encode_uint(self.min_sites, 4),
                 encode_uint(self.min_survivors, 4),
                 encode_list(encode_uint(seconds, 4) for seconds in self.deadlines_seconds),
-                encode_uint(self.group_size, 4),
-                encode_uint(self.regroups, 1),
-                encode_uint(self.byzantine, 4),
-                encode_uint(self.privacy_threshold, 4),
-                encode_uint(self.packing, 4),
-                encode_uint(self.wrong_holders, 4),
-                encode_uint(self.strict, 1),
+                self.reserved,
                 encode_uint(self.noise, 1),
                 encode_float(self.noise_multiplier),
                 encode_list(encode_uint(part, 2) for part in self.staleness) if self.version >= STALE_VERSION else b"",
@@ -431,13 +388,7 @@ def _read(reader: Reader, version: int) -> SessionDescriptor:
         min_sites=reader.number(4),
         min_survivors=reader.number(4),
         deadlines_seconds=tuple(reader.number(4) for _ in range(reader.count(4))),
-        group_size=reader.number(4),
-        regroups=_to_flag(reader.number(1)),
-        byzantine=reader.number(4),
-        privacy_threshold=reader.number(4),
-        packing=reader.number(4),
-        wrong_holders=reader.number(4),
-        strict=_to_flag(reader.number(1)),
+        reserved=reader.take(RESERVED_BYTES),
         noise=Noise(reader.number(1)),
         noise_multiplier=reader.real(),
         staleness=tuple(reader.number(2) for _ in range(reader.count(2))) if version >= STALE_VERSION else (),

@@ -9,7 +9,6 @@ from enum import Enum
 from ....errors import ConfigError
 from ....plan import Plan
 from ..crypto.prg import Ring
-from ..crypto.quantise import MAX_WEIGHT
 
 WORD_BITS = (16, 32, 64, 80, 96, 112, 128)
 TRAILER_BITS = 128  # width of each value that follows the update; see FixedPoint
@@ -79,7 +78,7 @@ def supports_fixed_point(plan: Plan) -> bool:
     Distributed and central DP cannot: their guarantee needs a norm bound after rounding and does not cover the trailer.
     """
     is_noised = plan.secure.noise != "none" or plan.site_privacy is not None or plan.shares_noise
-    return plan.protection in ("masks", "groups") and not is_noised
+    return plan.protection == "masks" and not is_noised
 
 
 def choose_fixed_point(
@@ -92,17 +91,16 @@ def choose_fixed_point(
     Both depend on public values only.
     """
     secure = plan.secure
-    cap = min(plan.aggregator.max_examples, LARGEST_WEIGHT) if secure.exact_weights else MAX_WEIGHT
-    max_weight = cap if weighted else 1
+    max_weight = min(plan.aggregator.max_examples, LARGEST_WEIGHT) if weighted else 1
     largest = max_weight * (secure.explicit_clip_norm or LARGEST_NORM)
     smallest = SMALLEST_NORM * min(1.0, secure.explicit_clip_norm or 1.0)
-    needed = secure.scale or min(MAX_SCALE, math.sqrt(num_coordinates) / (2 * TARGET_ERROR * smallest))
+    needed = min(MAX_SCALE, math.sqrt(num_coordinates) / (2 * TARGET_ERROR * smallest))
     # Without an explicit bound, 64 bits leave room above LARGEST_NORM, for example for DP-SGD noise.
-    narrowest = 16 if secure.scale else 32 if secure.explicit_clip_norm else 64
+    narrowest = 32 if secure.explicit_clip_norm else 64
     for bits in WORD_BITS[WORD_BITS.index(narrowest) :]:
         site_range = compute_site_range(bits, num_sites)
-        scale = secure.scale or fit_scale(site_range, largest)
-        if (scale >= needed and scale * largest <= site_range) or bits == secure.max_word_bits:
+        scale = fit_scale(site_range, largest)
+        if scale >= needed and scale * largest <= site_range:
             break
     clips = secure.explicit_clip_norm is not None
     return FixedPoint(bits=bits, max_weight=max_weight, num_buffers=num_buffers, clips=clips), scale

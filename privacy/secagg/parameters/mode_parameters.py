@@ -1,4 +1,4 @@
-"""The thresholds and sizes that each mode chooses for a session."""
+"""The thresholds and sizes of a masked sum."""
 
 from __future__ import annotations
 
@@ -7,15 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ModeParameters:
-    """Fields of a ``SessionDescriptor`` that depend on the secure aggregation mode."""
+    """Fields of a ``SessionDescriptor`` that follow from the numbers of sites and colluders."""
 
     degree: int
     threshold: int
     dropouts: int
     min_survivors: int
     min_sites: int = 0
-    group_size: int = 0
-    regroups: bool = False
-    privacy_threshold: int = 0
-    packing: int = 0
-    wrong_holders: int = 0

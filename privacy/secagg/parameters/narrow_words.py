@@ -99,7 +99,7 @@ def choose_narrow_words(
     narrow = NarrowWords(bits=EXACT_BITS, tensor_sizes=tuple(tensor_sizes))
     # In the worst case a tensor's norm is that of one value, which is just above half of the range.
     worst_error = math.sqrt(num_sites * max(tensor_sizes)) / narrow.count_steps(num_sites)
-    is_useful = plan.secure.scale is None and _count_saved_bytes(narrow, wide) >= MIN_SAVED_BYTES
+    is_useful = _count_saved_bytes(narrow, wide) >= MIN_SAVED_BYTES
     return narrow if is_useful and worst_error <= TARGET_ERROR else None
 
 

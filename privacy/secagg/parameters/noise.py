@@ -63,12 +63,12 @@ def choose_noisy_scale(num_sites: int, honest_survivors: int, clip_norm: float, 
 
     If there is none, return 1; ``check_noise`` or the ring check then reports the problem.
     """
-    scale = choose_scale(num_sites, clip_norm, weighted=False)
+    scale = choose_scale(num_sites, clip_norm)
 
     def too_fine() -> bool:
         variance = _variance(noise_multiplier, scale, clip_norm) / honest_survivors
         summed = math.sqrt(variance * num_sites)
-        holds = fits_ring(Ring.W32, num_sites, scale, clip_norm, weighted=False, noise_deviation=summed)
+        holds = fits_ring(Ring.W32, num_sites, scale, clip_norm, noise_deviation=summed)
         return variance > inverse.MAX_DEVIATION**2 or not holds
 
     while scale > 1 and too_fine():

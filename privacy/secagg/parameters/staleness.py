@@ -24,10 +24,10 @@ def is_balanced(weights: Collection[int], least: int) -> bool:
     return sum(weight**2 for weight in weights) >= least * max(weights) ** 2
 
 
-def balance_weights(weights: Sequence[int], least: int, fewest: int) -> tuple[int, ...]:
-    """Cap the largest weights until any ``fewest`` of them satisfy ``is_balanced``, or until all are equal."""
+def balance_weights(weights: Sequence[int], least: int) -> tuple[int, ...]:
+    """Cap the largest weights until they satisfy ``is_balanced``, or until all are equal."""
     capped = tuple(weights)
-    while len(set(capped)) > 1 and not is_balanced((max(capped), *sorted(capped)[: fewest - 1]), least):
+    while len(set(capped)) > 1 and not is_balanced(capped, least):
         cap = sorted(set(capped))[-2]
         capped = tuple(min(weight, cap) for weight in capped)
     return capped

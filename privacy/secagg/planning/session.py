@@ -10,14 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 
-from ....core import extensions
 from ....models.layout import Layout, Role
 from ....plan import DEFAULT_MIN_SITES, Plan
 from ..crypto.prg import Ring, Suite
 from ..crypto.quantise import choose_ring, choose_scale
 from ..crypto.roster import Roster
 from ..parameters.colluders import MIN_HONEST, resolve_colluders
-from ..parameters.descriptor import FIXED_POINT_VERSION, GRADIENT_SUM, NARROW_VERSION, Mode, Noise, SessionDescriptor
+from ..parameters.descriptor import GRADIENT_SUM, Mode, Noise, SessionDescriptor
 from ..parameters.fixed_point import choose_fixed_point, supports_fixed_point
 from ..parameters.graph import COMPLETE_UP_TO
 from ..parameters.mode_parameters import ModeParameters
@@ -27,7 +26,6 @@ from ..parameters.staleness import balance_weights
 from ..parameters.thresholds import ring_degree, share_threshold
 
 EXPECTED_DROPOUTS = 0.1  # fraction of dropouts that a sparse graph is sized for
-MODES = {"masks": Mode.MASKS, "groups": Mode.GROUPS, "sketch": Mode.SKETCH, "shares": Mode.SHARES}
 NOISES = {"none": Noise.NONE, "skellam": Noise.SKELLAM, "discrete-gaussian": Noise.DISCRETE_GAUSSIAN}
 
 
@@ -46,7 +44,6 @@ def build_session(
     config_digest: bytes,
     staleness: Mapping[bytes, int] = MappingProxyType({}),
     num_buffers: int = 0,
-    version: int = NARROW_VERSION,
     equal_weights: bool = False,
     tensor_sizes: Sequence[int] = (),
 ) -> SessionDescriptor:
@@ -57,7 +54,6 @@ def build_session(
         participants: the ids of the cohort's sites, in any order.
         staleness: each site's staleness weight in 1024ths, in an asynchronous run. Dominant weights are capped.
         num_buffers: floating buffer values to average, which needs the fixed-point format.
-        version: the highest descriptor version that all participants support.
         equal_weights: whether to override the plan's example and staleness weights. The fixed-point format caps the
             example weights at 1, which leaves the sites' assignments valid.
         tensor_sizes: the sizes of the update's tensors, without which the session offers no narrow words.
@@ -69,15 +65,14 @@ def build_session(
     colluders = resolve_colluders(plan, n)
     params = _choose_parameters(plan, n, colluders, quorum)
     weighted, fixed_point, narrow = is_example_weighted(plan), None, None
-    if version >= FIXED_POINT_VERSION and supports_fixed_point(plan):
+    if supports_fixed_point(plan):
         fixed_point, scale = choose_fixed_point(
             plan, num_sites=n, num_coordinates=d, num_buffers=num_buffers, weighted=weighted and not equal_weights
         )
-        if version >= NARROW_VERSION and not params.degree:
+        if not params.degree:
             narrow = choose_narrow_words(plan, fixed_point, n, tensor_sizes)
     else:
-        weighted = weighted and not equal_weights
-        scale = secure.scale or _select_scale(plan, params, n, d)
+        scale = _select_scale(plan, params, n)
     if equal_weights and staleness:  # a site refuses a weight above that of its own staleness
         staleness = dict.fromkeys(staleness, min(staleness.values()))
     deadline = math.ceil(plan.cohort.deadline_seconds)
@@ -87,7 +82,7 @@ def build_session(
         run=run,
         round=round,
         attempt=attempt,
-        mode=MODES[plan.protection],
+        mode=Mode.MASKS,
         roster_digest=roster.digest,
         participants=tuple(sorted(participants)),
         num_coordinates=d,
@@ -105,23 +100,12 @@ def build_session(
         dropouts=params.dropouts,
         colluders=colluders,
         rule=GRADIENT_SUM if plan.shares_noise else plan.aggregator.name,
-        min_sites=max(secure.min_sites, params.min_sites),
+        min_sites=params.min_sites,
         min_survivors=params.min_survivors,
         deadlines_seconds=(deadline,) * 5,
-        group_size=params.group_size,
-        regroups=params.regroups,
-        byzantine=plan.aggregator.f or 0,
-        privacy_threshold=params.privacy_threshold,
-        packing=params.packing,
-        wrong_holders=params.wrong_holders,
-        strict=plan.protection == "shares" or (plan.protection == "sketch" and secure.strict),
         noise=NOISES[secure.noise],
         noise_multiplier=secure.noise_multiplier,
-        staleness=balance_weights(
-            [staleness[site] for site in sorted(staleness)],
-            colluders + MIN_HONEST,
-            n if plan.protection == "masks" else params.min_survivors,  # the fewest that a rule may select
-        ),
+        staleness=balance_weights([staleness[site] for site in sorted(staleness)], colluders + MIN_HONEST),
     )
 
 
@@ -157,10 +141,7 @@ def list_tensor_sizes(layout: Layout) -> tuple[int, ...]:
 
 def _count_honest(plan: Plan, params: ModeParameters, num_sites: int) -> int:
     """Return the minimum number of non-colluding sites whose noise is in a sum."""
-    colluders = resolve_colluders(plan, num_sites)
-    if plan.protection == "groups":
-        colluders = extensions.frozen_modes.colluders_in_group(num_sites, colluders, plan.secure.group_size)
-    return max(1, max(plan.secure.min_sites, params.min_sites, params.min_survivors) - colluders)
+    return max(1, params.min_survivors - resolve_colluders(plan, num_sites))
 
 
 def _noise_deviation(plan: Plan, params: ModeParameters, num_sites: int, scale: float) -> float:
@@ -172,36 +153,23 @@ def _noise_deviation(plan: Plan, params: ModeParameters, num_sites: int, scale: 
 
 
 def _select_ring(plan: Plan, params: ModeParameters, num_sites: int, scale: float) -> Ring:
-    if plan.protection in ("sketch", "shares"):
-        return Ring.W32
     if plan.shares_noise:
         return Ring.W64
-    clip_norm, weighted, noise = (
-        plan.secure.clip_norm,
-        is_example_weighted(plan),
-        _noise_deviation(plan, params, num_sites, scale),
-    )
-    return choose_ring(num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise) or Ring.W64
+    noise = _noise_deviation(plan, params, num_sites, scale)
+    return choose_ring(num_sites, scale, plan.secure.clip_norm, noise_deviation=noise) or Ring.W64
 
 
-def _select_scale(plan: Plan, params: ModeParameters, num_sites: int, num_coordinates: int) -> float:
+def _select_scale(plan: Plan, params: ModeParameters, num_sites: int) -> float:
     secure = plan.secure
-    if plan.protection == "sketch":
-        return extensions.frozen_modes.choose_sketch_scale(secure.clip_norm, num_coordinates)
-    if plan.protection == "shares":
-        return extensions.frozen_modes.choose_shares_scale(secure.clip_norm, num_coordinates, params.packing)
     if plan.shares_noise:  # each site scales its own sum
         return 1.0
     if secure.noise != "none":
         honest = _count_honest(plan, params, num_sites)
         return choose_noisy_scale(num_sites, honest, secure.clip_norm, secure.noise_multiplier)
-    ring = Ring.W64 if supports_fixed_point(plan) and secure.max_word_bits != 32 else Ring.W32
-    return choose_scale(num_sites, secure.clip_norm, weighted=is_example_weighted(plan), ring=ring)
+    return choose_scale(num_sites, secure.clip_norm)
 
 
 def _choose_parameters(plan: Plan, n: int, colluders: int, quorum: int) -> ModeParameters:
-    if MODES[plan.protection] is not Mode.MASKS:
-        return extensions.frozen_modes.choose_frozen_parameters(plan, n, colluders)
     secure = plan.secure
     minimum = max(secure.min_sites, colluders + MIN_HONEST)
     # Meet the limits of a default SumPolicy where the quorum allows it, which costs no dropout tolerance.

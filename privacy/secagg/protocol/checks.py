@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from ..abort import AbortCode, abort
 from ..crypto.keys import PROTOCOL
 from ..crypto.signing import SignedMessage, verify
-from ..parameters.descriptor import Mode, SessionDescriptor
+from ..parameters.descriptor import SessionDescriptor
 from ..parameters.graph import MaskingGraph, build_graph
-from .messages import Keys, encode_signed_list, read_messages
+from .messages import Keys, encode_signed_list
 
 
 def require_signed(messages: Sequence[SignedMessage], public_keys: Mapping[bytes, bytes]) -> None:
@@ -24,21 +24,6 @@ def require_signed(messages: Sequence[SignedMessage], public_keys: Mapping[bytes
             reason = f"site {message.sender.hex()} is not among the participants of this secure aggregation"
             raise abort(AbortCode.NOT_IN_ROSTER, reason, [message.sender])
         verify(message, public_keys[message.sender])
-
-
-def require_group(session: SessionDescriptor, key_list: bytes) -> None:
-    """Check that, in groups mode, a key list contains only members of this site's group.
-
-    Raises:
-        SecureSumFailed: "bad-grouping", or "bad-message".
-    """
-    if session.mode is not Mode.GROUPS:
-        return
-    for message in read_messages(key_list, "the list of secure aggregation keys"):
-        if message.sender not in session.participants:
-            raise abort(
-                AbortCode.BAD_GROUPING, f"site {message.sender.hex()} is not in this site's secure aggregation group"
-            )
 
 
 def require_distinct_keys(messages: Sequence[SignedMessage]) -> None:

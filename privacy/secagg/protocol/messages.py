@@ -221,16 +221,8 @@ def encode_signed_list(messages: Sequence[SignedMessage]) -> bytes:
 
 
 def read_signed_list(body: bytes, kind: Kind, sid: bytes) -> tuple[SignedMessage, ...]:
-    """Decode a body that consists of one list; see ``read_signed``."""
-    reader = Reader(body, f"a list of {kind.label} messages")
-    found = read_signed(reader, kind, sid)
-    reader.end()
-    return found
-
-
-def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[SignedMessage, ...]:
-    """Read a list of messages. Abort with "bad-list" unless kind and sid match and senders are sorted and distinct."""
-    found = _read_messages(reader)
+    """Decode a message list. Abort with "bad-list" unless kind and sid match and senders are sorted and distinct."""
+    found = read_messages(body, f"a list of {kind.label} messages")
     if any(message.kind is not kind or message.sid != sid for message in found):
         raise abort(AbortCode.BAD_LIST, f"the list of {kind.label} messages holds one of another kind or session")
     require_sorted([message.sender for message in found], f"the list of {kind.label} messages")
@@ -240,13 +232,9 @@ def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[SignedMessage, 
 def read_messages(body: bytes, what: str) -> tuple[SignedMessage, ...]:
     """Decode a list of signed messages without checking their kind, session or order."""
     reader = Reader(body, what)
-    found = _read_messages(reader)
+    found = tuple(SignedMessage.read(reader) for _ in range(reader.count(HEADER_BYTES + SIGNATURE_BYTES)))
     reader.end()
     return found
-
-
-def _read_messages(reader: Reader) -> tuple[SignedMessage, ...]:
-    return tuple(SignedMessage.read(reader) for _ in range(reader.count(HEADER_BYTES + SIGNATURE_BYTES)))
 
 
 def require_sorted(ids: Sequence[bytes], what: str) -> None:

@@ -99,11 +99,6 @@ class MaskingPhase(IntEnum):
     UNMASK = Kind.UNMASK
     READY = Kind.READY  # this and the next: with narrow words, between SHARES and MASKED
     VOTES = Kind.VOTE
-    DEALS = Kind.DEAL  # this and the following: sketch and shares modes only
-    AGREEMENTS = Kind.AGREE
-    PRODUCTS = Kind.PRODUCTS
-    SUMS = Kind.SUM
-    CONFIRMATIONS = Kind.CONFIRM
 
 
 _NEXT = {
@@ -197,8 +192,6 @@ class MaskingServer:
         """Sites that have yet to respond in this phase. Empty once a bad dealer makes an abort certain."""
         if self.bad_dealers:
             return frozenset()
-        if self.revealing:  # in sketch mode, the shares arrive in Sum messages, which bypass this inbox
-            return self._expected - self.unmask.keys()
         return self._expected - self._inbox.senders(Kind(self.phase))
 
     def snapshot(self) -> MaskingServer:
@@ -285,7 +278,7 @@ class MaskingServer:
                     )
                 self.acks[sender] = message
             case _:
-                self.unmask[sender] = self.validate_unmask(sender, Unmask.from_bytes(body))
+                self.unmask[sender] = self._validate_unmask(sender, Unmask.from_bytes(body))
 
     def _record_keys(self, message: SignedMessage) -> None:
         """Record a site's keys, rejecting any that would make all other sites abort."""
@@ -298,7 +291,7 @@ class MaskingServer:
         self._agreement_keys |= {keys.seal_key, keys.mask_key}
         self.keys[message.sender] = message
 
-    def validate_unmask(self, sender: bytes, unmask: Unmask) -> Unmask:
+    def _validate_unmask(self, sender: bytes, unmask: Unmask) -> Unmask:
         """Check that each revealed share is valid and of the secret that the survivor list dictates.
 
         A holder may omit shares.
@@ -349,18 +342,6 @@ class MaskingServer:
         agrees_on_ranges = self.phase is MaskingPhase.SHARES and self.descriptor.narrow is not None
         self.phase = MaskingPhase.READY if agrees_on_ranges else _NEXT[self.phase]
         return messages
-
-    def narrow(self, selected: Collection[bytes], view: bytes, asked: Collection[bytes]) -> None:
-        """Restrict the sum to the selected survivors, and treat the others as dropouts.
-
-        Call this only before any site has acknowledged the survivors.
-
-        Args:
-            view: the digest to acknowledge instead of the survivors' view.
-            asked: the sites that may acknowledge it.
-        """
-        self.masked = {site: self.masked[site] for site in sorted(selected)}
-        self._view, self._expected = view, frozenset(asked)
 
     def _close_keys(self) -> dict[bytes, bytes]:
         require_enough(len(self.keys), self.descriptor.min_sites, "sites have sent keys for secure aggregation")

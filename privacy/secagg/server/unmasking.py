@@ -143,7 +143,7 @@ def _recover_secret(
 
 
 def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterable[tuple[bytes, Words]]) -> UnmaskedSum:
-    """Add the survivors' masked vectors and remove the masks. The sum is exact and includes any padding.
+    """Add the survivors' masked vectors and remove the masks. The sum is exact.
 
     Args:
         rows: each survivor's id and masked vector, once, in any order. They are read one at a time.
@@ -173,5 +173,5 @@ def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterab
         weight = trailer.total_weight if session.weighted else len(seen)
         return UnmaskedSum(sum_D, weight, session.scale, opening.survivors, opening.faulty, trailer, opening.ranges)
     sum_D = total_D.view(session.ring.signed)
-    weight = int(sum_D[-1]) if session.weighted else len(seen)
+    weight = int(sum_D[-1]) if session.weighted else len(seen)  # a stored session may have it as its last word
     return UnmaskedSum(sum_D[: len(sum_D) - session.weighted], weight, session.scale, opening.survivors, opening.faulty)

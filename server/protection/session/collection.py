@@ -8,7 +8,6 @@ with fresh keys. Once sites may have revealed shares, a retry is unsafe: if the 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 from ....algorithms.compression.auto import FULL
 from ....errors import ConfigError, InvalidUpdate, SecureSumFailed, TooFewUpdates
@@ -17,7 +16,7 @@ from ....privacy.secagg.abort import AbortCode, abort
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.server.state_machine import MaskingPhase as SumPhase
-from ....privacy.secagg.server.state_machine import MaskingServer
+from ....privacy.secagg.server.unmasking import recover_masks
 from ....protos.messages import Outcome, Phase, Release, Work
 from ...collection import CollectionDecision, CollectionState, choose_lenience, limit_stragglers
 from ...federation import Federation
@@ -32,28 +31,20 @@ from ...rounds.retries import fail_attempt, lacks_required, retry_attempt
 from ...rounds.shortfall import diagnose
 from ...rounds.summaries import describe_absent
 from ...rounds.suspension import suspend_distrusted
-from ...secagg_state.session_state import get_contributors, snapshot_state, uses_files
 from ...secagg_state.sessions import SecAggSession
 from ...storage.records import Round, Run, Verdict
 from ..repeated_starts import require_no_repeat_refused, require_no_strict_site_exposed, warn_of_changed_cohort
 from .descriptor import build_descriptor
 from .dropouts import count_required_sites, is_past_upload, is_upload_phase, wait_for_dropouts
-from .eligibility import find_fixed_members, list_eligible
+from .eligibility import list_eligible
 from .phases import collect_phase, run_phases
 from .recovery import find_exclusions, reduce_plan
 from .site_limits import (
-    drop_assigned_weights,
     fall_back_to_equal_weights,
-    find_common_version,
-    list_outdated,
     list_refusing_weights,
     raise_colluders,
     uses_equal_weights,
 )
-from .unmasking import require_unmaskable
-
-# These codes mean that the sum is unusable and may already have been revealed.
-ABORTS_AFTER_UNMASKING = (AbortCode.BAD_DEALER, AbortCode.UNDECODABLE, AbortCode.SKETCH_MISMATCH)
 
 
 async def collect_masked_updates(fed: Federation, run: Run, round: Round, on_failure: OnFailure) -> Round:
@@ -71,15 +62,13 @@ async def collect_masked_updates(fed: Federation, run: Run, round: Round, on_fai
     session = fed.secagg.find(work)
     try:
         if session is None or session.attempt != round.attempt:
-            if reason := drop_assigned_weights(fed, run, round):
-                return replace(round, reason=reason)
             _open_session(fed, run, round, work)
         session = await _run_session(fed, run, round, silent)
     except (SecureSumFailed, ConfigError, TooFewUpdates, InvalidUpdate) as error:
         session = fed.secagg.find(work)
         session = session if session is not None and session.attempt == round.attempt else None
         if session is not None and session.state.revealing:
-            if not isinstance(error, SecureSumFailed) or error.reason not in ABORTS_AFTER_UNMASKING:
+            if not isinstance(error, SecureSumFailed) or error.reason != AbortCode.BAD_DEALER:
                 raise  # the round stays open for the missing shares
             return abort_after_unmasking(fed, run, round, session, error)
         if session is not None and (refusing := _list_refusing_weights(fed, round, session)):
@@ -94,7 +83,7 @@ async def collect_masked_updates(fed: Federation, run: Run, round: Round, on_fai
         charged = session.masked if session is not None and run.plan.noises_sum else ()
         on_failure(silent)
         return await retry_attempt(fed, run, round, reason, shortfall, charged)
-    warn_of_changed_cohort(fed, round, [session.names[id] for id in get_contributors(session.state)])
+    warn_of_changed_cohort(fed, round, session.masked)
     fed.feed.publish("round_closed", run=run.id, round=round.number)
     return fed.rounds.close(run.id, round.number, {}, new_noise_secret(run))
 
@@ -120,7 +109,7 @@ async def _run_session(fed: Federation, run: Run, round: Round, silent: set[str]
         _send_assignments(fed, run, round)
         try:
             session = await run_phases(fed, work, lambda session: _release_dropouts(fed, work, session), wait)
-            await asyncio.to_thread(require_unmaskable, snapshot_state(session.state))
+            await asyncio.to_thread(recover_masks, session.state.snapshot())  # raises unless the shares suffice
             return session
         except SecureSumFailed as error:
             if error.reason != AbortCode.TOO_FEW or error.blamed:
@@ -141,10 +130,9 @@ def abort_after_unmasking(
 ) -> Round:
     """Abort a round whose sum is unusable and may have been revealed. The global model is unchanged.
 
-    Sites identified as faulty lose reputation. After a sketch mismatch that identifies no site, all contributors do.
+    Sites identified as faulty lose reputation.
     """
-    work, names = Work(run.id, round.number, Phase.TRAIN), session.names
-    summed, blamed = {names[id] for id in get_contributors(session.state)}, {names[id] for id in error.blamed}
+    work, blamed = Work(run.id, round.number, Phase.TRAIN), {session.names[id] for id in error.blamed}
     reason = f"{error}; faulty sites: {', '.join(sorted(blamed))}" if blamed else str(error)
     parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     round = fed.rounds.abort_unmasked(
@@ -152,9 +140,9 @@ def abort_after_unmasking(
         round.number,
         code=error.reason,
         reason=reason,
-        summed=summed,
+        summed=session.masked,
         blamed=blamed,
-        marked=blamed or summed if error.reason == AbortCode.SKETCH_MISMATCH else blamed,
+        marked=blamed,
         memory=fed.config.reputation.memory,
         noised=account_secagg_release(fed, session.descriptor),
     )
@@ -175,21 +163,17 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> SecAgg
     if gone := sorted(set(cohort) - keys.keys()):
         raise ConfigError(f"{', '.join(gone)} left the federation before secure aggregation began")
     assert roster is not None  # noqa: S101  (the cohort was sampled from the roster)
-    ids = find_fixed_members(fed, run) or tuple(site_id(keys[site]) for site in cohort)
+    ids = tuple(site_id(keys[site]) for site in cohort)
     plan, equal_weights = run.plan, uses_equal_weights(fed, run)
     if len(cohort) < plan.cohort.sites_needed and plan.buffer is None:
         plan = reduce_plan(fed, run, round.base_sha256, find_exclusions(fed, run, round.number))
-    if plan.protection == "masks":
-        plan = raise_colluders(fed, run, plan, cohort, roster, round.quorum)
+    plan = raise_colluders(fed, run, plan, cohort, roster, round.quorum)
     weights = weigh_by_staleness(fed, run, round)
     staleness = {site_id(keys[site]): weights[site] for site in cohort if weights}
-    outdated, version = list_outdated(fed, cohort), find_common_version(fed, cohort)
     assignment, layout = build_assignment(fed, run, round, Phase.TRAIN), fed.layout(round.base_sha256)
 
     def describe(plan: Plan) -> SessionDescriptor:
-        return build_descriptor(
-            plan, round, assignment, layout, roster, ids, staleness, outdated, equal_weights, version
-        )
+        return build_descriptor(plan, round, assignment, layout, roster, ids, staleness, equal_weights)
 
     descriptor = describe(plan)
     if plan.adapts_words:
@@ -222,13 +206,12 @@ def _send_assignments(fed: Federation, run: Run, round: Round) -> None:
 async def _wait_for_phase(
     fed: Federation, run: Run, round: Round, work: Work, session: SecAggSession
 ) -> CollectionDecision:
-    """Wait for the responses of one phase. Progress extends only the phases that train or transfer files.
+    """Wait for the responses of one phase. Progress extends only the phases that train.
 
     Unless the plan limits attempts, the wait ends once too few sites can upload, so that the others need not.
     """
     cohort, required = run.plan.cohort, count_required_sites(session)
     trains = is_upload_phase(session) or session.state.phase is SumPhase.READY
-    extends = trains or (uses_files(session.state) and session.state.phase in (SumPhase.PRODUCTS, SumPhase.SUMS))
     started = find_start(fed, round.started, resumed=trains and bool(session.trained))
     count, lenience = (max(required, round.quorum), choose_lenience(run.plan)) if trains else (required, 1.0)
     decision = await collect_phase(
@@ -237,7 +220,7 @@ async def _wait_for_phase(
         session,
         fed.participations.in_phase(run.id, round.number, Phase.TRAIN),
         silence_seconds=cohort.deadline_seconds,
-        seconds=cohort.round_seconds or float("inf") if extends else cohort.deadline_seconds,
+        seconds=cohort.round_seconds or float("inf") if trains else cohort.deadline_seconds,
         enough=_count_sufficient_uploads(round, session) if trains else None,
         required=0 if run.plan.limits_attempts or is_past_upload(session) else required,
         limits=limit_stragglers(cohort, count, started, lenience),
@@ -250,8 +233,6 @@ async def _wait_for_phase(
 def _count_sufficient_uploads(round: Round, session: SecAggSession) -> int:
     """Return the number of uploads that ends the phase early: the target, and enough to unmask despite dropouts."""
     state, descriptor = session.state, session.descriptor
-    if not isinstance(state, MaskingServer):
-        return descriptor.num_sites  # a missing site could cost a whole group, or a share of the distances
     session_needs = max(descriptor.needed_survivors, descriptor.needed_acks, state.threshold)
     return max(round.target, session_needs + descriptor.dropouts)
 

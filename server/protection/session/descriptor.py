@@ -9,18 +9,12 @@ from typing import Any
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....algorithms.tuning.run_structure import bind_structure
-from ....errors import ConfigError
 from ....models.layout import Layout
 from ....plan import Plan
 from ....planning.shared_noise import count_shared_statistics
 from ....privacy.secagg.crypto.prg import Suite
 from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.parameters.descriptor import (
-    FIXED_POINT_VERSION,
-    NUM_DEADLINES,
-    STALE_VERSION,
-    SessionDescriptor,
-)
+from ....privacy.secagg.parameters.descriptor import NUM_DEADLINES, SessionDescriptor
 from ....privacy.secagg.parameters.mode_parameters import ModeParameters
 from ....privacy.secagg.planning.session import build_session, count_averaged_buffers, list_tensor_sizes
 from ....protos.config_digest import config_sha256
@@ -36,31 +30,20 @@ def build_descriptor(
     roster: Roster,
     participants: tuple[bytes, ...],
     staleness: Mapping[bytes, int],
-    outdated: Collection[str] = (),
     equal_weights: bool = False,
-    version: int = FIXED_POINT_VERSION,
 ) -> SessionDescriptor:
     """Build the descriptor of one attempt at a training round.
 
     Args:
         participants: The ids of the cohort's sites, in any order.
         staleness: Each participant's staleness weight in an asynchronous run, otherwise empty.
-        outdated: The names of the participants that do not support the fixed-point format.
         equal_weights: Whether the run has fallen back to equal weights.
-        version: The highest descriptor version that the participants support, if none is outdated.
 
     Raises:
         ConfigError: A session parameter is out of range.
     """
     layout = bind_structure(layout, plan.algorithm)
     num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
-    if num_buffers and outdated:
-        raise ConfigError(
-            f"foedus at {', '.join(sorted(outdated))} is too old to mask the model's buffers: upgrade it, or set "
-            'aggregator.buffers to "local"'
-        )
-    if equal_weights and not assignment.examples_per_weight:  # the sites then send no weight
-        plan = plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"weighting": "uniform"})})
     sent = shrink_layout(layout, plan.upload_compression)
     return build_session(
         plan,
@@ -76,7 +59,6 @@ def build_descriptor(
         config_digest=config_sha256(assignment),
         staleness=staleness,
         num_buffers=num_buffers,
-        version=STALE_VERSION if outdated else version,  # STALE_VERSION: the previous format
         equal_weights=equal_weights,
         tensor_sizes=list_tensor_sizes(sent),
     )

@@ -1,7 +1,7 @@
 """Waiting for missing sites within a secure aggregation session, instead of starting another attempt.
 
-A new attempt makes every site upload again and is charged again under distributed DP. With sketches or shares, sites
-allow only two. A session that stays open has none of these costs: the missing site continues as after a reconnection.
+A new attempt makes every site upload again and is charged again under distributed DP. A session that stays open has
+neither cost: the missing site continues as after a reconnection.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from ....privacy.secagg.parameters.descriptor import Mode
 from ....privacy.secagg.server.state_machine import MaskingPhase
 from ....protos.messages import Phase, Work
 from ...federation import Federation
@@ -17,7 +16,6 @@ from ...rounds.membership import are_dispensable
 from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import Shortfall, diagnose
-from ...secagg_state.session_state import is_sharing, uses_shares
 from ...secagg_state.sessions import SecAggSession
 from ...storage.records import Participation, Round, Run, Verdict
 
@@ -25,8 +23,8 @@ _BEFORE_UPLOAD = (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.READY, Ma
 
 
 def is_upload_phase(session: SecAggSession) -> bool:
-    """Return whether the session is collecting the updates, as secret shares or as masked vectors."""
-    return session.state.phase is (MaskingPhase.DEALS if uses_shares(session.state) else MaskingPhase.MASKED)
+    """Return whether the session is collecting the masked updates."""
+    return session.state.phase is MaskingPhase.MASKED
 
 
 def is_past_upload(session: SecAggSession) -> bool:
@@ -35,22 +33,14 @@ def is_past_upload(session: SecAggSession) -> bool:
 
 
 def count_required_sites(session: SecAggSession) -> int:
-    """Return the number of sites without whose updates the session cannot finish. For groups, it is a lower bound."""
-    descriptor, state = session.descriptor, session.state
-    if descriptor.mode is Mode.GROUPS:
-        return descriptor.needed_survivors
-    required = max(descriptor.needed_survivors, descriptor.needed_acks)
-    return max(required, state.needed_answers) if is_sharing(state) else required
+    """Return the number of sites without whose updates the session cannot finish."""
+    return max(session.descriptor.needed_survivors, session.descriptor.needed_acks)
 
 
-def allows_new_attempt(round: Round, session: SecAggSession) -> bool:
+def allows_new_attempt(session: SecAggSession) -> bool:
     """Return whether the sites would join another attempt in place of this session."""
-    state = session.state
-    if state.revealing:
-        return False
-    if session.masked and session.descriptor.degree:  # a sparse graph allows no attempt after masking
-        return False
-    return not (is_sharing(state) and (is_past_upload(session) or (session.masked and round.attempt > 1)))
+    # A sparse graph allows no attempt after masking.
+    return not session.state.revealing and not (session.masked and session.descriptor.degree)
 
 
 async def wait_for_dropouts(
@@ -106,7 +96,7 @@ def _can_replace(
     fed: Federation, run: Run, round: Round, session: SecAggSession, shortfall: Shortfall, eligible: Collection[str]
 ) -> bool:
     """Return whether a new attempt is allowed and can start at once without the missing sites."""
-    if not allows_new_attempt(round, session) or run.plan.aggregator.reference in shortfall.sites:
+    if not allows_new_attempt(session) or run.plan.aggregator.reference in shortfall.sites:
         return False
     if list_required(fed, run) & shortfall.temporary.keys():
         return False
@@ -119,7 +109,7 @@ def _can_replace(
     return len(others) >= (run.plan.cohort.sites_needed if are_left_out else round.target)
 
 
-def leave_session(run: Run, round: Round, session: SecAggSession, involved: set[str]) -> tuple[set[str], bool]:
+def leave_session(run: Run, session: SecAggSession, involved: set[str]) -> tuple[set[str], bool]:
     """Return the removed sites that drop out of a session, and whether a new attempt replaces it."""
     if is_past_upload(session):
         return set(), False
@@ -127,7 +117,7 @@ def leave_session(run: Run, round: Round, session: SecAggSession, involved: set[
     remaining = {session.names[id] for id in session.outgoing} - leaving
     if not leaving or len(remaining) >= count_required_sites(session):
         return leaving, False
-    if not allows_new_attempt(round, session):  # the round can finish only with these sites
+    if not allows_new_attempt(session):  # the round can finish only with these sites
         return set(), False
     if session.masked and run.plan.noises_sum:  # the session fails by itself, and reports the extra charge
         return leaving, False

@@ -15,21 +15,12 @@ from .recovery import RESTART_HINT, Exclusions, find_exclusions, reduce_plan
 
 def list_eligible(fed: Federation, run: Run, number: int) -> list[str]:
     """Return the run's connected sites whose updates round ``number`` can use."""
-    return filter_eligible(fed, run, fed.available_to(run), find_exclusions(fed, run, number))
+    return filter_eligible(fed, fed.available_to(run), find_exclusions(fed, run, number))
 
 
-def filter_eligible(fed: Federation, run: Run, available: Collection[str], out: Exclusions) -> list[str]:
+def filter_eligible(fed: Federation, available: Collection[str], out: Exclusions) -> list[str]:
     """Return the available sites that are in the roster and not excluded."""
-    known = set(list_roster_sites(fed))
-    if members := find_fixed_members(fed, run):
-        known &= {fed.registry.find_signer(id) for id in members}
-    return sorted(set(available) & known - out.all)
-
-
-def find_fixed_members(fed: Federation, run: Run) -> tuple[bytes, ...]:
-    """Return the first session's participants if groups are fixed for the run, otherwise an empty tuple."""
-    fixed = run.plan.protection == "groups" and run.plan.secure.regroup == "run"
-    return fed.secagg.first_participants(run.id) if fixed else ()
+    return sorted(set(available) & set(list_roster_sites(fed)) - out.all)
 
 
 def reduce_cohort(fed: Federation, run: Run, attempt: Attempt, exclusions: Exclusions) -> list[Cohort]:
@@ -47,7 +38,7 @@ def reduce_cohort(fed: Federation, run: Run, attempt: Attempt, exclusions: Exclu
     except ConfigError as error:
         why = f": {error}"
     training = list(filter(run.plan.cohort.admits, {*list_roster_sites(fed)} - fed.registry.hosts()))
-    left, needed = filter_eligible(fed, run, training, exclusions), run.plan.cohort.sites_needed
+    left, needed = filter_eligible(fed, training, exclusions), run.plan.cohort.sites_needed
     if exclusions.held_out and len(left) < (run.plan.fewest_updates if asynchronous else needed):
         (aborted, *_) = fed.rounds.list_aborted_before(run.id, attempt.number)
         shortage = (

@@ -21,7 +21,6 @@ from ....plan import Plan
 from ....planning.outline import choose_metrics_parameters
 from ....privacy.evaluation import WITH_COUNTS, decode_counts, session_fields, split_sum
 from ....privacy.secagg.crypto.signing import site_id
-from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ....protos.config_digest import evaluation_sha256
 from ....protos.messages import Outcome, Phase, Question, Release, Work
@@ -36,7 +35,6 @@ from ...rounds.pooling.private import apply_choices, estimate_sum_errors, label_
 from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import diagnose
-from ...secagg_state.session_state import snapshot_state
 from ...secagg_state.sessions import SecAggSession
 from ...storage.records import ALIVE, Notice, Participation, Round, Run, Verdict
 from .descriptor import build_integer_descriptor
@@ -89,8 +87,7 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> EvaluationOutco
             blamed = {session.names[id] for id in error.blamed}
             _exclude(fed, evaluation, {part.site for part in _list_answers(fed, round)} & (silent | blamed))
             session = _open_session(fed, run, round, work, session.attempt + 1)
-    rows, state = fed.secagg.list_masked_vectors(work), snapshot_state(session.state)
-    assert isinstance(state, MaskingServer)  # noqa: S101  (integers are summed under masks)
+    rows, state = fed.secagg.list_masked_vectors(work), session.state.snapshot()
     total = await asyncio.to_thread(lambda: unmask_sum(state.descriptor, recover_masks(state), rows))
     answers = _list_answers(fed, round)
     left_out = read_choices(run.plan, answers).keys() - session.names.values()

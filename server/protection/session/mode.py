@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from ....core import extensions
-from ....errors import ConfigError, FoedusError, RunStateError, SecureSumFailed
-from ....plan import DEFAULT_MIN_SITES, Cohort, Plan, Protection
+from ....errors import FoedusError, RunStateError, SecureSumFailed
+from ....plan import DEFAULT_MIN_SITES, Cohort, Plan
 from ....planning.sampling import SampledCohort
+from ....privacy.secagg.abort import AbortCode
 from ....protos.messages import Phase, UploadHeader, Work
 from ...model_update.aggregate import Aggregate
 from ...rounds.admission import Upload
@@ -17,25 +17,25 @@ from ...rounds.protection import Attempt, CohortRequest, OnFailure, ServerProtec
 from ...storage.amendments import RoundChange
 from ...storage.records import Round, RoundState, Run
 from ..roster import NOT_IN_ROSTER, describe_roster_gaps, list_roster_sites, require_in_roster
-from .collection import ABORTS_AFTER_UNMASKING, abort_after_unmasking, collect_masked_updates
+from .collection import abort_after_unmasking, collect_masked_updates
 from .dropouts import leave_session
-from .eligibility import filter_eligible, find_fixed_members, list_eligible, reduce_cohort
+from .eligibility import filter_eligible, list_eligible, reduce_cohort
 from .evaluation import close_session, pool_metrics
-from .recovery import RESTART_HINT, find_exclusions, select_next_mode
+from .recovery import RESTART_HINT, find_exclusions, require_next_round
 from .site_limits import map_announced_sizes
 from .step import aggregate_session
-from .uploads import MaskedUpload, is_sum_shares_upload
+from .uploads import MaskedUpload
 
 
 class SessionProtection(ServerProtection):
-    """The mode ``masks``, and the frozen modes ``groups``, ``sketch`` and ``shares``."""
+    """The mode ``masks``."""
 
-    def choose_next_mode(self, run: Run, previous: Round) -> Protection:
-        return select_next_mode(self.fed, run, previous)
+    def require_next_round(self, run: Run, previous: Round) -> None:
+        require_next_round(self.fed, run, previous)
 
     def shape_cohort(self, run: Run, attempt: Attempt, available: list[str]) -> CohortRequest:
         exclusions = find_exclusions(self.fed, run, attempt.number)
-        eligible = filter_eligible(self.fed, run, available, exclusions)
+        eligible = filter_eligible(self.fed, available, exclusions)
         fallbacks = reduce_cohort(self.fed, run, attempt, exclusions)
         return CohortRequest(eligible, fallbacks, needs=map_announced_sizes(self.fed, run, eligible))
 
@@ -49,12 +49,11 @@ class SessionProtection(ServerProtection):
         return list_eligible(self.fed, run, number)
 
     def filter_eligible(self, run: Run, number: int, sites: Collection[str]) -> list[str]:
-        return filter_eligible(self.fed, run, sites, find_exclusions(self.fed, run, number))
+        return filter_eligible(self.fed, sites, find_exclusions(self.fed, run, number))
 
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:
         listed, excluded = {*list_roster_sites(self.fed)}, find_exclusions(self.fed, run, number).all
-        reasons = dict.fromkeys(sites, "not in the groups that were fixed in the first round")
-        reasons |= dict.fromkeys(excluded & {*sites}, "excluded after secure aggregation was aborted")
+        reasons = dict.fromkeys(excluded & {*sites}, "excluded after secure aggregation was aborted")
         return reasons | dict.fromkeys({*sites} - listed, NOT_IN_ROSTER)
 
     def describe_shortage(self, run: Run, number: int, connected: Collection[str]) -> Iterator[str]:
@@ -71,15 +70,14 @@ class SessionProtection(ServerProtection):
         return await collect_masked_updates(self.fed, run, round, on_failure)
 
     def open_upload(self, site: str, header: UploadHeader) -> Upload:
-        kind = extensions.frozen_modes.SumSharesUpload if is_sum_shares_upload(header) else MaskedUpload
-        return kind(self.fed, site, header)
+        return MaskedUpload(self.fed, site, header)
 
     async def aggregate(self, round: ClosedRound) -> Aggregate:
         return await aggregate_session(self.fed, round)
 
     async def recover(self, run: Run, round: Round, error: FoedusError) -> Round:
         """Abort a round whose unmasked sum fails verification."""
-        if not isinstance(error, SecureSumFailed) or error.reason not in ABORTS_AFTER_UNMASKING:
+        if not isinstance(error, SecureSumFailed) or error.reason != AbortCode.BAD_DEALER:
             raise error
         session = self.fed.secagg.current(Work(run.id, round.number, Phase.TRAIN))
         return abort_after_unmasking(self.fed, run, round, session, error)
@@ -98,17 +96,12 @@ class SessionProtection(ServerProtection):
 
     def require_can_join(self, run: Run, site: str) -> None:
         require_in_roster(self.fed, site)
-        if (fixed := find_fixed_members(self.fed, run)) and site not in map(self.fed.registry.find_signer, fixed):
-            raise ConfigError(
-                f"{site} is in no group of run {run.id}, whose groups are fixed because regrouping can reveal updates",
-                hint=f"submit a new plan with the model from 'foedus run fetch {run.id}'",
-            )
 
     def amend(self, run: Run, round: Round, amended: Plan, involved: set[str]) -> tuple[RoundChange | None, set[str]]:
         session = self.fed.secagg.find(Work(run.id, round.number, Phase.TRAIN))
         if session is None or session.attempt != round.attempt:
             return super().amend(run, round, amended, involved)
-        dropped, ends_attempt = leave_session(run, round, session, involved)
+        dropped, ends_attempt = leave_session(run, session, involved)
         if ends_attempt:
             return RoundChange(round.number, ends_attempt=True), dropped
         return RoundChange(round.number, opened_with=round.opened_with or run.plan.cohort), dropped
@@ -116,12 +109,12 @@ class SessionProtection(ServerProtection):
     def prepare_resume(self, run: Run, round: Round) -> None:
         """A session whose sum is being unmasked continues, because another attempt could reveal an update."""
         try:
-            select_next_mode(self.fed, run, round)
+            require_next_round(self.fed, run, round)
         except SecureSumFailed as error:
             raise RunStateError(f"run {run.id} cannot be resumed: {error}") from None
         session = self.fed.secagg.find(Work(run.id, round.number, Phase.TRAIN))
         if round.state is RoundState.CLOSED and session is None:
-            cause = f"round {round.number} was unmasked, and an older foedus deleted its sum"
+            cause = f"round {round.number} was unmasked, and its sum is no longer stored"
             raise RunStateError(f"run {run.id} cannot be resumed: {cause}", hint=RESTART_HINT)
         if session is None or not session.state.revealing:
             super().prepare_resume(run, round)

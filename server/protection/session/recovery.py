@@ -1,6 +1,6 @@
 """Recovery when secure aggregation fails after unmasking began, so that a simple retry could reveal an update.
 
-Selects the sites to exclude from the next round, its secure aggregation mode, and settings for the smaller cohort.
+Selects the sites to exclude from the next round and settings for the smaller cohort.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....errors import SecureSumFailed
-from ....plan import Plan, Protection
+from ....plan import Plan
 from ....planning.validation import validate_plan
 from ....privacy.secagg.abort import AbortCode
-from ....privacy.secagg.planning.fallback import count_held_out, shrink_plan
+from ....privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
 from ....privacy.secagg.planning.validation import validate_secagg_model
 from ....protos.messages import Phase, Work
 from ...federation import Federation
@@ -57,7 +57,7 @@ def find_exclusions(fed: Federation, run: Run, number: int) -> Exclusions:
             held_out |= {part.site for part in prepared if part.combined_in is not None}
             continue
         summed = {part.site for part in parts if part.summed} - asked_later
-        wanted = count_held_out(run.plan, len(parts)) - len(summed & blamed)
+        wanted = resolve_colluders(run.plan, len(parts)) + MIN_HONEST - len(summed & blamed)
         held_out |= set(_shuffle(aborted, summed - blamed)[: max(0, wanted)])
         asked_later |= {part.site for part in parts}
     return Exclusions(frozenset(faulty), frozenset(held_out - faulty))
@@ -74,21 +74,24 @@ def reduce_plan(fed: Federation, run: Run, base_sha256: str, out: Exclusions) ->
     Raises:
         ConfigError: They are too few for the aggregation rule or for the usual site policies.
     """
-    plan = shrink_plan(run.plan, spoilers=len(out.faulty), resting=len(out.held_out))
+    cohort = run.plan.cohort
+    sizes = {"minimum": cohort.minimum, "count": cohort.count, "quorum": cohort.quorum}
+    lowered = {key: max(1, size - len(out.all)) for key, size in sizes.items() if size is not None}
+    plan = run.plan.model_copy(update={"cohort": cohort.model_copy(update=lowered)})
     validate_plan(plan)
     validate_secagg_model(plan, shrink_layout(fed.layout(base_sha256), plan.upload_compression))
     return plan
 
 
-def select_next_mode(fed: Federation, run: Run, previous: Round | None) -> Protection:
-    """Return the secure aggregation mode of the next round, which may be a fallback after an aborted round.
+def require_next_round(fed: Federation, run: Run, previous: Round) -> None:
+    """Check that a round may follow ``previous``.
 
     Raises:
         SecureSumFailed: The previous round was aborted after unmasking and the run cannot continue.
     """
     plan = run.plan
-    if previous is None or previous.state is not RoundState.SPENT:
-        return plan.protection
+    if previous.state is not RoundState.SPENT:
+        return
     in_a_row = len(fed.rounds.list_aborted_before(run.id, previous.number + 1))
     if in_a_row > plan.max_failed_rounds:
         cause = (
@@ -96,20 +99,8 @@ def select_next_mode(fed: Federation, run: Run, previous: Round | None) -> Prote
             "after unmasking"
         )
         raise SecureSumFailed(f"{previous.reason}; {cause}: {RESTART_HINT}")
-    if previous.protection == "sketch" and plan.buffer is not None:
-        return previous.protection
-    if previous.protection == "sketch":
-        if plan.secure.fallback == "none":
-            raise SecureSumFailed(f"{previous.reason}; the plan has no fallback mode (secure.fallback): {RESTART_HINT}")
-        return plan.secure.fallback or "shares"
-    if previous.protection == "groups":
-        raise SecureSumFailed(
-            f"{previous.reason}; every group's sum was already unmasked, so no group is left for a retry: "
-            f"{RESTART_HINT}"
-        )
     if not find_faulty_sites(fed.participations.in_phase(run.id, previous.number, Phase.TRAIN)):
         raise SecureSumFailed(f"{previous.reason}; the faulty site is unknown: {RESTART_HINT}")
-    return previous.protection
 
 
 def _shuffle(aborted: Round, sites: Iterable[str]) -> list[str]:

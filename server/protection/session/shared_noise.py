@@ -12,8 +12,6 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from ....aggregators.decision import WeightedSum
-from ....algorithms.extras import build_update_layout
 from ....algorithms.private_training.selection import select_private_training
 from ....algorithms.tuning.algorithm import read_tuning
 from ....algorithms.tuning.direction import choose_rate, precondition
@@ -27,14 +25,11 @@ from ....privacy.secagg.parameters.shared_noise import GradientMean, decode_grad
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ...model_update.algorithm_state import AlgorithmState
-from ...model_update.update_file import UpdateFile
 from ...rounds.closed_round import ClosedRound
-from ...secagg_state.session_state import get_uploaders
-from ...storage.records import UpdateScore
-from .unmasking import UnmaskedAggregate, read_vector
+from .unmasking import UnmaskedMean, read_vector
 
 
-def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable[[bytes], Path]) -> UnmaskedAggregate:
+def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable[[bytes], Path]) -> UnmaskedMean:
     """Unmask the noisy mean gradient, and return one step of SGD along it. Buffers keep their values.
 
     Args:
@@ -55,9 +50,7 @@ def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable
         for values in (update_D, extras_E, model.vector(Role.BUFFER)[: model.layout.num_sent_buffers]):
             file.write(values.astype("<f4").data)
         file.write(model.vector(Role.COUNTER).astype("<i8").data)
-    step = UpdateFile.open(path, build_update_layout(plan.algorithm, model.layout))
-    scores = {site: UpdateScore(round.record.number, weight=None, score=None) for site in get_uploaders(state)}
-    return UnmaskedAggregate((step,), WeightedSum(np.ones(1)), scores, total_weight=mean.num_examples)
+    return UnmaskedMean(path, mean.num_examples)
 
 
 def _compute_update(round: ClosedRound, privacy: ExamplePrivacy, mean: GradientMean) -> npt.NDArray[np.float64]:

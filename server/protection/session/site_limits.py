@@ -5,19 +5,15 @@ Sites enforce their limits themselves. A site that is ignored here refuses the s
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from ....plan import Plan
 from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
-from ....privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, NARROW_VERSION
-from ....privacy.secagg.planning.session import is_example_weighted
 from ....protos.features import find_colluding_all_but
 from ....protos.messages import Phase, Refusal
 from ...federation import Federation
 from ...notices import record_notice
-from ...rounds.assignments import UNWEIGHTED_ASSIGNMENTS
-from ...rounds.buffer import list_buffered, make_training_work
 from ...rounds.objections import needs_only_equal_weights
 from ...storage.records import Notice, Round, Run
 
@@ -68,42 +64,6 @@ def fall_back_to_equal_weights(fed: Federation, round: Round, refusing: Collecti
     )
 
 
-def list_outdated(fed: Federation, sites: Iterable[str]) -> list[str]:
-    """Return those of the connected sites that run release 0.1.0, which lacks the fixed-point format."""
-    connected = filter(None, map(fed.sessions.get, sites))
-    return sorted(live.site for live in connected if live.hello.secagg_version < FIXED_POINT_VERSION)
-
-
-def find_common_version(fed: Federation, sites: Iterable[str]) -> int:
-    """Return the highest descriptor version that all sites support. One that is offline may be of release 0.2.0."""
-    versions = (live.hello.secagg_version if live else FIXED_POINT_VERSION for live in map(fed.sessions.get, sites))
-    return min([NARROW_VERSION, *versions])
-
-
-def drop_assigned_weights(fed: Federation, run: Run, round: Round) -> str:
-    """Remove the example weights from the run's assignments if a site of release 0.1.0 would have to cap them at 1.
-
-    Returns:
-        The reason why the attempt has ended, or "" if it goes on. An asynchronous one ends, because its sites have
-        prepared their updates for the old assignment.
-    """
-    parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
-    outdated = list_outdated(fed, (part.site for part in parts))
-    is_needed = outdated and is_example_weighted(run.plan) and uses_equal_weights(fed, run)
-    if not is_needed or fed.runs.has_notice(run.id, UNWEIGHTED_ASSIGNMENTS):
-        return ""
-    text = (
-        f"sites restart their training in round {round.number}, because {', '.join(outdated)} runs an older foedus "
-        "that needs a new assignment for equal weights"
-    )
-    if run.plan.buffer is not None:  # before the notice, so that a restarted server repeats this
-        for number, part in list_buffered(fed, run):
-            fed.rounds.ask_again(make_training_work(run, number), part.site)
-        fed.rounds.fail(run.id, round.number, text)
-    record_notice(fed, run.id, Notice(UNWEIGHTED_ASSIGNMENTS, text, "info"), round.number)
-    return "" if run.plan.buffer is None else text
-
-
 def count_assumed_colluders(fed: Federation, sites: Collection[str], roster: Roster, num_summed: int) -> int:
     """Return the most colluders that one of the sites assumes and that a sum of ``num_summed`` sites withstands."""
     stated = (find_colluding_all_but(live.hello) for live in filter(None, map(fed.sessions.get, sites)))
@@ -114,7 +74,7 @@ def count_assumed_colluders(fed: Federation, sites: Collection[str], roster: Ros
 def map_announced_sizes(fed: Federation, run: Run, sites: Collection[str]) -> dict[str, int]:
     """Return the size of a sum that each site with ``colluding_all_but`` needs, if the plan leaves colluders open."""
     plan, roster = run.plan, fed.rosters.latest()
-    if roster is None or plan.protection != "masks" or plan.secure.colluders is not None:
+    if roster is None or plan.secure.colluders is not None:
         return {}
     sizes = {}
     for live in filter(None, map(fed.sessions.get, sites)):

@@ -1,1 +1,0 @@
-"""Client phases and policy checks of the frozen modes."""

@@ -1,1 +1,0 @@
-"""Public parameters of the frozen modes."""

@@ -1,1 +1,0 @@
-"""Plan validation and session parameters of the frozen modes."""

@@ -1,1 +1,0 @@
-"""Messages and arithmetic of the frozen modes."""

@@ -1,1 +1,0 @@
-"""Server phases of the frozen modes."""

@@ -1,1 +1,0 @@
-"""Computation on packed Shamir shares: the Gram matrix and weighted sums of secret vectors. No I/O."""

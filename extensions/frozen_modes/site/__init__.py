@@ -1,1 +1,0 @@
-"""A site's uploads and dry runs in the mode ``shares``."""
