@@ -63,7 +63,7 @@ class AmendedPlan:
     warnings: tuple[str, ...]
 
 
-def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout, num_grouped: int = 0) -> AmendedPlan:
+def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout) -> AmendedPlan:
     """Apply an amendment to a run's plan, and check the result as a submission would.
 
     Args:

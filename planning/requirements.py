@@ -17,12 +17,11 @@ from ..plan import MIN_MASKED_SITES, PROTECTIONS, Protection
 from ..privacy.committee.limits import describe_unequal_weights, is_weighted
 from ..privacy.committee.upload_limits import RoundShape, UploadLimits, merge_limits
 from ..privacy.secagg.client.policy import SumPolicy, describe_cause
-from ..privacy.secagg.parameters.descriptor import Mode
 from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, NO_DP, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
 
 DP_SGD_EPSILON = 10.0  # by default, the largest ε with which DP-SGD replaces a consent
 _SIZE_LIMITS = ("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but")
-_STRICT_SUMS = SumPolicy(modes=frozenset(Mode), example_weights=False)
+_STRICT_SUMS = SumPolicy(example_weights=False)
 _TRUST = {  # what a site accepts by listing a mode
     "committee": "any two colluding committee candidates can read its updates",
     "homomorphic": "any key holder who colludes with the server can read its updates",
@@ -252,7 +251,7 @@ class Requirements:
         names = (*_SIZE_LIMITS, "mixed_models", "example_weights", "trainings_per_model")
         return replace(self.secure, causes={name: self.find_key(name) for name in names})
 
-    def for_updates(self, _mode: object = None, *, noised: bool = False, dp_sgd: bool = False) -> SumPolicy:
+    def for_updates(self, *, noised: bool = False, dp_sgd: bool = False) -> SumPolicy:
         """Return the limits for values that a plain run would send unmasked. ``noised`` means distributed DP."""
         limits = self.for_sums()
         if self.allows_repeats(dp_sgd=dp_sgd):
@@ -264,9 +263,7 @@ class Requirements:
         limits = self.relax(limits, mixed_models=True, example_weights=True)
         return self._relax_sizes(limits, noised=noised)
 
-    def for_training(
-        self, _mode: object = None, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
-    ) -> SumPolicy:
+    def for_training(self, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf) -> SumPolicy:
         """Return the limits for the task's update. ``epsilon`` is the run's total ε under DP-SGD."""
         limits = self.for_updates(noised=noised, dp_sgd=dp_sgd)
         has_own_noise = dp_sgd and not noised

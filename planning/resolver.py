@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 
 from ..algorithms.personalised import add_global_metrics
@@ -13,7 +13,6 @@ from ..errors import ConfigError
 from ..models.layout import Layout
 from ..plan import Plan, drop_derived_limits
 from ..privacy.mechanisms.central_dp import calibrate_plan
-from ..protos.levels import CURRENT, Level
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
 from .layers import add_head_schedule, plan_head_schedule
@@ -47,8 +46,6 @@ class RunSpec:
     recorded_notices: tuple[Notice, ...]
     outline: RoundOutline | None = None
     obstacle: ConfigError | None = None
-    level: Level = CURRENT
-    must_upgrade: tuple[str, ...] = ()
 
     @property
     def notices(self) -> tuple[Notice, ...]:
@@ -79,8 +76,6 @@ def resolve(
     stated: Collection[str] = (),
     running: bool = False,
     calibrate: bool = True,
-    all_connected: bool = True,
-    levels: Mapping[str, Level] | None = None,
 ) -> RunSpec:
     """Fit a plan to a federation and a model, check it, and state what it does.
 

@@ -121,11 +121,6 @@ def distrusts_metrics(plan: Plan) -> bool:
     return plan.aggregator.name == AGREEMENT and plan.evaluation.is_pooled
 
 
-def is_party_to(plan: Plan, site: str, *, is_candidate: bool) -> bool:
-    """Return whether a site may have to run the plan's rule. A committee candidate need not be in the cohort."""
-    return plan.cohort.admits(site) or (is_candidate and plan.protection == "committee")
-
-
 def _check_options(plan: Plan) -> Iterator[Conflict]:
     if keys := [f"aggregator.{key}" for key in RULE_OPTIONS if getattr(plan.aggregator, key)]:
         text = f'aggregator "robust" does not take the options of a particular rule: {", ".join(keys)}'

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from ...errors import ConfigError
 from ...models.layout import Layout
-from ...models.structure import DEBIASED, UNCLEAR, find_structure
+from ...models.structure import DEBIASED, UNCLEAR
 from ...plan import AlgorithmPlan, Plan
 
 _ALGORITHM, _OPTION = "auto-tune", "structure"
@@ -67,15 +66,3 @@ def select_debiasing(plan: Plan, structure: str) -> str:
     if privacy.tunes("clip_norm") and privacy.tunes("learning_rate"):
         return structure + DEBIASED
     return structure
-
-
-def require_right_guess(layout: Layout, observed: str) -> None:
-    """Raise ConfigError if a run without a structure would take another layer for the head than the observed one."""
-    guessed = find_structure(layout).head
-    head = find_structure(layout.with_structure(observed)).head
-    if guessed is None or head is None or guessed == head:
-        return
-    raise ConfigError(
-        f"this run takes the last declared layer ({guessed.weight!r}) for the model's head, but the head is "
-        f"{head.weight!r}. Upgrade foedus at the server and all sites, or declare the head last, and submit again"
-    )

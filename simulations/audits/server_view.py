@@ -62,7 +62,7 @@ def masked_gradient(module: nn.Module, digits: Digits, index: int) -> Gradients:
     """Return one site's quantised, pairwise-masked upload to a secure aggregation of ten sites."""
     gradients = clipped_gradient(module, digits, index)
     flat_D = torch.cat([value.flatten() for value in gradients.values()]).numpy()
-    scale = choose_scale(SITES, CLIP_NORM, weighted=False)
+    scale = choose_scale(SITES, CLIP_NORM)
     masked_D = quantise(flat_D, scale=scale, clip_norm=CLIP_NORM, ring=Ring.W32, seed=_draw_seed())
     apply_masks(
         masked_D, add=[_draw_seed() for _ in range(SITES // 2)], subtract=[_draw_seed() for _ in range(SITES // 2)]

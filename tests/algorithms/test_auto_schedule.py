@@ -152,7 +152,7 @@ def test_batch_norm_never_gets_a_single_example(count, micro_batch_size, num_ste
 def test_batch_norm_never_gets_a_single_example_on_a_cluster(tmp_path):
     (tmp_path / "task.py").write_text(BATCH_NORM_TASK)
     entry = TaskEntry(entry=f"{tmp_path / 'task.py'}:task", layout={"dp": 2})
-    task = load_tasks({"toy": entry}, tmp_path, ClusterSettings(max_restarts=0))["toy"].task
+    task = load_tasks({"toy": entry}, tmp_path, ClusterSettings())["toy"].task
     assert train(task)[0].num_steps == 3
 
 

@@ -209,7 +209,6 @@ def test_effective_steps_match_the_papers_formulas(settings, rates, expected):
         ("scaffold", {"training": STEPS | {"optimizer": "adam"}}, "other than SGD"),
         ("scaffold", {"aggregator": {"name": "median"}}, "robust"),
         ("scaffold", {"aggregator": {"clip_norm": 1}}, "clipping"),
-        ("scaffold", {"protection": "masks", "secure": {"examples_per_weight": 10}}, "rounded weights"),
         ({"name": "scaffold", "normalised": False}, {"protection": "masks"}, "can reveal one update"),
         ("feddyn", {"training": STEPS | {"optimizer": "adamw"}}, "algorithm.alpha"),
         ("feddyn", {"server_optimizer": {"name": "fedadam"}}, "server optimizer"),

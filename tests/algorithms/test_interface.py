@@ -107,7 +107,6 @@ def test_assignment_carries_the_algorithm_and_its_digests_cover_it():
     assert len({*map(config_sha256, variants), *map(training_sha256, variants)}) == 6
     message = assignment_to_pb(variants[1])
     assert assignment_from_pb(message) == variants[1]
-    assert message.task.startswith("UPGRADE")  # all that an older site reads
     message.algorithm_json = '{"name": "fedprox", "mu": {"a": 1}}'
     with pytest.raises(ProtocolError):
         assignment_from_pb(message)

@@ -12,14 +12,11 @@ import torch
 from foedus.client_sdk.cluster.task import ClusterTask
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.policy import Policy, WorkRequest, check
-from foedus.client_sdk.training.algorithm.features import list_features
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.errors import ConfigError
 from foedus.models.site_state import SiteState
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from foedus.planning.resolver import resolve
-from foedus.protos.features import OPTIMIZER_STATE, describe_missing_features
-from foedus.protos.messages import Hello
 from optimizer_task import TRAINING, adam, make, measure_distance, run_reference
 
 INITIAL = make().initial(0)
@@ -151,12 +148,6 @@ def test_tuned_plan_warns_that_plain_sgd_has_no_state():
     keys = {"training": {"keep_optimizer_state": True}, "privacy": {"tune": "auto", "target_epsilon": 3.0}}
     notices = resolve(Plan.model_validate(PLAN | keys), 5, INITIAL.layout).notices
     assert any("keep_optimizer_state has no effect" in notice.text for notice in notices)
-
-
-def test_older_sites_are_not_sent_the_work():
-    old, new = (Hello("0", (), 0.0, features=own) for own in (list_features() - {OPTIMIZER_STATE}, list_features()))
-    assert "keep_optimizer_state: upgrade foedus" in describe_missing_features(Plan.model_validate(PLAN), old)
-    assert not describe_missing_features(Plan.model_validate(PLAN), new)
 
 
 def test_strict_sites_must_consent_to_kept_optimizer_state():

@@ -1,4 +1,4 @@
-"""A stored run is charged the same privacy events in each round as under release 0.4.0."""
+"""Each round is charged the recorded privacy events, so that a stored run can continue."""
 
 import json
 from pathlib import Path

@@ -7,7 +7,7 @@ from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.amendment import Amendment, amend_plan
 from foedus.planning.outline import make_flat_layout
-from foedus.planning.resolver import prepare_plan
+from foedus.planning.resolver import resolve
 
 LAYOUT = make_flat_layout(100)
 WITHOUT_D = Amendment(remove_sites=("d",))
@@ -18,7 +18,7 @@ NOISE = {"unit": "site", "noise_multiplier": 2.0}
 def store(num_sites, **settings):
     """Return a plan as a server stores it."""
     plan = Plan.model_validate({"name": "p", "task": "t", "rounds": 4, "training": {"steps": 1}} | settings)
-    fitted = prepare_plan(Plan.model_validate_json(plan.model_dump_json()), num_sites)
+    fitted = resolve(Plan.model_validate_json(plan.model_dump_json()), num_sites).plan
     return Plan.model_validate_json(fitted.model_dump_json())
 
 
@@ -124,14 +124,10 @@ def test_a_time_limit_can_be_unset_while_sites_are_missing():
     assert "needs 4 sites, but there are 2" in amended.warnings[0]
 
 
-def test_fixed_groups_must_survive_the_removed_site():
-    settings = {"protection": "groups", "aggregator": {"name": "median", "f": 1}}
-    secure = {"group_size": 8, "colluders": 5, "min_sites": 8}
-    tight = store(25, cohort={"minimum": 25}, secure=secure, **settings)  # groups of 9, 8 and 8
-    with pytest.raises(ConfigError, match="could not continue"):
-        amend_plan(tight, WITHOUT_D, 24, LAYOUT, num_grouped=25)
-    secure = {"group_size": 10, "colluders": 6, "min_sites": 9}
-    spare = store(30, cohort={"minimum": 30}, secure=secure, **settings)  # 29 sites alone would form only two groups
-    amended = amend_plan(spare, WITHOUT_D, 29, LAYOUT, num_grouped=30)
-    assert amended.changes == {"cohort.minimum": (30, 29)}
-    assert "estimate its last update" in amended.warnings[-1]
+def test_a_stored_plan_keeps_a_rule_without_rounds():
+    """The sites have approved that rule, and the scores that the server has stored belong to it."""
+    privacy = {"unit": "example", "target_epsilon": 8.0}
+    values = store(5, rounds=20, aggregator={"name": "robust"}, privacy=privacy).model_dump()
+    values["aggregator"]["parameters"] = {}
+    stored = Plan.model_validate(values)
+    assert amend_plan(stored, WITHOUT_D, 4, LAYOUT).plan.aggregator == stored.aggregator

@@ -14,7 +14,6 @@ from foedus.plan import Plan
 from foedus.planning.effects import CONDITIONS
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.resolver import resolve
-from foedus.privacy.secagg.planning.fallback import make_fallback_plan
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.loop import run_virtually
@@ -36,18 +35,13 @@ MODES = {
     "none": {},
     "masks": {"protection": "masks"},
     "committee": {"protection": "committee", "aggregator.name": "trimmed-mean", "aggregator.f": 1},
-    "groups": {"protection": "groups", "secure.group_size": 10},
-    "sketch": {"protection": "sketch", "aggregator.name": "multi-krum", "aggregator.f": 1},
-    "shares": {"protection": "shares", "aggregator.name": "multi-krum", "aggregator.f": 1},
 }
 
 DP_SGD = {"privacy.unit": "example", "privacy.noise_multiplier": 1.0}
-ADAPTIVE = DP_SGD | {"privacy.clipping": "adaptive", "training.batch_size": 16}
 CALIBRATED = {"privacy.unit": "example", "privacy.target_epsilon": 8.0, "training.batch_size": 64}  # no sampling
 CENTRAL = {"privacy.unit": "site", "privacy.noise_multiplier": 0.1, "cohort.count": 2}
 TREE = CENTRAL | {"privacy.mechanism": "tree"}
 STALE = {"buffer.size": 2, "rounds": 8}
-HINGE = STALE | {"buffer.staleness": "hinge", "buffer.grace": 0}
 CHOCO, CLIPPED = {"gossip.mixing": "choco"}, {"gossip.topology": "full", "gossip.mixing": "clipped"}
 TRIMMED, ADAM = {"aggregator.name": "trimmed-mean", "aggregator.f": 1}, {"server_optimizer.name": "fedadam"}
 TOP_K = {"compression.name": "top-k"}
@@ -105,9 +99,6 @@ RUN_CHANGES = {
     "buffer.algorithm": change("fedasync", STALE),
     "buffer.mixing": change(0.3, {"buffer.algorithm": "fedasync"}),
     "buffer.staleness": change("constant", STALE),
-    "buffer.exponent": change(2.0, STALE),
-    "buffer.slope": change(1.0, HINGE),
-    "buffer.grace": change(1, HINGE),
     "buffer.max_staleness": change(0, STALE),
     "buffer.max_lead": change(0, STALE),
     "gossip.topology": change("full"),
@@ -162,8 +153,6 @@ RUN_CHANGES = {
     "privacy.target_epsilon": change(2.0, CALIBRATED),
     "privacy.delta": change(1e-3, CALIBRATED),
     "privacy.clipping": change("per-layer", DP_SGD),
-    "privacy.quantile": change(0.9, ADAPTIVE),
-    "privacy.clip_learning_rate": change(0.5, ADAPTIVE),
     "privacy.population": change(8, CENTRAL),
     "privacy.mechanism": change("tree", CENTRAL),
     "privacy.separation": change(1, TREE),
@@ -182,18 +171,9 @@ RUN_CHANGES = {
 }
 SESSION_CHANGES = {
     "secure.clip_norm": change(0.5),
-    "secure.scale": change(4096.0, {"secure.clip_norm": 0.5}),
-    "secure.max_word_bits": change(32, {"secure.clip_norm": 100.0}),
-    "secure.examples_per_weight": change(100),
     "secure.min_sites": change(30),
     "secure.min_honest": change(3, FEW | {"secure.min_sites": 3, "secure.min_honest": 2}),
     "secure.colluders": change(7),
-    "secure.group_size": change(15),
-    "secure.wrong_holders": change(2),
-    "secure.dropouts": change(0),
-    "secure.strict": change(True),
-    "secure.packing": change(1),
-    "secure.fallback": change("none", {"secure.fallback": "shares"}),
     "secure.noise": change("discrete-gaussian", NOISE),
     "secure.noise_multiplier": change(2.0, NOISE),
 }
@@ -213,8 +193,6 @@ ELSEWHERE = {
     "split.worker": "extensions/split_learning/test_split_relay.py",
     "compression.parameters": "algorithms/compression/test_plans.py",
     "aggregator.parameters": "aggregators/test_aggregator.py",
-    "secure.regroup": "adversarial/secagg/test_spent_rounds.py",
-    "privacy.clipper": "client_sdk/dpsgd/test_clipper.py",
     "privacy.noise": "planning/test_shared_noise_plans.py",
     "privacy.tune": "client_sdk/dpsgd/tuning/test_tuned_training.py",
     "training.stated_defaults": "client_sdk/adapters/test_recipe.py",
@@ -301,8 +279,8 @@ def observe_once():
 
 
 def observe_session(_config, spec, _trouble):
-    outline, fallback = spec.require_round(), make_fallback_plan(spec.plan)
-    return outline.session, outline.quorum, outline.num_needed, spec.update_bound, fallback and fallback.protection
+    outline = spec.require_round()
+    return outline.session, outline.quorum, outline.num_needed, spec.plan.aggregator.clip_norm
 
 
 def try_resolve(changes, num_sites):

@@ -17,11 +17,8 @@ from foedus.planning.check.nearest import apply_changes
 from foedus.planning.check.verdict import Blocked, Runnable, check_plan
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.requirements import DEFAULT_REQUIREMENTS, STRICT_REQUIREMENTS
-from foedus.planning.resolver import prepare_plan
-from foedus.planning.schedule import choose_evaluation_shares
-from foedus.privacy.secagg.parameters.descriptor import Mode
+from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
-from foedus.protos.levels import CURRENT, LEVELS
 from foedus.protos.status import from_rpc_error
 from loopback import loopback, toy_model
 from secure_trial import SecureTrial
@@ -49,7 +46,7 @@ OPTIONS = [
     {"coordinator": "gossip", "gossip": {"topology": "ring"}},
     {"secure": {"noise": "skellam", "noise_multiplier": 1.0}},
     {"privacy": {"unit": "site", "noise_multiplier": 1.0}, "cohort": {"count": 5}},
-    {"evaluation": {"protection": "masks"}, "secure": {"fallback": "shares"}},
+    {"evaluation": {"protection": "masks"}},
 ]
 GRID = [
     BASE | {"protection": protection, "aggregator": rule} | options
@@ -88,10 +85,7 @@ async def test_submission_agrees(plans, num_sites, tmp_path):
             notices = {(notice.code, notice.text) for notice in shown.notices if notice.code != "repeated_start"}
             if isinstance(result, Runnable):
                 assert notices == {(notice.code, notice.text) for notice in result.notices}, values
-                equal = result.outline.plan.evaluation.model_copy(update={"favour_last": False})
-                offline = result.outline.plan.model_copy(update={"evaluation": equal})
-                offline = choose_evaluation_shares(offline, LEVELS[CURRENT], all_connected=False)
-                assert Plan.model_validate_json(shown.plan_json) == offline
+                assert Plan.model_validate_json(shown.plan_json) == result.outline.plan
             else:
                 assert ("plan_blocked" in dict(notices)) == (values["protection"] != "none"), values
 
@@ -122,11 +116,11 @@ def test_sites_with_the_default_policy_agree(num_sites, tmp_path, monkeypatch):
         result = check_plan(values, num_sites, make_flat_layout(300))
         if isinstance(result, Blocked) and (result.refused or "default policy" not in str(result.error)):
             continue
-        plan = to_round_plan(prepare_plan(validate(Plan, values, "plan"), num_sites))
+        plan = to_round_plan(resolve(validate(Plan, values, "plan"), num_sites).plan)
         if plan.protection in ("none", "committee") or plan.cohort.sites_needed != num_sites:
             continue
-        limits = Policy().for_updates(Mode[plan.protection.upper()], noised=plan.secure.noise != "none")
-        weight = 1 if plan.protection == "masks" and plan.secure.noise == "none" and not plan.site_privacy else None
+        limits = Policy().for_updates(noised=plan.secure.noise != "none")
+        weight = 1 if plan.secure.noise == "none" and not plan.site_privacy else None
         try:
             dry_run_plan(update_D, weight, plan, limits, tmp_path)
             joins = True
@@ -177,13 +171,12 @@ def test_tolerances_and_exposure_of_ordinary_plans(values, num_sites, attackers,
         (auto("krum", 2), 2, "use 7 sites"),
         (auto("trimmed-mean", 2), 3, "set aggregator.f = 1"),
         (auto("meamed"), 5, 'set aggregator.name = "trimmed-mean"'),
-        (auto("krum", protection="sketch"), 5, 'set protection = "auto"'),
         (
-            auto("median", protection="groups", cohort={"quorum": 10**12}),
+            auto("median", protection="masks", cohort={"quorum": 10**12}),
             5,
             'remove cohort.quorum; set protection = "auto"',
         ),
-        (auto("median", None, protection="groups"), 7, 'set protection = "auto"'),
+        (auto("median", None, protection="masks"), 7, 'set protection = "auto"'),
         (auto("krum", aggregator={"name": "krum", "f": 1, "reject_norm": 2.0}), 5, "remove aggregator.reject_norm"),
     ],
 )
@@ -199,9 +192,9 @@ def test_notices_about_dp_sgd_large_medians_and_ignored_keys():
     assert "committee_coordinates" in codes(check_plan(auto("median"), 21))
     assert check_plan(auto("krum", **DP_SGD), 5).strict_refusal is None
     assert "keys_without_effect" not in codes(check_plan(auto("median", evaluation={"protection": "masks"}), 3))
-    result = check_plan(auto("median", secure={"packing": 2, "min_sites": 4}), 5)
+    result = check_plan(auto("median", cohort={"over_selection": 0.5}, secure={"min_sites": 4}), 5)
     (text,) = (notice.text for notice in result.notices if notice.code == "keys_without_effect")
-    assert text == 'secure.packing has no effect: it needs protection = "shares".'
+    assert text == "cohort.over_selection has no effect: it needs cohort.count or cohort.fraction."
 
 
 async def test_refusal_at_submission_gives_the_nearest_plan(tmp_path):

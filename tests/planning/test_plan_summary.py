@@ -4,6 +4,7 @@ import pytest
 import tomlkit
 from click.testing import CliRunner
 from foedus.plan import Plan
+from foedus.planning.privacy_statement import describe_planned_privacy
 from foedus.planning.resolver import resolve
 from foedus.planning.summary import summarise_plan
 from foedus.server.commands.plan import plan as plan_command
@@ -13,7 +14,6 @@ REFERENCE = BASE | {"protection": "auto", "aggregator": {"name": "robust"}, "pri
 COLLUSION = "Any two committee members or substitutes who collude can read every update"
 PLAIN = "The server sees every site's update"
 NOISY = {"privacy": {"bounds": {"loss": [0, 2]}, "target_epsilon": 2}}
-LARGE = {"cohort": {"minimum": 30}}
 
 
 def summarise(plan, **known):
@@ -53,9 +53,6 @@ def test_the_reference_study_has_a_short_summary_and_no_warning(tmp_path, num_si
         ({"protection": "auto"}, "their sum over at least 3 sites"),
         ({"protection": "auto", "aggregator": {"name": "robust"}}, COLLUSION),
         ({"protection": "auto", "aggregator": {"name": "krum", "f": 1}}, "result (one site's update)"),
-        ({"protection": "groups", "secure": {"group_size": 10}} | LARGE, "one sum for each group"),
-        ({"protection": "sketch", "aggregator": {"name": "robust"}} | LARGE, "approximate norms"),
-        ({"protection": "shares", "aggregator": {"name": "robust"}} | LARGE, "exact norms"),
         ({"protection": "homomorphic"}, "colludes with the server can read every update"),
         ({"coordinator": "gossip", "gossip": {"topology": "ring"}}, "neighbours see its model"),
         ({"coordinator": "gossip", "gossip": {"topology": "leader"}}, "leader sees every site's model"),
@@ -102,3 +99,12 @@ def test_a_tabular_plan_states_its_total(tmp_path):
     tabular = {"model": "logistic", "target": "ill", "classes": ["no", "yes"], "features": ["age"]}
     output = check(tmp_path, {"name": "study", "tabular": tabular, "privacy": {"target_epsilon": 4}}, 5)
     assert "DP-SGD and evaluation together spend ε = 4" in output
+
+
+def test_a_stored_plan_of_a_retired_mode_keeps_its_privacy_statement():
+    noised = {"protection": "masks", "secure": {"noise": "skellam", "noise_multiplier": 1}, "training": {"steps": 1}}
+    stored = Plan.model_validate(BASE | noised).model_dump(mode="json") | {"protection": "groups"}
+    summary = summarise_plan(stored)
+    assert 'The protection "groups"' in summary["reveals"]
+    assert "Distributed DP spends" in summary["costs"]
+    assert "distributed (site-level) DP" in describe_planned_privacy(stored)

@@ -6,8 +6,6 @@ from foedus import TorchTask
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
-from foedus.protos.features import find_required_level
-from foedus.protos.levels import Level
 
 NAMED = {"algorithm": {"name": "fedprox", "mu": 0.1}}
 MODES = {
@@ -18,10 +16,10 @@ MODES = {
 }
 
 
-def fit(keys, **options):
+def fit(keys):
     layout = TorchTask(name="task", model=lambda: torch.nn.Linear(4, 2), loss=torch.sum, train_data=list).layout()
     plan = Plan.model_validate({"name": "study", "task": "task", "privacy": {"target_epsilon": 8}} | keys)
-    return resolve(plan, 4, layout, **options)
+    return resolve(plan, 4, layout)
 
 
 def read_warning(spec):
@@ -35,7 +33,7 @@ def test_both_spellings_give_one_plan_with_several_steps(mode):
     assert fit(MODES[mode] | {"training": {"proximal_mu": 0.1}}).plan.model_dump_json() == stored
     assert fit(spec.plan.model_dump()).plan.model_dump_json() == stored
     assert (spec.plan.training.steps, spec.plan.training.proximal_mu) == (4, 0.1)
-    assert find_required_level(spec.plan) >= Level.V0_5
+    assert spec.plan.privacy.tunes("proximal_scale")
     assert not read_warning(spec)
 
 
@@ -44,16 +42,15 @@ def test_mu_zero_is_fedavg():
 
 
 @pytest.mark.parametrize(
-    ("keys", "options", "text"),
+    ("keys", "text"),
     [
-        ({"algorithm": {"name": "fedprox", "mu": -1}}, {}, "greater than or equal to 0"),
-        (NAMED | {"training": {"proximal_mu": 0.2}}, {}, "cannot have this"),
-        (NAMED, {"without_short_rounds": ["north"]}, "at north cannot scale FedProx"),
+        ({"algorithm": {"name": "fedprox", "mu": -1}}, "greater than or equal to 0"),
+        (NAMED | {"training": {"proximal_mu": 0.2}}, "cannot have this"),
     ],
 )
-def test_refusals(keys, options, text):
+def test_refusals(keys, text):
     with pytest.raises(ConfigError, match=text):
-        fit(keys, **options)
+        fit(keys)
 
 
 @pytest.mark.parametrize(
@@ -64,26 +61,9 @@ def test_warnings(training, text):
     assert text in read_warning(fit(NAMED | {"training": training}))
 
 
-def test_a_stated_learning_rate_keeps_the_usual_term_at_any_release():
-    plan = fit(NAMED | {"training": {"learning_rate": 0.5}}, without_short_rounds=["north"]).plan
+def test_a_stated_learning_rate_keeps_the_usual_term():
+    plan = fit(NAMED | {"training": {"learning_rate": 0.5}}).plan
     assert (plan.training.proximal_mu, plan.privacy.tunes("proximal_scale")) == (0.1, False)
-
-
-def test_a_stored_plan_keeps_its_steps_and_its_term():
-    stored = fit({"rounds": 31}, without_short_rounds=["north"]).plan.model_dump()
-    stored["training"]["proximal_mu"] = 10.0
-    spec = fit(stored, running=True)
-    assert spec.plan.model_dump() == stored
-    assert "can undo training" in read_warning(spec)
-
-
-def test_a_weak_term_still_runs_with_older_sites():
-    spec = fit({"training": {"proximal_mu": 0.001}}, without_short_rounds=["north"])
-    assert spec.plan.training.proximal_mu == 0.001
-    assert not spec.plan.privacy.tunes("proximal_scale")
-    assert "proximal_term" in {notice.code for notice in spec.notices}
-    with pytest.raises(ConfigError, match="cannot scale FedProx"):
-        fit({"training": {"proximal_mu": 0.1}}, without_short_rounds=["north"])
 
 
 @pytest.mark.parametrize("keys", [{"training": {"proximal_mu": 10}}, {"algorithm": {"name": "fedprox", "mu": 10}}])
@@ -93,6 +73,12 @@ def test_a_strong_term_is_lowered_with_a_warning(keys):
     assert "uses μ = 1." in read_warning(spec)
 
 
-def test_an_older_submitter_keeps_the_steps_that_it_has_signed():
-    keys = {"rounds": 40, "training": {"proximal_mu": 0.01, "learning_rate": 0.1}}
-    assert fit(keys, without_short_rounds=["the submitter"]).plan.training.steps == 1
+def test_a_term_that_is_added_to_a_resolved_plan_is_scaled():
+    edited = fit({}).plan.model_dump()
+    edited["training"]["proximal_mu"] = 0.1
+    assert fit(edited).plan.privacy.tunes("proximal_scale")
+
+
+def test_a_stated_learning_rate_gets_several_steps_too():
+    keys = {"rounds": 40, "training": {"proximal_mu": 0.01, "learning_rate": 0.1}, "evaluation": {"every": 0}}
+    assert fit(keys).plan.training.steps == 4

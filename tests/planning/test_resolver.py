@@ -1,5 +1,7 @@
 """``resolve`` fits a plan to its rule and federation, and refuses what cannot take effect."""
 
+import json
+
 import pytest
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
@@ -7,6 +9,7 @@ from foedus.plan import Plan
 from foedus.planning.notices.sources import list_plan_notices
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.resolver import resolve
+from foedus.stored_plans import read_stored_plan
 from ordinary_settings import BASE, NUM_SITES, list_plans
 from plan_keys import with_keys
 
@@ -32,9 +35,9 @@ def list_warnings(spec):
 
 
 def test_one_error_lists_every_conflict():
-    error = refuse(ASYNCHRONOUS | CENTRAL_DP | {"cohort.count": 3, "secure.group_size": 4})
+    error = refuse(ASYNCHRONOUS | CENTRAL_DP | {"cohort.count": 3, "secure.colluders": 1})
     assert {"sampling/asynchronous", "central-dp/asynchronous", "no-effect/secure"} <= set(error.rules)
-    assert all(words in str(error) for words in ("site sampling", "central DP", "secure.group_size"))
+    assert all(words in str(error) for words in ("site sampling", "central DP", "secure.colluders"))
 
 
 @pytest.mark.parametrize(
@@ -44,7 +47,6 @@ def test_one_error_lists_every_conflict():
         ({"secure.min_sites": 5}, "no-effect/secure"),
         (COMMITTEE | {"secure.clip_norm": 1.0}, "no-effect/secure.clip_norm"),
         (COMMITTEE | {"secure.colluders": 2}, "no-effect/secure.colluders"),
-        ({"protection": "masks", "secure.strict": True}, "no-effect/secure.strict"),
         ({"coordinator": "gossip", "gossip.liars": 1}, "no-effect/gossip.liars"),
         (MEDIAN | {"aggregator.buckets": 2}, "no-effect/aggregator.buckets"),
     ],
@@ -94,12 +96,12 @@ def test_adaptive_clipping_is_refused_if_every_site_would_fail():
     assert resolve(make_plan(adaptive | {"training.batch_size": 11}), NUM_SITES).obstacle is None
 
 
-def test_a_stored_run_continues_and_says_what_it_lacks():
-    plan = make_plan({"secure.noise": "skellam", "secure.noise_multiplier": 1.0})
-    stored = Plan.model_validate_json(plan.model_dump_json())
-    (notice,) = (one for one in list_plan_notices(stored) if one.code == "protection_without_effect")
-    assert "secure.noise has no effect" in notice.text
-    assert resolve(make_plan({"secure.colluders": 1}), NUM_SITES, running=True).obstacle is None
+def test_a_retired_plan_has_no_notices_and_does_not_resolve():
+    values = make_plan({}).model_dump(mode="json") | {"protection": "groups"}
+    stored = read_stored_plan(json.dumps(values))
+    assert list_plan_notices(stored) == []
+    with pytest.raises(ConfigError, match='cannot run, because its plan sets protection = "groups"'):
+        resolve(stored, NUM_SITES)
 
 
 @pytest.mark.parametrize("coordinator", [{}, ASYNCHRONOUS, LEADER], ids=["synchronous", "asynchronous", "leader"])
@@ -127,13 +129,15 @@ def test_a_median_of_too_few_is_refused_or_warned_of():
 @pytest.mark.parametrize("privacy", [{}, CENTRAL_DP], ids=["plain", "central-dp"])
 @pytest.mark.parametrize("key", ["aggregator.clip_norm", "secure.clip_norm"])
 def test_any_key_gives_the_update_bound(protection, privacy, key):
-    assert resolve(make_plan({"protection": protection, key: 0.25} | privacy), NUM_SITES).update_bound == 0.25
+    plan = resolve(make_plan({"protection": protection, key: 0.25} | privacy), NUM_SITES).plan
+    table = plan.site_privacy or (plan.secure if protection == "masks" else plan.aggregator)
+    assert table.clip_norm == 0.25
 
 
 def test_only_different_update_bounds_are_refused():
     masked = CENTRAL_DP | {"protection": "masks", "privacy.clip_norm": 0.25}
     assert resolve(make_plan(masked), NUM_SITES).plan.secure.clip_norm == 0.25
-    assert resolve(make_plan(masked | {"secure.clip_norm": 0.25}), NUM_SITES).update_bound == 0.25
+    assert resolve(make_plan(masked | {"secure.clip_norm": 0.25}), NUM_SITES).plan.site_privacy.clip_norm == 0.25
     assert "update-bound/differs" in refuse(masked | {"secure.clip_norm": 0.5}).rules
 
 

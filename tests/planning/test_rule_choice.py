@@ -32,15 +32,12 @@ def make_plan(changes):
         ({"aggregator.f": 2}, 5, "geometric-median", "info"),
         ({"cohort.minimum": 3}, 2, "geometric-median", "info"),
         ({"coordinator": "asynchronous", "buffer.size": 4}, 5, "geometric-median", "info"),
-        ({"protection": "groups", "cohort.minimum": 24, "secure.group_size": 8}, 24, "geometric-median", "info"),
         (AUTO, 4, "geometric-median", "info"),
         (AUTO, 10, "geometric-median", "info"),
         (DP_SGD, 4, "agreement", "warning"),
         (AUTO | DP_SGD, 5, "agreement", "warning"),
         (DP_SGD | {"coordinator": "asynchronous", "buffer.size": 4}, 5, "trimmed-mean", "warning"),
         (DP_SGD | {"aggregator.clip_norm": 1.0}, 5, "trimmed-mean", "warning"),
-        ({"protection": "sketch", "cohort.minimum": 12}, 12, "multi-krum", "warning"),
-        ({"protection": "shares", "cohort.minimum": 12}, 12, "multi-krum", "warning"),
     ],
 )
 def test_the_stored_plan_names_the_selected_rule(changes, num_sites, name, level):
@@ -73,10 +70,9 @@ def test_dp_sgd_gets_a_warning_about_the_limits():
     assert "distance_rule_under_dp" not in warnings
 
 
-@pytest.mark.parametrize(("num_sites", "smoothing"), [(4, 0.78), (10, 1.0)])
-def test_a_gossip_leader_gets_a_smoothing_that_earlier_releases_accept(num_sites, smoothing):
-    plan = resolve(make_plan({"coordinator": "gossip", "gossip.topology": "leader"}), num_sites).plan
-    assert plan.aggregator.parameters == {"smoothing": smoothing}
+def test_a_gossip_leader_gets_the_same_rule_as_a_server():
+    plan = resolve(make_plan({"coordinator": "gossip", "gossip.topology": "leader"}), 10).plan
+    assert plan.aggregator == resolve(make_plan({}), 10).plan.aggregator
 
 
 @pytest.mark.parametrize(

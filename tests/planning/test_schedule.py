@@ -9,7 +9,6 @@ from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.resolver import resolve
-from foedus.protos.features import needs_short_rounds
 from torch import nn
 
 README = {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": 8}}
@@ -52,7 +51,7 @@ def test_the_model_decides_the_schedule(model, steps, evaluated):
     assert [number for number in range(1, plan.rounds + 1) if plan.evaluation.due(number, plan.rounds)] == evaluated
     assert plan.training.steps == steps
     assert plan.algorithm.options["rounds"] == evaluated[-1]
-    assert plan.aggregator.parameters == ({} if model == "lora" else {"version": 3, "rounds": evaluated[-1]})
+    assert plan.aggregator.parameters == {"rounds": evaluated[-1]}
     assert ("common_distance" in plan.algorithm.options) == (model != "lora")
     assert plan.sites_choose_steps
 
@@ -106,13 +105,27 @@ def test_other_plans_must_state_their_rounds(keys, message):
         make_plan(privacy=None, algorithm="scaffold", training={"steps": 1}, **keys)
 
 
-def test_an_older_site_gets_six_long_rounds_which_the_stored_plan_keeps():
-    layout = LAYOUTS["network"]()
-    spec = resolve(make_plan(), 4, layout, without_short_rounds=["north"])
-    assert spec.plan == resolve(make_plan(rounds=6), 4, layout, without_short_rounds=["north"]).plan
-    assert not needs_short_rounds(spec.plan)
-    assert "upgrade foedus at north" in next(one.text for one in spec.notices if one.code == "long_rounds")
-    assert resolve(spec.plan, 4, layout, running=True).plan == spec.plan
+HAND_TUNED = {"privacy": {"unit": "example", "target_epsilon": 8}, "training": {"steps": 5}}
+
+
+@pytest.mark.parametrize("rounds", [6, 20])
+@pytest.mark.parametrize("rule", ["robust", "agreement"])
+@pytest.mark.parametrize("keys", [{}, HAND_TUNED], ids=["automatic", "hand-tuned"])
+def test_agreement_gets_the_rounds_of_every_plan(keys, rule, rounds):
+    plan = resolve(make_plan(rounds=rounds, aggregator={"name": rule}, **keys), 4, LAYOUTS["network"]()).plan
+    assert (plan.aggregator.name, plan.aggregator.parameters) == ("agreement", {"rounds": rounds})
+
+
+def test_agreement_keeps_the_rounds_that_its_plan_states():
+    stated = make_plan(aggregator={"name": "agreement", "parameters": {"rounds": 50}})
+    plan = resolve(stated, 4, LAYOUTS["large"]()).plan
+    assert (plan.rounds, plan.aggregator.parameters) == (11, {"rounds": 50})
+
+
+@pytest.mark.parametrize(("evaluation", "favoured"), [({}, True), ({"target": 0.1}, False), ({"every": 0}, False)])
+def test_a_hand_tuned_plan_favours_its_last_evaluation(evaluation, favoured):
+    plan = make_plan(rounds=6, aggregator={}, evaluation=evaluation, **HAND_TUNED)
+    assert resolve(plan, 4).plan.evaluation.favour_last == favoured
 
 
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 3}}
@@ -121,24 +134,18 @@ GOSSIP = {"coordinator": "gossip", "protection": "none"}
 
 @pytest.mark.parametrize("rounds", [6, "auto"])
 @pytest.mark.parametrize(
-    ("keys", "rule", "fallback"),
+    ("keys", "rule"),
     [
-        (ASYNCHRONOUS, "agreement", "trimmed-mean"),
-        (GOSSIP | {"gossip": {"topology": "leader"}}, "agreement", "trimmed-mean"),
-        (GOSSIP | {"gossip": {"topology": "full", "mixing": "clipped"}, "aggregator": {}}, "mean", "mean"),
+        (ASYNCHRONOUS, "agreement"),
+        (GOSSIP | {"gossip": {"topology": "leader"}}, "agreement"),
+        (GOSSIP | {"gossip": {"topology": "full", "mixing": "clipped"}, "aggregator": {}}, "mean"),
     ],
 )
-def test_other_coordinators_use_agreement_unless_a_site_is_older(keys, rule, fallback, rounds):
+def test_other_coordinators_use_agreement(keys, rule, rounds):
     written, layout = make_plan(rounds=rounds, **keys), LAYOUTS["network"]()
     plan = resolve(written, 4, layout).plan
     assert (plan.aggregator.name, plan.algorithm.options["units"]) == (rule, "noise")
-    assert needs_short_rounds(plan)
-    older = resolve(written, 4, layout, without_short_rounds=["north"])
-    assert older.plan.aggregator.name == fallback
-    assert not needs_short_rounds(older.plan)
-    assert any("north" in one.text for one in older.notices if one.code in ("rule_selected", "rule_on_weights"))
-    for stored in (plan, older.plan):
-        assert resolve(stored, 4, layout, running=True).plan == stored
+    assert resolve(plan, 4, layout, running=True).plan == plan
 
 
 def test_a_robust_leader_run_warns_that_the_leader_is_trusted():

@@ -5,10 +5,6 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, Plan
 from foedus.planning.resolver import resolve
-from foedus.planning.schedule import choose_evaluation_shares
-from foedus.protos.features import describe_missing_features
-from foedus.protos.levels import LEVELS, Level
-from foedus.protos.messages import SHARED_NOISE, SPLIT_LEARNING, Hello
 from plan_keys import with_keys
 
 BASE = {
@@ -32,7 +28,6 @@ UNSUPPORTED = {
     "adaptive-clipping": ({"privacy.clipping": "adaptive"}, 'clipping = "flat"'),
     "gradient-bound": ({"training.max_gradient_norm": 1.0}, "remove training.max_gradient_norm"),
     "update-bound": ({"aggregator.clip_norm": 1.0}, "aggregator.clip_norm"),
-    "scale": ({"secure.scale": 1024.0}, "remove secure.scale"),
     "site-level-noise": ({"secure.noise": "skellam", "secure.noise_multiplier": 1.0}, "remove secure.noise"),
     "weighting": ({"aggregator.weighting": "uniform"}, "remove aggregator.weighting"),
     "algorithm": ({"algorithm.name": "fedper"}, "remove [algorithm]"),
@@ -44,7 +39,7 @@ def resolve_with(changes, num_sites=5):
     return resolve(validate(Plan, with_keys(BASE, changes), "the plan"), num_sites)
 
 
-def test_a_plan_with_local_noise_serialises_as_in_earlier_releases():
+def test_local_noise_is_left_out_of_a_stored_plan():
     assert "noise" not in ExamplePrivacy(target_epsilon=8).model_dump()
     assert ExamplePrivacy(target_epsilon=8, noise="shared").model_dump()["noise"] == "shared"
 
@@ -63,7 +58,6 @@ def test_the_shares_are_sized_for_the_quorum_without_the_colluders(num_sites, ch
     spec = resolve_with(changes, num_sites)
     session = spec.require_round().session
     assert (session.shares_noise, session.colluders, session.honest_survivors) == (True, colluders, honest)
-    assert spec.update_bound is None
     assert "shared_noise" in {notice.code for notice in spec.notices}
 
 
@@ -79,14 +73,6 @@ def test_an_unsupported_setting_is_refused_with_its_fix(rule):
         resolve_with(changes)
     assert f"shared-noise/{rule}" in refused.value.rules
     assert fix in str(refused.value)
-
-
-def test_a_site_of_an_earlier_release_gets_no_assignment():
-    plan = resolve_with({}).plan
-    old, new = (Hello("0", (), 0.0, features=frozenset({feature})) for feature in (SPLIT_LEARNING, SHARED_NOISE))
-    plan = choose_evaluation_shares(plan, LEVELS[Level.V0_4])
-    assert "lacks shared noise: upgrade foedus" in describe_missing_features(plan, old)
-    assert not describe_missing_features(plan, new)
 
 
 @pytest.mark.parametrize(("rounds", "warns"), [(10, True), (30, False)])

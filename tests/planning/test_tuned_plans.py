@@ -77,13 +77,6 @@ def test_lora_without_a_head_takes_fewer_steps():
     assert resolve(make_plan(), 5, LORA).plan.training.steps == 3
 
 
-@pytest.mark.parametrize(("layout", "steps"), [(make_layout(HIDDEN | HEAD), 20), (LORA, 6)])
-def test_an_older_party_keeps_the_steps_of_its_release(layout, steps):
-    plan = resolve(make_plan(), 5, layout, outdated=["old"]).plan
-    assert (plan.training.steps, plan.privacy.tuned) == (steps, ("batch_size", "learning_rate", "clip_norm"))
-    assert resolve(plan, 5, layout, running=True).plan == plan
-
-
 @pytest.mark.parametrize("layout", [make_layout(HEAD), make_layout(HIDDEN | HEAD), LORA])
 def test_an_extension_changes_nothing_that_sites_receive(layout):
     before = resolve(make_plan(), 5, layout).plan

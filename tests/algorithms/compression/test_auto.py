@@ -117,7 +117,7 @@ def test_a_residual_without_noise_does_not_enter_a_private_update():
     np.testing.assert_array_equal(sent_D, update_D)
 
 
-def test_a_chosen_codec_changes_no_digest_and_excludes_no_older_site():
+def test_a_chosen_codec_changes_no_digest():
     message = assignment_to_pb(replace(ASSIGNMENT, chosen_compression=Compression(name="int4")))
     received = assignment_from_pb(message)
     assert (message.task, training_sha256(received)) == ("toy", training_sha256(ASSIGNMENT))

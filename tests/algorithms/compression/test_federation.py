@@ -176,18 +176,3 @@ async def test_the_committee_computes_a_robust_rule_on_the_sampled_coordinates(g
     whole = await submit(group, 1, 5, make().initial(1), **keys)
     await group.finished(whole)
     assert count_traffic(group, whole, "s4")[0][1] > 3.5 * count_traffic(group, run, "s4")[0][1]  # not a member
-
-
-@pytest.mark.parametrize(("protection", "count"), [("sketch", 8), ("shares", 8), ("groups", 5)])
-async def test_the_other_secure_modes_change_only_the_sampled_coordinates(group, protection, count):
-    await set_up(group, count)
-    aggregator = {"name": "mean", "weighting": "uniform"} if protection == "groups" else {"name": "multi-krum", "f": 1}
-    if protection != "groups":
-        aggregator["m"] = 5
-    run = await submit(group, 1, count, protection=protection, aggregator=aggregator, compression=RANDOM_K)
-    change_D = (await group.finished(run)).trainable_D - INITIAL_D
-    used = [int(site[1]) for site, part in group.parts(run).items() if part.weight]
-    expected_D = sample(np.mean([step(INITIAL_D, index) for index in used], 0), 1)
-    assert len(used) == 5
-    np.testing.assert_allclose(change_D, expected_D, atol=5e-3)
-    assert not change_D[expected_D == 0].any()

@@ -84,15 +84,11 @@ def test_plan_check_estimates_the_compressed_traffic(name, keys, ratio):
     assert whole.site_receives / compressed.site_receives == pytest.approx(3.94, abs=0.01)
 
 
-def test_only_a_codec_for_uploads_changes_digests_and_excludes_older_sites():
+def test_only_a_codec_for_uploads_changes_digests():
     assert "compression" not in validate(Plan, PLAN, "the plan").model_dump()
     patched = replace(ASSIGNMENT, patches=(ModelPatch("c" * 64, "d" * 64, 5),))
     compressed = replace(patched, compression=Compression(name="random-k", parameters={"rescale": False}))
     assert config_sha256(ASSIGNMENT) == config_sha256(patched) != config_sha256(compressed)
-    assert (assignment_to_pb(patched).task, assignment_to_pb(compressed).task) == (
-        "toy",
-        "UPGRADE-foedus-for-compression",
-    )
     received = assignment_from_pb(assignment_to_pb(compressed))
     assert (received, received.patches) == (compressed, patched.patches)
 

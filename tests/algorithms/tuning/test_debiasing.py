@@ -5,15 +5,13 @@ import numpy as np
 import pytest
 import torch
 from foedus.algorithms.interface import ServerRound
-from foedus.algorithms.tuning.algorithm import NOISE, RECIPE, SIZE, STATISTICS, AutoTune, read_tuning
-from foedus.algorithms.tuning.run_structure import select_debiasing, with_structure
+from foedus.algorithms.tuning.algorithm import NOISE, SIZE, STATISTICS, AutoTune, read_tuning
+from foedus.algorithms.tuning.run_structure import select_debiasing
 from foedus.algorithms.tuning.statistics import RecordGradient, encode_record
 from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, ClipGroup, clip_factors
 from foedus.models.structure import DEBIASED, find_structure
 from foedus.plan import LocalTraining, Plan
 from foedus.planning.resolver import resolve
-from foedus.protos.features import find_required_level
-from foedus.protos.levels import Level
 from sklearn.linear_model import LogisticRegression
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -45,7 +43,7 @@ def build_linear(inputs=5):
     return nn.Linear(inputs, 1)
 
 
-def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=3.0, noise=0.0005, began_on_0_6=False):
+def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=3.0, noise=0.0005):
     """Return the server's update and settings after each round, if the sites measure these records and do not move."""
     model = make_task(build).initial(0)
     layers = "head=0,first=" if isinstance(build(), nn.Linear) else "head=2,first=0"
@@ -70,8 +68,6 @@ def serve(losses, errors, *, build=build_network, suffix=DEBIASED, last=2, body=
             sites_choose_steps=True,
         )
         update, state = algorithm.update(state, round)
-        if began_on_0_6 and number == 1:
-            state = {name: values for name, values in state.items() if name != RECIPE}
         results.append((update / model.trainable_D, read_tuning(structure, state)))
     return results
 
@@ -132,11 +128,10 @@ def test_only_a_small_logistic_model_clips_proportionally_from_round_ten(records
     assert sum(tuning.is_proportional for _, tuning in results) == expected
 
 
-@pytest.mark.parametrize("began_on_0_6", [False, True])
-def test_many_classes_at_small_sites_keep_ordinary_clipping(began_on_0_6):
+def test_many_classes_at_small_sites_keep_ordinary_clipping():
     records = np.full(9, np.log(20)), np.full(9, 0.97)
-    _, tuning = serve(*records, build=lambda: build_network(20), last=17, noise=0.02, began_on_0_6=began_on_0_6)[-1]
-    assert tuning.is_proportional == began_on_0_6
+    _, tuning = serve(*records, build=lambda: build_network(20), last=17, noise=0.02)[-1]
+    assert not tuning.is_proportional
 
 
 def list_rates(tuning):
@@ -156,15 +151,6 @@ def test_the_first_rounds_train_only_the_bias(build, num_rounds):
     for rates in first:
         assert rates.pop("bias") == pytest.approx(4, rel=0.05)  # Newton's step for a log loss at a risk of one half
         assert all(rate < 0.01 * later[group] for group, rate in rates.items())
-
-
-@pytest.mark.parametrize("records", [NEW_CLASSIFIER, square(10 * NORMAL)], ids=["logistic", "regression"])
-def test_a_run_that_began_on_0_6_keeps_its_recipe(records):
-    resumed = serve(*records, build=build_linear, last=16, began_on_0_6=True)
-    without_debiasing = serve(*records, build=build_linear, last=16, suffix="")
-    for (_, tuning), (_, expected) in zip(resumed[1:], without_debiasing[1:], strict=True):
-        assert tuning.groups == expected.groups
-        assert not tuning.is_proportional
 
 
 def test_no_error_of_a_binary_log_loss_is_clipped():
@@ -209,11 +195,11 @@ def test_trained_weights_do_not_decay():
     assert not np.any([change for change, _ in serve(*NEW_CLASSIFIER, build=build, last=6)])
 
 
-@pytest.mark.parametrize(("stated", "level"), [({}, Level.V0_6), ({"clip_norm": 1.0}, Level.V0_5)])
-def test_an_older_site_cannot_join_a_debiased_run(stated, level):
+@pytest.mark.parametrize(("stated", "suffix"), [({}, DEBIASED), ({"clip_norm": 1.0}, "")])
+def test_only_an_automatic_clip_norm_is_debiased(stated, suffix):
     privacy = {"unit": "example", "target_epsilon": 8, "tune": "auto"} | stated
     plan = resolve(Plan.model_validate({"name": "n", "task": "t", "privacy": privacy}), 5).plan
-    assert find_required_level(with_structure(plan, select_debiasing(plan, "head=2,first=0"))) == level
+    assert select_debiasing(plan, "head=2,first=0") == "head=2,first=0" + suffix
 
 
 @pytest.mark.slow

@@ -19,7 +19,6 @@ from foedus.models.modelfile import write_model
 from foedus.plan import Plan
 from foedus.planning.layers import LayerChoice, choose_layers
 from foedus.planning.resolver import resolve
-from foedus.protos.levels import Level
 from foedus.protos.messages import LayerReport
 from foedus.simulations.inprocess.cohort import make_job
 from torch import nn
@@ -105,17 +104,16 @@ def test_the_head_gets_the_plan_of_a_model_that_was_frozen_by_hand(keys):
     assert resolve(whole, 5, RESNET).plan == whole
 
 
-@pytest.mark.parametrize(
-    ("privacy", "levels"), [({"layers": "all"}, {}), ({"clip_norm": 2.0}, {}), ({}, {"north": Level.V0_5})]
-)
-def test_the_key_a_stated_value_or_an_older_site_leaves_no_choice(privacy, levels):
-    plan = resolve(make_plan(privacy), 4, RESNET, levels=levels).plan
+@pytest.mark.parametrize("privacy", [{"layers": "all"}, {"clip_norm": 2.0}])
+def test_the_key_or_a_stated_value_leaves_no_choice(privacy):
+    plan = resolve(make_plan(privacy), 4, RESNET).plan
     assert "head_schedule" not in plan.model_dump_json()
 
 
 def test_a_plan_that_asks_for_the_head_in_vain_is_refused():
+    headless = Layout(tuple(TensorSpec(name, (100,), "float32", Role.TRAINABLE) for name in "abc"))
     with pytest.raises(ConfigError, match="requires_grad_"):
-        resolve(make_plan({"layers": "head"}), 4, RESNET, levels={"north": Level.V0_5})
+        resolve(make_plan({"layers": "head"}), 4, headless)
     plan = resolve(make_plan({"layers": "head"}), 4, RESNET).plan
     with pytest.raises(ConfigError, match="north cannot train only a head"):
         choose_layers(plan, {"north": LayerReport()})

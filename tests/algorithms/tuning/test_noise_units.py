@@ -78,16 +78,13 @@ def test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undo
 
 @pytest.mark.parametrize("protection", ["none", "auto"])
 @pytest.mark.parametrize("name", ["robust", "krum", "multi-krum", "bulyan", "trimmed-mean"])
-def test_new_runs_get_the_units_and_stored_runs_keep_theirs(name, protection):
+def test_a_robust_rule_gets_units_unless_the_plan_states_its_algorithm(name, protection):
     plan = make_plan(name, protection=protection)
     units = "noise" if name in ("robust", "trimmed-mean") else "clip-norm"
     assert resolve(plan, 9).plan.algorithm.options["units"] == units
-    earlier = resolve(plan, 9, outdated=["dora"])
-    assert earlier.plan.algorithm.options.keys() == {"rounds", "clip_norm", "learning_rate"}
-    assert earlier.plan.aggregator.name == name.replace("robust", "trimmed-mean")
-    assert any(one.code == "rule_on_weights" and "at dora" in one.text for one in earlier.notices)
-    assert resolve(earlier.plan, 9, running=True).plan == earlier.plan
-    assert any("without [algorithm]" in one.text for one in resolve(earlier.plan, 9).notices)
+    stated = resolve(make_plan(name, protection=protection, algorithm="auto-tune"), 9)
+    assert "units" not in stated.plan.algorithm.options
+    assert any(one.code == "rule_on_weights" and "without [algorithm]" in one.text for one in stated.notices)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from agreement_reference import VERSION_2, agree
+from agreement_reference import agree
 from foedus.client_sdk.task import TrainingJob
 from foedus.errors import ConfigError
 from foedus.plan import LocalTraining
@@ -100,18 +100,18 @@ def test_a_disguise_gets_more_past_the_rule_than_the_direct_attack():
     assert evasive.update_D @ harm > direct.update_D @ harm
 
 
-@pytest.mark.parametrize("version", [{}, VERSION_2])
-def test_a_stealthy_attacker_keeps_its_full_weight(version):
+@pytest.mark.parametrize("parameters", [{"rounds": 6}, {"rounds": 31}])
+def test_a_stealthy_attacker_keeps_its_full_weight(parameters):
     rng = np.random.default_rng(0)
     signal, sideways = rng.normal(size=(2, 500))
     harm, honest = sideways - 2 * signal, 0.5 * signal + rng.normal(size=(4, 500))
-    evasion, scores = Evasion(1, version, keeps_weight=True), np.zeros(5)
+    evasion, scores = Evasion(1, parameters, keeps_weight=True), np.zeros(5)
     for number in range(1, 11):
         update = evasion.disguise(harm, honest, 0.0, [500], number)
-        _, weights, scores = agree([*honest, update], 1, [500], scores, **version)
+        _, weights, scores = agree([*honest, update], 1, [500], scores, **parameters)
         assert weights[-1] == weights.max()
         assert update @ harm > 0
-    _, undisguised, _ = agree([*honest, harm], 1, [500], scores, **version)
+    _, undisguised, _ = agree([*honest, harm], 1, [500], scores, **parameters)
     assert undisguised[-1] < 0.5 * undisguised.max()
 
 
@@ -141,7 +141,7 @@ def test_framing_opposes_only_the_first_site():
         ({"scale": 0}, "scale"),
         ({"last_fraction": 0}, "last_fraction"),
         ({"bursts": (3, 0)}, "bursts"),
-        ({"rule_parameters": {"version": 4}}, "no version 4"),
+        ({"rule_parameters": {"rounds": -1}}, "rounds"),
     ],
 )
 def test_bad_arguments_are_refused(options, message):

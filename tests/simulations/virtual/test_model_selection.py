@@ -193,21 +193,6 @@ def test_extension_keeps_a_target_that_only_an_incomplete_evaluation_met():
     assert (result.run.plan.evaluation.target, best_round(result)) == (0.9, 5)
 
 
-@pytest.mark.sample
-def test_incomparable_best_model_of_an_earlier_release_is_replaced():
-    async def downgrade(federation, id):
-        await after_round(federation, id, 2)
-        fed = federation.server.fed
-        second = fed.rounds.find(id, 2)
-        with fed.runs.store.transaction("storing what release 0.2.0 would have") as db:
-            sql = "UPDATE runs SET selection = '', best_sha256 = ?, best_value = ?"
-            db.execute(sql, (second.model_sha256, second.evaluation_metrics["loss"]))
-        await federation.crash()
-
-    result = run(Sites(fails(lambda number, _: number == 2)), make_plan(4), downgrade)
-    assert (best_round(result), result.run.best_value) == (4, pytest.approx(1.25))
-
-
 @pytest.mark.parametrize("aggregator", [{"name": "trimmed-mean", "f": 1}, {"name": "median"}])
 @pytest.mark.parametrize("simulated", [False, True], ids=["server", "in-process"])
 def test_one_of_two_reports_does_not_end_a_robust_run(aggregator, simulated):
