@@ -150,7 +150,6 @@ class ServerConfig(Settings):
     attestation: AttestationSettings | None = None
 
     heartbeat_seconds: ClassVar[float] = 5.0  # interval between a site's heartbeats
-    reflection: ClassVar[bool] = False  # DOOMED
     retired_keys: ClassVar[dict[str, Retired]] = dict.fromkeys(("heartbeat_seconds", "reflection"), Retired())
 
     @field_validator("other_addresses")

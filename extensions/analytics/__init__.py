@@ -28,6 +28,6 @@ if TYPE_CHECKING:
     from .site.records import read_records
     from .site.responder import QueryMasker
     from .steps import fit_to_sites
-    from .submission import check_submission, omit_default_events, warn_of_undefined
+    from .submission import check_submission, warn_of_undefined
 else:
     __getattr__ = export_lazily(__name__)

@@ -85,13 +85,13 @@ class Answers:
             for one in (*answer.estimates, *filter(None, [answer.unmatched]))
         )
 
-    def to_json(self, *, with_unmatched: bool = True) -> str:
-        """Return the answers as JSON. Clients that predate the key ``unmatched`` need it omitted."""
+    def to_json(self) -> str:
+        """Return the answers as JSON."""
         data = asdict(self)
         for answer in data["answers"]:
-            if answer["unmatched"] is None or not with_unmatched:
+            if answer["unmatched"] is None:
                 del answer["unmatched"]
-        if not self.misfits:  # earlier clients reject these keys
+        if not self.misfits:
             del data["misfits"], data["warnings"]
         return json.dumps(data, ensure_ascii=False)
 

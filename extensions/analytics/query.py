@@ -41,7 +41,7 @@ from .shape import MAX_STEPS, Shape
 MAX_QUESTIONS = 1000  # statistics per query
 MAX_ANALYSES = 20
 MAX_ESTIMATES = 2000  # numbers in a query's result
-# An edge marks the profiles that count misfitting cells, because sites of release 0.3.0 would reject a new key.
+# This edge marks the profiles that count misfitting cells. It is part of stored queries and their digests.
 MISFIT_EDGE = -1e300
 MAX_NOISY_STEPS = 1 << 13  # default quantisation steps per half range of a noisy sum or mean; more cost memory
 
@@ -323,7 +323,7 @@ class Step(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out ``flow`` unless it is set, because older sites reject it."""
+        """Leave out ``flow`` unless it is set, which fixes the digests of stored steps."""
         return {key: value for key, value in handler(self).items() if key != "flow" or self.flow}
 
 
@@ -378,13 +378,13 @@ class Query(Settings):
     sites: tuple[str, ...] | None = None
     dictionary: Dictionary | None = None
     derive: Annotated[dict[Column, str], Field(max_length=MAX_DERIVED)] | None = None
-    # Sites of earlier releases reject these two keys, so they travel only with the submitter's signature.
+    # These two keys travel with the submitter's signature, and are not part of the digest.
     purpose: Purpose = Field(default="", exclude=True)
     approval_reference: ApprovalReference = Field(default="", exclude=True)
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Keep the digest of a query that uses no newer key equal to that of release 0.1.0."""
+        """Leave out these keys unless they are set, which fixes the digests of stored queries."""
         unset = {key for key in ("reserve", "sites", "dictionary", "derive", "step") if getattr(self, key) is None}
         unset.add("questions" if self.analyses else "analyses")
         return {key: value for key, value in handler(self).items() if key not in unset}
@@ -622,11 +622,6 @@ class Query(Settings):
         named += [column for index in range(len(self.analyses)) for column in self.list_inputs(index)]
         named += [name for name, variable in (self.dictionary or {}).items() if not variable.optional]
         return tuple(name for name in dict.fromkeys(named) if name not in (self.derive or ()))
-
-    @property
-    def is_extended(self) -> bool:
-        """Whether the query uses a key that sites without the record flow reject."""
-        return self.derive is not None or any(analysis.is_extended for analysis in self.analyses)
 
     @property
     def has_expressions(self) -> bool:

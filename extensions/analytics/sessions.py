@@ -69,8 +69,8 @@ def resolve_query_colluders(query: Query, num_sites: int, assumed: int = 0, *, s
 
     Args:
         assumed: Raises the default.
-        small_sums: Whether all sites know sums with two honest sites. The statistics before private training then
-            tolerate a colluder among three sites, as the training does.
+        small_sums: Let the statistics before private training tolerate a colluder among three sites, as the training
+            does. The number of sites that the sum needs is computed without it.
     """
     if small_sums and query.noise and query.reserve and num_sites == MIN_HONEST:
         return 1

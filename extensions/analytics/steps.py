@@ -94,11 +94,6 @@ def add_units_step(query: Query) -> Query:
         return query
 
 
-def omit_flow(query: Query) -> Query:
-    """Return the query with its step as older sites accept it."""
-    return query.model_copy(update={"step": _get_step(query).model_copy(update={"flow": False})})
-
-
 def build_results(
     query: Query,
     results: Sequence[Result],

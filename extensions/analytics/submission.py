@@ -43,18 +43,6 @@ def warn_of_undefined(query: Query) -> list[str]:
     ]
 
 
-def omit_default_events(query: Query) -> Query:
-    """Remove each ``event_value`` that names the second category, so that sites without this key can answer."""
-    analyses, context = list(query.analyses), query.context
-    for index, analysis in enumerate(analyses):
-        if isinstance(analysis, OutcomeMethod) and not analysis.is_reversed(context):
-            analyses[index] = analysis.model_copy(update={"event_value": None})
-    plain = query.model_copy(update={"analyses": tuple(analyses)})
-    if plain.is_extended:
-        return query
-    return plain
-
-
 def _require_event(analysis: OutcomeMethod, index: int, context: Context) -> None:
     categories = list(context.variables[analysis.outcome_column].categories)
     if not categories or analysis.find_event_value(context) is not None:

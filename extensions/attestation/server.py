@@ -24,7 +24,7 @@ from .verifier import Challenge, Evidence, Verifier
 CHALLENGE_SECONDS: Final = 120.0  # a discrete TPM can take many seconds to answer
 IDLE_SECONDS: Final = 600.0  # lifetime of a token that no call uses
 MAX_UNUSED: Final = 8  # open challenges, and idle tokens, per site
-SET_UP: Final = "add [attestation] to site.toml and restart the site; this needs a foedus newer than 0.2.0"
+SET_UP: Final = "add [attestation] to site.toml and restart the site"
 
 
 @dataclass(frozen=True, slots=True)

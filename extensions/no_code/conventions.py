@@ -1,8 +1,8 @@
 """Compare the sites' units, codes and filters before a tabular plan spends its budget.
 
 These follow from headers and registered settings, so the answer depends on no record. The query is a profile with so
-much noise that it costs almost nothing. A site marks a bucket by adding ``Query.most_per_site``, which dwarfs both that
-noise and the ordinary counts with which a site of an earlier release answers.
+much noise that it costs almost nothing. A site marks a bucket by adding ``Query.most_per_site``, which dwarfs that
+noise.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .plan import TabularPlan
 CONVENTIONS = "tabular conventions"  # starts the query's name
 _ANSWERED, _HAS_LAYOUT, _FILTERS, _ASSUMES, _FIRST_CODES = range(5)
 _FIRST_UNIT = _FIRST_CODES + 100
-# Earlier releases take these two for codes that run backwards, and so match no other site's.
+# These two stand for codes that run backwards, which no column has.
 _READ_AS_TEXT, _DECLARED_TEXT = _FIRST_CODES + 10, _FIRST_CODES + 20
 NUM_BUCKETS = 1024
 _UNSPENT = "no statistics were gathered"
@@ -97,14 +97,14 @@ def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answe
     num_unchecked = num_sites - table.get(_HAS_LAYOUT, 0)
     if num_unchecked:
         warnings.append(
-            f"the codes and outcomes of {num_unchecked} of the sites were not checked, because an earlier release "
-            "registered their tables; they can upgrade and run 'foedus site data add' again"
+            f"the codes and outcomes of {num_unchecked} of the sites were not checked, because their tables were "
+            "registered without a layout; they can run 'foedus site data add' again"
         )
     untyped = [name for name in plan.tabular.features if name not in {*plan.dictionary, *plan.tabular.ranges}]
     text = tuple(
         name for name in untyped if _DECLARED_TEXT in marks[name] or marks[name].get(_READ_AS_TEXT) == num_sites
     )
-    if table.get(_ANSWERED, 0) < num_sites:
+    if table.get(_ANSWERED, 0) < num_sites:  # a stored answer may lack some sites' marks
         return Conventions(warnings=tuple(warnings), text=text)
     return Conventions(table.get(_FILTERS, 0), table.get(_ASSUMES, 0), tuple(warnings), text)
 

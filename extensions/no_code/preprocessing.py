@@ -107,7 +107,7 @@ class Preprocessing(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_absent_dictionary(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Release 0.2.0 rejects the key, so it reads exactly the models that it can apply correctly."""
+        """Leave out the key unless it is set, which fixes the bytes and digests of stored models."""
         return {key: value for key, value in handler(self).items() if key != "dictionary" or value}
 
     @property

@@ -25,7 +25,6 @@ from ...plan import Plan
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, Gaussian, PoissonSampledGaussian
-from ...protos.levels import CURRENT, LEVELS, Level
 from . import debiasing, network
 from .budget import find_multiplier, find_total_multiplier
 from .model import MAX_WIDTH, TabularModel
@@ -33,30 +32,19 @@ from .plan import TabularPlan
 from .preprocessing import Classes, Numeric, Preprocessing
 from .statistics import Statistics
 
-TABULAR_LEVELS = (Level.V0_6, Level.V0_5)  # one for each run that a tabular plan can lead to
 HELD_OUT_SHARE = 0.2
 FULL_BATCH = 1 << 20  # larger tables are sampled
 SPARE_ROUNDS = 2  # a site that crashes while it trains is charged again, and must still finish within the target ε
 
 
-def build_run(
-    plan: TabularPlan,
-    statistics: Statistics,
-    query_ids: Sequence[str] = (),
-    level: Level = CURRENT,
-    *,
-    as_released: bool = False,
-) -> tuple[Plan, Model]:
+def build_run(plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str] = ()) -> tuple[Plan, Model]:
     """Return the plan and the initial model. Sites add the queries with ``query_ids`` to the run's ε.
-
-    With ``as_released``, return those of release 0.6.0, by which a submission recognises its unfinished run.
 
     Raises:
         ConfigError: A setting is invalid, or the model is too large.
     """
-    if not as_released:
-        statistics = replace(statistics, preprocessing=_widen_constants(statistics))
-    values, model = _build_values(plan, statistics, query_ids, level, as_released=as_released)
+    statistics = replace(statistics, preprocessing=_widen_constants(statistics))
+    values, model = _build_values(plan, statistics, query_ids)
     return validate(Plan, values, f"the plan {plan.name!r}"), model
 
 
@@ -71,9 +59,7 @@ def _widen_constants(statistics: Statistics) -> Preprocessing:
     return statistics.preprocessing.model_copy(update={"features": features})
 
 
-def _build_values(
-    plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str], level: Level, *, as_released: bool = False
-) -> tuple[dict[str, Any], Model]:
+def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str]) -> tuple[dict[str, Any], Model]:
     preprocessing = statistics.preprocessing
     if preprocessing.num_inputs > MAX_WIDTH:
         raise ConfigError(
@@ -82,7 +68,7 @@ def _build_values(
         )
     widths = (preprocessing.num_inputs, *plan.tabular.widths, preprocessing.num_outputs)
     layers = network.initialise(widths, plan.seed)
-    is_debiased = LEVELS[level].is_debiased and plan.privacy is not None and widths[-1] == 1
+    is_debiased = plan.privacy is not None and widths[-1] == 1
     if is_debiased:
         debiasing.shrink_random_features(layers)
     if statistics.class_counts:  # the bias of a rare class would take many rounds to learn
@@ -101,9 +87,7 @@ def _build_values(
     } | ({TOTAL_EPSILON: plan.privacy.target_epsilon} if plan.privacy else {})
     if digest := hash_dictionary(preprocessing.dictionary):
         parameters[DICTIONARY] = digest
-    training, optimizer, clip_norm = _choose_settings(
-        plan, statistics, num_rows, is_debiased=is_debiased, as_released=as_released
-    )
+    training, optimizer, clip_norm = _choose_settings(plan, statistics, num_rows, is_debiased=is_debiased)
     training |= plan.training.model_dump(exclude_none=True)
     values = {
         **plan.model_dump(include={"name", "rounds", "seed", "protection", "secure", "aggregator", "algorithm"}),
@@ -112,7 +96,7 @@ def _build_values(
         "cohort": {"minimum": plan.cohort.get("count", statistics.num_sites)} | plan.cohort,
         "training": training | {"schedule": "linear", "schedule_span": "run", "parameters": parameters},
         "server_optimizer": plan.server_optimizer or optimizer,
-        "evaluation": _plan_evaluation(plan, statistics, level),
+        "evaluation": _plan_evaluation(plan, statistics),
     }
     if privacy := plan.privacy:
         rate, steps = min(1.0, training["batch_size"] / rows_per_site), training["steps"] * (plan.rounds + SPARE_ROUNDS)
@@ -131,17 +115,17 @@ def _build_values(
     return values, model
 
 
-def draft_plan(plan: TabularPlan, num_sites: int, level: Level = CURRENT) -> dict[str, Any]:
+def draft_plan(plan: TabularPlan, num_sites: int) -> dict[str, Any]:
     """Return the keys of the plan for made-up statistics, to check it before any budget is spent."""
     tabular = plan.tabular
     number, *features = (Numeric(column=name, centre=0, scale=1) for name in (tabular.target, *tabular.features))
     target = Classes(column=tabular.target, labels=tabular.labels) if tabular.labels else number
     preprocessing = Preprocessing(features=tuple(features), target=target, dictionary=plan.used_dictionary)
-    return _build_values(plan, Statistics(preprocessing, 1000, num_sites, (), ()), (), level)[0]
+    return _build_values(plan, Statistics(preprocessing, 1000, num_sites, (), ()), ())[0]
 
 
 def _choose_settings(
-    plan: TabularPlan, statistics: Statistics, num_rows: float, *, is_debiased: bool, as_released: bool
+    plan: TabularPlan, statistics: Statistics, num_rows: float, *, is_debiased: bool
 ) -> tuple[dict[str, Any], dict[str, Any], float]:
     """Return the default local training, server optimizer and clip norm.
 
@@ -177,7 +161,7 @@ def _choose_settings(
     rate = min(0.1, max(0.015, 0.0035 * math.sqrt(signal)))
     clip_norm = min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
     is_network = bool(plan.tabular.widths)
-    if not as_released and not is_network and len(plan.tabular.labels) == 2:
+    if not is_network and len(plan.tabular.labels) == 2:
         clip_norm = min(clip_norm, debiasing.bound_logistic_gradient(statistics))
     if is_debiased:
         clip_norm *= debiasing.choose_clip_factor(statistics, is_network=is_network)
@@ -192,15 +176,14 @@ def _choose_settings(
     return training, optimizer, clip_norm
 
 
-def _plan_evaluation(plan: TabularPlan, statistics: Statistics, level: Level) -> dict[str, Any]:
+def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any]:
     """Evaluate five times, or under DP only the last model, with all the ε that the statistics have left."""
     target = statistics.preprocessing.target
     metric, high = ("accuracy", 1.0) if isinstance(target, Classes) else ("mae", 4 * target.scale)
     evaluation: dict[str, Any] = {"metric": metric, "protection": "none" if plan.protection == "none" else "masks"}
     num_classes = len(target.labels) if isinstance(target, Classes) else 0
-    has_r2 = not num_classes and level >= Level.V0_6
     if plan.privacy is None:
-        if has_r2 and plan.protection != "none":
+        if not num_classes and plan.protection != "none":
             evaluation["metrics"] = [R2]
         if num_classes and plan.protection != "none":
             evaluation["metrics"] = ["f1", "auc", "ece"] if num_classes <= MAX_CURVES else ["f1"]
@@ -209,7 +192,7 @@ def _plan_evaluation(plan: TabularPlan, statistics: Statistics, level: Level) ->
     bounds = {metric: (0.0, high)}
     if num_classes:
         bounds["auc" if num_classes <= MAX_CURVES else "f1"] = (0.0, 1.0)
-    if has_r2:
+    else:
         bounds[R2] = (-1.0, 1.0)
     privacy = {"bounds": bounds, "noise_multiplier": multiplier, "delta": plan.privacy.delta}
     return evaluation | {"every": plan.rounds, "privacy": privacy}

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 from ...core.configuration import validate
-from ...errors import PolicyRefused, VersionMismatch
+from ...errors import PolicyRefused
 from ...plan import Plan
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
@@ -16,7 +15,7 @@ from ...server.api.review import ask_for_review, build_review_request, read_revi
 from .model import Dimensions
 from .plan import TabularPlan
 from .recipe import draft_plan
-from .submission import find_tabular_level, find_tabular_sites, list_pending_queries
+from .submission import find_tabular_sites, list_pending_queries
 
 _DRAFT_NOTICE = operations_pb2.Notice(
     code="tabular_draft",
@@ -34,14 +33,13 @@ async def review_tabular(
 
 async def require_acceptance(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> None:
     """Raise PolicyRefused if the sites would refuse a tabular plan, perhaps only after its statistics."""
-    with suppress(VersionMismatch):  # the server has no dry runs
-        review = await _review_among(stub, plan, sites)
-        if review.state == "refused":
-            raise PolicyRefused(review.reason, hint="nothing was spent; --dry-run shows each site's answer")
+    review = await _review_among(stub, plan, sites)
+    if review.state == "refused":
+        raise PolicyRefused(review.reason, hint="nothing was spent; --dry-run shows each site's answer")
 
 
 async def _review_among(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> RunReview:
-    values = await asyncio.to_thread(draft_plan, plan, len(sites), await find_tabular_level(stub, sites))
+    values = await asyncio.to_thread(draft_plan, plan, len(sites))
     draft = validate(Plan, values, f"the plan {plan.name!r}")
     request = build_review_request(draft, Dimensions.from_parameters(draft.training.parameters).layout)
     request.queries_json.extend(query.model_dump_json() for query in await list_pending_queries(stub, plan, sites))

@@ -10,7 +10,6 @@ import logging
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
-from itertools import product
 from pathlib import Path
 
 from ...core.configuration import validate
@@ -23,15 +22,15 @@ from ...plan import MIN_MASKED_SITES, Cohort, Plan
 from ...planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.resolver import resolve
-from ...protos.levels import SERVER, Level
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ...server.api import operator
 from ...server.api.initial_model import CONNECT_SECONDS, POLL_SECONDS
-from ...server.compat.older_servers import read_levels
+from ...server.api.versions import require_same_version
+from ...stored_plans import read_stored_plan
 from ..analytics.query import Query
 from .conventions import Conventions, compare_conventions
 from .plan import TabularPlan
-from .recipe import TABULAR_LEVELS, build_run, describe_privacy, draft_plan
+from .recipe import build_run, describe_privacy, draft_plan
 from .statistics import (
     Statistics,
     build_budget_check,
@@ -87,7 +86,6 @@ async def submit_tabular(
         RoundFailed, TooFewSites: Sites are missing.
     """
     sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
-    level = await find_tabular_level(stub, sites)
     reusable = await _list_reusable(stub, plan)
     if review and await find_same_query(stub, next(gather_statistics(plan, sites)), reusable) is None:
         await review(stub, plan, sites)
@@ -98,11 +96,11 @@ async def submit_tabular(
     note(describe_flow(statistics, conventions))
     for warning in statistics.warnings:
         warn(warning)
-    training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids, level)
+    training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids)
     if plan.privacy is not None:
         note(describe_privacy(training, statistics))
-        derived = await asyncio.to_thread(derive_plans, plan, statistics, query_ids)
-        if earlier := await find_unfinished(stub, *derived):
+        fitted = await asyncio.to_thread(resolve, training, statistics.num_sites)
+        if earlier := await find_unfinished(stub, fitted.plan):
             warn(f"run {earlier.id} has the same plan and is {earlier.state}, so it continues in place of a new run")
             if earlier.state in ("failed", "paused"):
                 earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
@@ -111,7 +109,7 @@ async def submit_tabular(
             check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
             operator.read_answers(check)
             check_ids.append(check.id)
-    training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids], level)
+    training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids])
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         initial = write_model(Path(scratch) / "initial", model, durable=False).path
         return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
@@ -119,23 +117,10 @@ async def submit_tabular(
 
 async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
     """Return the sites that take part in a tabular plan, or raise ConfigError or TooFewSites if it cannot run."""
+    await require_same_version(stub)
     sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
     await asyncio.to_thread(check_tabular_plan, plan, len(sites))
     return sites
-
-
-async def find_tabular_level(stub: Stub, sites: list[str]) -> Level:
-    """Return the lowest level among the server and these sites."""
-    listed = await stub.ListSites(operations_pb2.ListSitesRequest())
-    return min(read_levels(listed.level, [site for site in listed.sites if site.name in sites]).values())
-
-
-def derive_plans(plan: TabularPlan, statistics: Statistics, query_ids: list[str]) -> list[Plan]:
-    """Return every plan that an earlier submission may have stored. Parties may have upgraded since."""
-    variants = product(TABULAR_LEVELS, (False, True))
-    built = [build_run(plan, statistics, query_ids, level, as_released=old)[0] for level, old in variants]
-    pairs = product(built, TABULAR_LEVELS)  # a committee candidate can lower the level of the rule alone
-    return [resolve(one, statistics.num_sites, levels={SERVER: level}).plan for one, level in pairs]
 
 
 async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[Query]:
@@ -180,8 +165,10 @@ async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Repo
     ready = sorted(site.name for site in sites if site.connected and TABULAR_TASK in site.tasks)
     lacking = [site.name for site in sites if site.connected and site.name not in ready]
     refused = [name for name in offline if known[name].attestation == "refused"]
+    mismatched = {known[name].must_upgrade: [name] for name in offline if known[name].must_upgrade}
     reasons = {
-        "not connected": [name for name in offline if name not in refused],
+        "not connected": [name for name in offline if name not in refused and not known[name].must_upgrade],
+        **mismatched,
         "attestation refused": refused,
         "no table": lacking,
     }
@@ -261,12 +248,12 @@ def _dump(plan: TabularPlan) -> str:
     return plan.model_dump_json(exclude_defaults=True)
 
 
-async def find_unfinished(stub: Stub, plan: Plan, *others: Plan) -> operations_pb2.Run | None:
-    """Return a run that was submitted with one of these plans and has neither finished nor been stopped, if any."""
+async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
+    """Return a run that was submitted with this plan and has neither finished nor been stopped, if any."""
     for run in reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs):
         if run.state not in ("finished", "stopped") and run.name == plan.name:
             shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run.id))
-            if any(_has_plan(shown, one) for one in (plan, *others)):
+            if _has_plan(shown, plan):
                 return shown
     return None
 
@@ -275,6 +262,8 @@ def _has_plan(run: operations_pb2.Run, plan: Plan) -> bool:
     # An amended run is still the same run, and starting another would spend the privacy budget twice.
     amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in run.notices)
     ignored = set(AMENDED_TABLES) if amended else None
-    stored, wanted = (one.model_dump(exclude=ignored) for one in (Plan.model_validate_json(run.plan_json), plan))
+    stored, wanted = (one.model_dump(exclude=ignored) for one in (read_stored_plan(run.plan_json), plan))
+    for one in (stored, wanted):  # it follows from the plan's rounds, and a stored run may lack it
+        one.get("aggregator", {}).get("parameters", {}).pop("rounds", None)
     asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
     return stored == wanted and asked >= needed  # the run may also list checks

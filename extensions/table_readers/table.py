@@ -50,7 +50,7 @@ class Table:
         original: Every named column as Arrow strings, uninterpreted, if that was requested.
         misfits: For each column that was coerced to a data dictionary, the records that lost their value.
         flow: How the file's rows became these records.
-        layout: The registered layout, by folded column name. Tables that an earlier release registered have none.
+        layout: The registered layout, by folded column name. A stored registration may have none.
     """
 
     columns: Mapping[str, Column] = field(repr=False)

@@ -192,7 +192,7 @@ class Client:
 
         Raises:
             ConfigError: The server itself would refuse the plan or the model. The message lists every conflict.
-            VersionMismatch: The server is older than 0.4.0.
+            UpgradeRequired: The server runs another minor version of foedus.
         """
         from .review import review_plan  # imports the server's plan checks
 
@@ -264,7 +264,7 @@ class Client:
 
         Raises:
             ConfigError: The model or the settings are invalid, or the run's model is encrypted.
-            VersionMismatch: The server is older than 0.4.0.
+            UpgradeRequired: The server runs another minor version of foedus.
         """
         from .evaluation import build_plan, inherit_settings, names_run, read_settings
 
@@ -465,7 +465,7 @@ class Client:
         Raises:
             ConfigError: The amendment is invalid or cannot run. The run is unchanged.
             RunStateError: The run has finished or was stopped.
-            VersionMismatch: The server is older than 0.3.0.
+            UpgradeRequired: The server runs another minor version of foedus.
         """
         given = {
             "deadline_seconds": deadline_seconds,
@@ -738,7 +738,7 @@ def _resolve(
     *,
     strict: bool,
 ) -> str:
-    """Return an item's id or id prefix. Names are resolved at the client, so that they work with any server."""
+    """Return an item's id or id prefix. The server knows runs and queries only by id."""
     if not isinstance(item, str):
         return item.id
     if re.fullmatch("[0-9a-f]{12}", item):

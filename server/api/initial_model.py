@@ -13,8 +13,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import grpc
-
 from ...errors import ConfigError
 from ...models.interchange.adapted import is_adapted
 from ...models.interchange.assembly import assemble_model
@@ -87,7 +85,7 @@ def choose_schema(schemas: Mapping[str, ModelSchema], num_voters: int) -> tuple[
         return None
     votes = Counter(pair for site in agreeing for pair in schemas[site].digests.items())
     digests = dict(pair for pair, count in votes.items() if 2 * count > num_voters)
-    # Older sites state none. A site with another one objects in its review.
+    # A site with another state objects in its review.
     states = Counter(filter(None, (schemas[site].state_sha256 for site in agreeing)))
     update = {"digests": digests, "state_sha256": max(states, key=states.__getitem__, default="")}
     return schemas[agreeing[0]].model_copy(update=update), sorted(schemas.keys() - agreeing)
@@ -125,10 +123,6 @@ async def _learn_schema(
             chosen = choose_schema(schemas, num_voters)
             if chosen and 2 * list(schemas.values()).count(chosen[0]) > num_voters:  # no reply can change it now
                 break
-    except grpc.aio.AioRpcError as error:
-        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-            raise
-        raise _NoSchema("the server's version of foedus cannot ask the sites for it") from None
     finally:
         call.cancel()
     if chosen is None and num_ignored:  # the ignored replies may have come last

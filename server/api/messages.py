@@ -102,8 +102,6 @@ def read_member(message: operations_pb2.Site) -> Member:
         certificate_expires=message.certificate_expires_unix_seconds,
         tasks=tuple(message.tasks),
         signing_key_id=site_id(message.signing_key).hex() if message.signing_key else "",
-        # All operators of a server without roles are administrators.
-        operator_role=message.operator_role or ("administrator" if message.role == "operator" else ""),
     )
 
 
@@ -181,25 +179,22 @@ def _read_round(message: operations_pb2.Round, completed: Container[int], *, gos
         training_metrics=dict(message.training_metrics),
         evaluation_metrics=dict(message.evaluation_metrics),
         account=json.loads(message.account_json) if message.account_json else None,
-        participations=tuple(_read_participation(part, message.number, completed) for part in message.participations),
+        participations=tuple(_read_participation(part, completed) for part in message.participations),
         site_averages=list_site_averages(message.evaluation_metrics, pooled),
         pooled=pooled,
     )
 
 
-def _read_participation(message: operations_pb2.Participation, number: int, completed: Container[int]) -> Participation:
-    phase, counted_in = _name_phase(message.phase), message.counted_in
-    if not message.HasField("counted_in") and (phase, message.verdict) == ("train", "accepted"):  # an older server
-        counted_in = number
+def _read_participation(message: operations_pb2.Participation, completed: Container[int]) -> Participation:
     return from_pb(
         Participation,
         message,
-        phase=phase,
+        phase=_name_phase(message.phase),
         metrics=dict(message.metrics),
         weight=message.weight if message.HasField("weight") else None,
         score=message.score if message.HasField("score") else None,
         seal=message.seal or None,
-        counted_in=counted_in if counted_in in completed else None,
+        counted_in=message.counted_in if message.counted_in in completed else None,
     )
 
 

@@ -45,12 +45,12 @@ from ...protos.invitation import Invitation
 from ...protos.locator import ServerLocator
 from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
-from ..compat.older_servers import require_amendments, require_known_query
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
 from .messages import parse_results, read_run
 from .signing import has_run_key
 from .submission_upload import ChannelStub, find_signer, upload_submission
+from .versions import require_same_version
 
 log = logging.getLogger(__name__)
 
@@ -167,7 +167,9 @@ async def submit(
     Raises:
         ConfigError: The model is invalid, or too few sites describe the task.
         LayoutMismatch: The checkpoint does not match the task.
+        UpgradeRequired: The server runs another minor version of foedus.
     """
+    await require_same_version(stub)
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         patterns = [skip] if isinstance(skip, str) else skip
         path = await prepare_initial_model(
@@ -184,7 +186,7 @@ async def show(
     Args:
         stub: A connection from ``operations``.
         run: The run's id, or a unique prefix of it.
-        compared_only: Ask only for the rounds that the verdict compares. An older server sends all.
+        compared_only: Ask only for the rounds that the verdict compares.
     """
     result: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run))
     async for message in stub.ListRounds(operations_pb2.RunRequest(run=result.id, compared_only=compared_only)):
@@ -219,6 +221,7 @@ async def extend(
     """
     if not 0 < rounds < 1 << 32:
         raise ConfigError(f"cannot add {rounds} rounds to a run")
+    await require_same_version(stub)
     request = operations_pb2.ExtendRunRequest(run=run, rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
     if (signer := find_signer(stub)) and (target is None or math.isfinite(target)):  # the server explains the rest
         change = ExtendRequest(rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
@@ -249,10 +252,11 @@ async def amend(
     Raises:
         RunStateError: The run has finished or was stopped.
         ConfigError: The amendment is invalid or cannot run. The run is unchanged.
-        VersionMismatch: The server is too old to amend runs.
+        UpgradeRequired: The server runs another minor version of foedus.
     """
     if quorum is not None and not 0 < quorum < 1 << 32:
         raise ConfigError(f"the quorum is {quorum}, expected a number of sites of at least 1")
+    await require_same_version(stub)
     added, removed = ([names] if isinstance(names, str) else names for names in (add_sites, remove_sites))
     request = operations_pb2.AmendRunRequest(
         run=run, add_sites=added, remove_sites=removed, quorum=quorum, limits=limits
@@ -261,11 +265,7 @@ async def amend(
         finite = {key: value if math.isfinite(value) else None for key, value in request.limits.items()}
         change = AmendRequest(add_sites=tuple(added), remove_sites=tuple(removed), quorum=quorum, limits=finite)
         request.signature = await signer.sign_change(run, change)
-    try:
-        reply: operations_pb2.AmendRunReply = await stub.AmendRun(request)
-    except grpc.aio.AioRpcError as error:
-        await require_amendments(stub, error)
-        raise
+    reply: operations_pb2.AmendRunReply = await stub.AmendRun(request)
     return reply
 
 
@@ -288,7 +288,7 @@ async def show_query(
 ) -> operations_pb2.Query:
     """Return a query with its results and participants, waiting up to ``wait_seconds`` for it to end."""
     result = operations_pb2.Query()
-    request = operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds, with_unmatched=True, with_results=True)
+    request = operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds)
     async for message in stub.ShowQuery(request):
         result.MergeFrom(message)
     return result
@@ -307,20 +307,15 @@ async def run_query(
     Raises:
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
+    await require_same_version(stub)
     if query.analyses:  # the sites check min_sites, so it is set before signing
         extensions.analytics.check_submission(query)
-        query = extensions.analytics.fit_to_sites(
-            extensions.analytics.omit_default_events(query), await _count_asked_sites(stub, query)
-        )
+        query = extensions.analytics.fit_to_sites(query, await _count_asked_sites(stub, query))
     query = extensions.analytics.add_misfit_counts(query)
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
-    try:
-        result: operations_pb2.Query = await stub.SubmitQuery(request)
-    except grpc.aio.AioRpcError as error:
-        require_known_query(query, error)
-        raise
+    result: operations_pb2.Query = await stub.SubmitQuery(request)
     result = await wait_for_query(stub, result, note, progress)
     result.purpose, result.approval_reference = query.purpose, query.approval_reference  # also if it is unsigned
     return result

@@ -87,7 +87,7 @@ class SiteShare:
     Attributes:
         site: The site's name.
         status: "member", "optional" (rounds do not need it), "expected" (it has not been available yet) or "removed".
-            Empty if the server is older than 0.3.0.
+            Empty if the run has not recorded it.
         num_asked: The number of rounds in which it was asked for an update.
         num_counted: The number of completed rounds that aggregated its update.
         num_excluded: The number of its valid updates that the aggregation rule did not use.
@@ -172,7 +172,7 @@ class RunSummary:
         best_sha256: The digest of the best model, once one was evaluated.
         plan: The plan with all defaults filled in. Empty in the result of ``Client.runs``.
         notices: Notes and warnings. Empty in the result of ``Client.runs``.
-        submitter: The user who submitted it, or "" if an earlier release stored it.
+        submitter: The user who submitted it, or "" if that was not recorded.
     """
 
     id: str
@@ -479,7 +479,7 @@ class Member:
         certificate_expires: The expiry time of its certificate, or 0.
         renewal: For an expired certificate: "expired", "requested" or "approved".
         tasks: The tasks that a connected site offers.
-        version: A connected site's version of foedus.
+        version: The version of foedus of a site that is connected or must upgrade.
         clock_skew_seconds: The site's clock minus the server's.
         working_on: A description of its current assignment, or "".
         rejection_rate: The exponentially weighted rate of rejected updates.
@@ -490,6 +490,7 @@ class Member:
         attestation: A site's latest attestation: "verified", "refused", "pending" or "exempt"; "" if none is required.
         attestation_detail: The name of the reference values that it matched, or the reason for the refusal.
         copy_origin: The address of a second running copy of the site, which the server has turned away lately, or "".
+        must_upgrade: Who must upgrade, if the server has refused the site's version of foedus, or "".
     """
 
     name: str
@@ -513,6 +514,7 @@ class Member:
     attestation: str = field(default="", repr=False)
     attestation_detail: str = field(default="", repr=False)
     copy_origin: str = field(default="", repr=False)
+    must_upgrade: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -522,8 +524,8 @@ class AuditEntry:
     Attributes:
         number: Its position in the log, starting at 1.
         time: The server's time.
-        actor: "operator:NAME", "site:NAME", "server", or "local" for a command on the server's machine. It is "" if an
-            earlier release wrote the entry.
+        actor: "operator:NAME", "site:NAME", "server", or "local" for a command on the server's machine. It is "" if
+            that was not recorded.
         name: The event's name, such as "run_stopped".
         fields: The details. Those of an entry with more than 2,000 characters are cut off, as the text "truncated".
         sha256: Its digest in the hash chain.
@@ -565,7 +567,7 @@ class QuerySummary:
         reason: The reason why it waits or has failed.
         created: The time of submission.
         finished: The end time.
-        submitter: The user who submitted it, or "" if an earlier release stored it.
+        submitter: The user who submitted it, or "" if that was not recorded.
     """
 
     id: str

@@ -6,9 +6,6 @@ import asyncio
 import json
 from pathlib import Path
 
-import grpc
-
-from ...core.configuration import validate_json
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
@@ -16,10 +13,10 @@ from ...planning.privacy_statement import describe_planned_privacy
 from ...protos.objections import objections_from_pb
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
-from ..compat.older_servers import require_dry_runs, require_known_plan
 from ..storage.bases import hash_as_stored
 from .results import Notice, RunReview, SiteReview, describe_notices
 from .submission_upload import serialise_plan
+from .versions import require_same_version
 
 
 async def review_plan(stub: OperationsStub, plan: Plan, model: Path) -> RunReview:
@@ -48,14 +45,10 @@ def build_review_request(
 
 
 async def ask_for_review(stub: OperationsStub, request: operations_pb2.ReviewRunRequest) -> operations_pb2.RunReview:
+    await require_same_version(stub)
     merged = operations_pb2.RunReview()
-    try:
-        async for message in stub.ReviewRun(request):
-            merged.MergeFrom(message)
-    except grpc.aio.AioRpcError as error:
-        require_known_plan(validate_json(Plan, request.plan_json, "the plan"), error)
-        await require_dry_runs(stub, error)
-        raise
+    async for message in stub.ReviewRun(request):
+        merged.MergeFrom(message)
     return merged
 
 

@@ -30,7 +30,6 @@ from ...privacy.submitters.statements import (
 )
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
-from ..compat.older_servers import read_levels
 from .credentials import OperatorHome
 
 
@@ -46,7 +45,6 @@ class Signer:
         The plan is fitted here, because signing the server's result would let the server choose the settings.
         """
         from ...planning.resolver import resolve  # slow to import
-        from ...planning.rule_choice import is_party_to
 
         listed = await self._stub.ListSites(operations_pb2.ListSitesRequest())
         active = [one for one in listed.sites if (one.role, one.state) == ("site", "active")]
@@ -55,17 +53,7 @@ class Signer:
         with suppress(ConfigError):  # the server explains the error, or has a plugin that this machine lacks
             plan = validate_json(Plan, plan_json, "the plan")
             num_sites = sum(map(plan.cohort.admits, names))
-            parties = [one for one in active if is_party_to(plan, one.name, is_candidate=one.is_outdated_candidate)]
-            spec = await asyncio.to_thread(
-                resolve,
-                plan,
-                num_sites,
-                layout,
-                stated=stated,
-                calibrate=False,
-                levels=read_levels(listed.level, parties),
-                all_connected=bool(parties) and all(one.connected for one in parties),
-            )
+            spec = await asyncio.to_thread(resolve, plan, num_sites, layout, stated=stated, calibrate=False)
             plan_json = spec.plan.model_dump_json()
         sealed_key = None
         if plan is not None and plan.mode.hides_model:

@@ -18,7 +18,7 @@ _LEAST_DICE = 0.3  # the counts do not show how well one fixed mask would do
 
 
 def get_performance(round: Json) -> Json:
-    """Return a round's intervals. Runs of releases before 0.5.0 have none."""
+    """Return a round's intervals, if it has stored any."""
     performance: Json = (round.get("pooled") or {}).get("performance", {})
     return performance
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import grpc
 
+from ... import __version__
 from ...core.class_names import format_names
 from ...core.files import sha256_file
 from ...errors import ConfigError, ConnectionFailed, CorruptTransfer
@@ -19,12 +20,10 @@ from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
 from ...protos.chunks import serialise_upload
-from ...protos.levels import CURRENT
 from ...protos.link import find_estimate
 from ...protos.status import from_rpc_error
 from ...protos.striping import open_upload
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
-from ..compat.older_servers import require_known_plan
 from .credentials import OperatorHome
 from .signing import Signer
 
@@ -85,13 +84,12 @@ async def _upload(
             tabular_json=tabular_json,
             labels_json=format_names(layout.labels),
             base_state=layout.base_state,
-            level=CURRENT,
+            version=__version__,
         )
     )
     try:
         return await _send(stub, header, model)
     except grpc.aio.AioRpcError as error:
-        require_known_plan(plan, error)
         if error.details() == WRITE_FAILED:
             # gRPC loses a refusal that arrives during a write, such as that of an oversized model. Ask for it again.
             try:

@@ -527,7 +527,7 @@ def _count_rounds(run: Json, complete: Sequence[Json]) -> dict[str, int]:
     phase = "train"
     if not run["plan"]["rounds"]:
         phase = "evaluate"
-    elif counts:  # the output of releases before 0.3.0 has none
+    elif counts:  # a saved run may lack them
         return counts
     for round in complete:
         for part in round["participations"]:

@@ -161,7 +161,7 @@ def _plot_curve(name: str, points: Points) -> _Curve:
 
 
 def _summarise_sites(run: Mapping[str, Any]) -> list[_SiteRow]:
-    """Return a row for each site. Output of releases before 0.3.0 has no shares, so its accepted updates count."""
+    """Return a row for each site. If a saved run has no shares, its accepted updates count."""
     updates = [part for round in run["rounds"] for part in round["participations"] if part["phase"] == "train"]
     examples = {part["site"]: part["num_examples"] for part in updates if part["num_examples"]}
     if "sites" in run:

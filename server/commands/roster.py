@@ -167,10 +167,7 @@ def sign(
     public = secret.public_key().public_bytes_raw()
     pending = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public, admit=admit))
     pending = add_committee(assign_roles(pending, chosen_roles), secret, request, read_copy(key_file))
-    if pending.submitters is not None:
-        pending = replace(pending, submitters=pending.submitters.include(submitters))
-    elif submitters:
-        raise ConfigError("the server does not support signed studies", hint="upgrade foedus on the server")
+    pending = replace(pending, submitters=pending.submitters.include(submitters))
     skipped = range(pending.version, at_least)
     if len(skipped) > MAX_SKIPPED_VERSIONS:
         raise ConfigError(
@@ -182,11 +179,11 @@ def sign(
         "federation": pending.federation,
         "version": (version := max(pending.version, at_least)),
         "sites": [{"name": s.name, "key_id": s.key_id, "change": s.change} for s in pending.listed],
-        "roles": {member.name: member.role for member in pending.members if pending.signs_members},
+        "roles": {member.name: member.role for member in pending.members},
         "without_key": list(pending.without_key),
         "admitted": [member.name for member in pending.admission.admitted],
         "committee": describe_proposed(pending),
-        "submitters": pending.submitters.describe() if pending.submitters else [],
+        "submitters": pending.submitters.describe(),
     }
     if is_current:
         for note in (*_list_role_notes(pending), *pending.admission.format().splitlines()):
@@ -199,7 +196,7 @@ def sign(
         return
     parts = (
         _format_draft(pending),
-        pending.submitters.format() if pending.submitters else "",
+        pending.submitters.format(),
         format_proposed(pending, is_chosen=request != Request()),
         pending.admission.format(),
     )
@@ -342,8 +339,6 @@ def _describe_change(entry: DraftEntry) -> str:
 
 
 def _list_role_notes(pending: Draft) -> list[str]:
-    if not pending.signs_members:
-        return ["The server cannot store names and roles, so only the keys are signed. Upgrade it and sign again."]
     return [
         f"The server reports that {entry.name} has data. If that is true, pass --role {entry.name}=site."
         for entry in pending.listed
@@ -354,7 +349,7 @@ def _list_role_notes(pending: Draft) -> list[str]:
 def _format_draft(pending: Draft) -> str:
     rows = [(one.name, one.role, one.fingerprint, _describe_change(one)) for one in pending.listed]
     lines = [table(("SITE", "ROLE", "FINGERPRINT", "CHANGE"), rows), *_list_role_notes(pending)]
-    if pending.signs_members and pending.in_force and not any(one.before for one in pending.listed):
+    if pending.in_force and not any(one.before for one in pending.listed):
         lines.append(f"roster {pending.version - 1} has no names or roles, so confirm them for every key")
     if pending.without_key:
         lines.append(

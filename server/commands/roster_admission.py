@@ -50,7 +50,7 @@ class Admission:
 
 
 def draft_admission(
-    members: Iterable[operations_pb2.Site], *, admit: bool, signs_submitters: bool
+    members: Iterable[operations_pb2.Site], *, admit: bool
 ) -> tuple[Admission, list[operations_pb2.Site]]:
     """Return the admission, and the server's list of members as it will be afterwards."""
     admitted, left_out, after = [], [], []
@@ -58,7 +58,7 @@ def draft_admission(
         member = operations_pb2.Site()
         member.CopyFrom(reported)
         after.append(member)
-        if admit and _can_be_reviewed(member, signs_submitters):
+        if admit and _can_be_reviewed(member):
             member.state = MemberState.ACTIVE
             admitted.append(member)
         elif member.state in (MemberState.INVITED, MemberState.PENDING):
@@ -70,7 +70,7 @@ def _identify(member: operations_pb2.Site) -> tuple[object, ...]:
     return member.name, member.role, member.operator_role, member.key_sha256, member.signing_key
 
 
-def _can_be_reviewed(member: operations_pb2.Site, signs_submitters: bool) -> bool:
+def _can_be_reviewed(member: operations_pb2.Site) -> bool:
     """Return whether a member waits and will be in the draft. Nobody is admitted whose fingerprint is not shown."""
     if member.state != MemberState.PENDING:
         return False
@@ -78,9 +78,7 @@ def _can_be_reviewed(member: operations_pb2.Site, signs_submitters: bool) -> boo
         return bool(member.signing_key)
     if member.operator_role == OperatorRole.VIEWER:
         return False
-    if member.origin == LOCAL_ORIGIN:
-        return False
-    return signs_submitters
+    return bool(member.origin != LOCAL_ORIGIN)
 
 
 def _explain_absence(member: operations_pb2.Site) -> str:

@@ -59,7 +59,7 @@ def describe_proposed(pending: Draft) -> Rows:
 def format_proposed(pending: Draft, *, is_chosen: bool = False) -> str:
     """Format the draft's committee for review before signing. ``is_chosen`` says that the operator named candidates."""
     if pending.committee is None:
-        return "no committee: the server does not support one"
+        return "no committee"
     rows, candidates = describe_proposed(pending), pending.committee.candidates
     lines = [_format_table([row | {"change": row["change"] or "unchanged"} for row in rows], "change")] if rows else []
     if not candidates:

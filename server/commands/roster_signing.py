@@ -29,6 +29,7 @@ from ...privacy.submitters.roster import SubmitterRoster, create_submitter_roste
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..api.credentials import OperatorHome
 from ..api.known_members import read_known_members, read_pinned_roster_key
+from ..api.versions import require_same_version
 from ..config import ServerHome
 from ..storage.members import MemberState
 from .roster_admission import Admission, draft_admission
@@ -61,15 +62,13 @@ class ReportedSite:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The server's lists, all unverified, and its own key, which is empty if it predates committees."""
+    """The server's lists, all unverified, and its own key."""
 
     roster: Roster | None = None
     committee: CommitteeRoster | None = None
     server_key: bytes = b""
     submitters: SubmitterRoster | None = None
-    accepts_submitters: bool = False
     members: MemberRoster | None = None
-    accepts_members: bool = False
 
     def signed_members(self, operator_key: bytes, federation: str) -> MemberRoster | None:
         """Return the names and roles if ``operator_key`` signed them for this roster."""
@@ -133,11 +132,10 @@ class Draft:
         without_key: Active sites without a signing key, which cannot take part in secure aggregation or gossip.
         in_force: Whether this operator's key signed the current roster.
         hosts: Active sites that offer no task, according to the server.
-        server_key: The server's own signing key, or empty bytes if it predates committees.
+        server_key: The server's own signing key.
         current_committee: The committee that this operator's key signed with the current roster.
         committee: The committee to sign, set by ``add_committee``.
-        submitters: The submitters to sign, or None if the server predates them.
-        signs_members: Whether to sign the names and roles. A server that predates them cannot store them.
+        submitters: The submitters to sign.
         has_members: Whether this operator's key signed names and roles with the current roster.
         admission: The members to approve before the roster is published.
     """
@@ -151,8 +149,7 @@ class Draft:
     server_key: bytes = b""
     current_committee: CommitteeRoster | None = None
     committee: Proposal | None = None
-    submitters: SubmitterDraft | None = None
-    signs_members: bool = False
+    submitters: SubmitterDraft = field(default_factory=SubmitterDraft)
     has_members: bool = False
     admission: Admission = field(default_factory=Admission)
 
@@ -173,9 +170,7 @@ class Draft:
             return True
         if not self.in_force or any(listed.change for listed in self.listed):
             return True
-        if self.signs_members and not self.has_members:
-            return True
-        if self.submitters is not None and self.submitters.before != self.submitters.after:
+        if not self.has_members or self.submitters.before != self.submitters.after:
             return True
         before, after = self.current_committee or Proposal(), self.committee
         return after is not None and (before.candidates, before.selection) != (after.candidates, after.selection)
@@ -185,25 +180,21 @@ async def draft(
     stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, operator_key: bytes, *, admit: bool = False
 ) -> Draft:
     """Draft the next roster with ``compare``. With ``admit``, it includes the members that wait for approval."""
+    await require_same_version(stub)
     federation = read_identity(home.read_certificate()).federation
     published = await fetch_published(stub)
     reply = await stub.ListSites(operations_pb2.ListSitesRequest())
-    admission, sites = draft_admission(reply.sites, admit=admit, signs_submitters=published.accepts_submitters)
+    admission, sites = draft_admission(reply.sites, admit=admit)
     members = published.signed_members(operator_key, federation)
     # The operator's own copy counts too, so that the server cannot reset the roles by withholding the list.
     lists = filter(None, (members, read_known_members(home, operator_key, federation)))
     previous = max(lists, key=lambda one: one.version, default=None)
-    if previous is not None and not published.accepts_members:
-        raise ConfigError(
-            f"the server claims that it cannot store names and roles, but roster {previous.version} has them",
-            hint=f"upgrade foedus on the server; if it was downgraded on purpose, delete {home.known_members}",
-        )
     drawn = compare(federation, operator_key, sites, published.roster, previous)
     is_current = members is not None and set(members.members) == set(drawn.members)
-    drawn = replace(drawn, signs_members=published.accepts_members, has_members=is_current, admission=admission)
+    drawn = replace(drawn, has_members=is_current, admission=admission)
     committee = published.signed_committee(operator_key) if drawn.in_force else None
     current = published.signed_submitters(operator_key, federation)
-    submitters = draft_submitters(sites, current.keys if current else {}) if published.accepts_submitters else None
+    submitters = draft_submitters(sites, current.keys if current else {})
     return replace(drawn, server_key=published.server_key, current_committee=committee, submitters=submitters)
 
 
@@ -211,8 +202,6 @@ def assign_roles(drawn: Draft, roles: Mapping[str, Role]) -> Draft:
     """Return the draft with the roles that the operator has chosen, or raise ConfigError."""
     if not roles:
         return drawn
-    if not drawn.signs_members:
-        raise ConfigError("the server does not support roles on the roster", hint="upgrade foedus on the server")
     unknown = sorted(roles.keys() - {member.name for member in drawn.members})
     if unknown:
         raise ConfigError(f"{unknown[0]!r:.70} is not an active site with a key", hint="see 'foedus server sites'")
@@ -237,10 +226,6 @@ def add_committee(
         ConfigError: The request cannot be met.
         ProtocolError: The server claims the key of a site.
     """
-    if not drawn.server_key:
-        if request and (request.names or request.reset or request.replaced):
-            raise ConfigError("the server does not support committees", hint="upgrade foedus on the server")
-        return drawn
     if drawn.server_key in drawn.public_keys:
         raise ProtocolError("the server lists its own key as the key of a site")
     public = key.public_key().public_bytes_raw()
@@ -269,7 +254,7 @@ async def show(stub: operations_pb2_grpc.OperationsStub) -> Roster | None:
 async def fetch_published(stub: operations_pb2_grpc.OperationsStub) -> Published:
     """Fetch the current roster and the lists beside it without verifying them, or raise ProtocolError."""
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
-    if len(reply.server_signing_key) not in (0, KEY_BYTES):
+    if len(reply.server_signing_key) != KEY_BYTES:
         raise ProtocolError(f"the server's own key has {len(reply.server_signing_key)} bytes, expected {KEY_BYTES}")
     committee = CommitteeRoster.from_bytes(reply.committee) if reply.committee else None
     submitters = SubmitterRoster.from_bytes(reply.submitters) if reply.submitters else None
@@ -278,15 +263,7 @@ async def fetch_published(stub: operations_pb2_grpc.OperationsStub) -> Published
         roster = Roster.from_bytes(reply.signed) if reply.signed else None
     except SecureSumFailed as error:
         raise ProtocolError(f"the server returned an invalid roster: {error}") from None
-    return Published(
-        roster,
-        committee,
-        reply.server_signing_key,
-        submitters,
-        reply.accepts_submitters,
-        members,
-        reply.accepts_members,
-    )
+    return Published(roster, committee, reply.server_signing_key, submitters, members)
 
 
 def sign_draft(drawn: Draft, key: Ed25519PrivateKey) -> tuple[Roster, CommitteeRoster | None]:
@@ -297,10 +274,8 @@ def sign_draft(drawn: Draft, key: Ed25519PrivateKey) -> tuple[Roster, CommitteeR
     return roster, create_committee_roster(key, roster, drawn.committee.candidates, drawn.committee.selection)
 
 
-def sign_members(drawn: Draft, key: Ed25519PrivateKey) -> MemberRoster | None:
-    """Sign a draft's names and roles, if the server can store them."""
-    if not drawn.signs_members:
-        return None
+def sign_members(drawn: Draft, key: Ed25519PrivateKey) -> MemberRoster:
+    """Sign a draft's names and roles."""
     return create_member_roster(key, sign_draft(drawn, key)[0], drawn.members)
 
 
@@ -315,14 +290,9 @@ async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: E
     request = operations_pb2.Roster(
         version=roster.version, signed=roster.to_bytes(), committee=committee.to_bytes() if committee else b""
     )
-    members = sign_members(drawn, key)
-    if members is not None:
-        request.members = members.to_bytes()
-    if drawn.submitters is not None:
-        keys = drawn.submitters.after
-        has_members = bool(members and keys)  # earlier releases must still see an empty list as empty
-        submitters = create_submitter_roster(key, drawn.federation, drawn.version, keys, has_members=has_members)
-        request.submitters = submitters.to_bytes()
+    request.members = sign_members(drawn, key).to_bytes()
+    submitters = create_submitter_roster(key, drawn.federation, drawn.version, drawn.submitters.after, has_members=True)
+    request.submitters = submitters.to_bytes()
     reply = await stub.PublishRoster(request)
     if (reply.signed, reply.committee) != (request.signed, request.committee):
         raise ProtocolError(f"the server returned a roster that differs from the signed version {roster.version}")

@@ -27,7 +27,6 @@ _dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Only ask the sites for their objections. Nothing is submitted or spent."
 )
 _yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
-_unused_yes_option = click.option("--yes", is_flag=True, expose_value=False, hidden=True)  # accepted since 0.1.0
 
 
 @click.group()
@@ -221,7 +220,6 @@ def export(id: str, trackers: list[Tracker], operator: Path, as_json: bool) -> N
 
 @run.command()
 @click.argument("id")
-@_unused_yes_option
 @operator_option
 @json_option
 def pause(id: str, operator: Path, as_json: bool) -> None:
@@ -232,7 +230,6 @@ def pause(id: str, operator: Path, as_json: bool) -> None:
 @run.command()
 @click.argument("id")
 @_watch_option
-@_unused_yes_option
 @operator_option
 @json_option
 def resume(id: str, watching: bool, operator: Path, as_json: bool) -> None:

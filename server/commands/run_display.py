@@ -131,7 +131,7 @@ async def _poll(operator: Path, id: str, view: RunView) -> None:
     # An evaluation between reading the curves and the first event would be in neither.
     while view.run is None:  # noqa: ASYNC110  (another thread sets it)
         await asyncio.sleep(0.05)
-    with suppress(FoedusError):  # an older server lacks these calls
+    with suppress(FoedusError):  # the event stream reports the error
         while True:
             with suppress(ServerUnreachable):  # the event stream reports a lost server, or follows it to a standby
                 await _poll_server(operator, id, view)

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...core.clock import SystemClock
-from ...core.output import echo, emit, enter_home, format_time, json_option, table
+from ...core.output import echo, emit, enter_home, escape, format_time, json_option, table
 from ...errors import ConfigError
 from .backup import backup, restore
 from .migrate import hosting_options, migrate, refuse_url
 
 if TYPE_CHECKING:
     from ..api.client import Client
+    from ..api.results import Member
 
 ROLES = click.Choice(["administrator", "researcher", "viewer"])
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
@@ -148,9 +149,9 @@ def status(operator: Path, as_json: bool) -> None:
         "sites_connected": reply.sites_connected,
         "runs_active": reply.runs_active,
         "kernel": reply.kernel,
+        "operator": reply.operator,
+        "operator_role": reply.operator_role,
     }
-    if reply.operator_role:
-        data |= {"operator": reply.operator, "operator_role": reply.operator_role}
     emit(data, "\n".join(f"{key}: {value}" for key, value in data.items()), as_json=as_json)
 
 
@@ -202,10 +203,7 @@ def invite(
     from ..api.credentials import OperatorHome
     from .invitations import print_invitation, write_invitations
 
-    if role is None and not as_operator:
-        role = "site"
-    elif role in (None, "administrator"):
-        role = "operator"  # the only name of this role that every release of the server knows
+    role = role or ("administrator" if as_operator else "site")
     members = [(one, role) for one in (name, *others)] + [(one, "researcher") for one in researchers]
     seconds = _parse_duration(expires)
     requests = [InviteRequest(name=one, role=its, lifetime_seconds=seconds, approved=approved) for one, its in members]
@@ -285,7 +283,7 @@ def sites_ls(operator: Path, as_json: bool) -> None:
         (
             s.name,
             s.operator_role or s.role,
-            ", ".join(filter(None, (s.state, RENEWAL_LABELS.get(s.renewal), s.copy_origin and "runs twice"))),
+            _describe_state(s),
             "yes" if s.connected else "no",
             s.key_sha256[:16],
             format_time(s.last_seen),
@@ -313,11 +311,18 @@ def sites_ls(operator: Path, as_json: bool) -> None:
         text += f"\n\n{table(('SITE', 'ATTESTATION', 'REFERENCE OR REASON'), attested)}"
     emit([asdict(member) for member in members], text, as_json=as_json)
     for site in members:
+        if site.must_upgrade and not as_json:
+            echo(escape(site.must_upgrade), err=True)
         if site.copy_origin and not as_json:
             echo(f"a second copy of {site.name} runs at {site.copy_origin} and is turned away; stop one", err=True)
         if site.renewal == "requested" and not as_json:
             command = f"foedus server sites approve {site.name}{' --as-operator' * (site.role == 'operator')}"
             echo(f"the certificate of {site.name} has expired; to renew it, run: {command}", err=True)
+
+
+def _describe_state(member: Member) -> str:
+    remarks = (member.copy_origin and "runs twice", member.must_upgrade and f"other version {member.version}".strip())
+    return ", ".join(filter(None, (member.state, RENEWAL_LABELS.get(member.renewal), *remarks)))
 
 
 @sites.command("role")

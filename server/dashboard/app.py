@@ -66,7 +66,7 @@ def make_app(home: OperatorHome, token: str) -> ASGIApp:
         except FoedusError as error:
             text = "; ".join(filter(None, (str(error), error.hint)))
             return PlainTextResponse(text, 404 if isinstance(error, NotFound) else 503)
-        return HTMLResponse(environment.get_template(template).render(values, server=server, older=source.older))
+        return HTMLResponse(environment.get_template(template).render(values, server=server))
 
     def route(path: str, template: str, build: Build) -> Route:
         async def send(request: Request) -> Response:

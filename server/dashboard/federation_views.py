@@ -90,7 +90,7 @@ async def build_audit(source: Source, parameters: Parameters) -> Values:
     """List a page of the audit log."""
     before, with_rounds = parameters.get_number("before"), bool(parameters.get_number("rounds"))
     page = await source.read_audit(before, with_rounds=with_rounds)
-    entries = [(entry, format_fields(read_audit_entry(entry).fields)) for entry in page.entries] if page else []
+    entries = [(entry, format_fields(read_audit_entry(entry).fields)) for entry in page.entries]
     return {"page": page, "entries": entries, "before": before, "with_rounds": with_rounds}
 
 

@@ -152,7 +152,7 @@ async def _build_updates(source: Source, progress: pb.RunProgress, _plan: Values
         "numbers": numbers,
         "span": span,
         "phases": {number: phase.value for phase, number in PHASES.items()},
-        "sites": [counts for site in totals if (counts := _count_updates(site, progress))["asked"] or site.status],
+        "sites": [counts for site in totals if (counts := _count_updates(site))["asked"] or site.status],
         "problems": sorted(problems, key=lambda tally: -tally.latest_round),
     }
 
@@ -212,7 +212,7 @@ def _describe_part(part: pb.Participation) -> Values:
     }
 
 
-def _count_updates(site: pb.SiteTotals, progress: pb.RunProgress) -> Values:
+def _count_updates(site: pb.SiteTotals) -> Values:
     counts = dict.fromkeys(("asked", "accepted", "excluded", "rejected", "missing", "examples"), 0)
     for tally in sorted(site.tallies, key=lambda tally: tally.latest_round):
         part = tally.latest
@@ -222,10 +222,13 @@ def _count_updates(site: pb.SiteTotals, progress: pb.RunProgress) -> Values:
             if part.verdict != "asked":
                 known = part.verdict if part.verdict in ("accepted", "rejected") else "missing"
                 counts["excluded" if part.code == EXCLUDED else known] += tally.count
-    counted, num_rounds = site.num_counted, site.num_rounds
-    if not site.HasField("num_counted"):  # an older server, whose accepted updates include those of the open round
-        counted, num_rounds = min(counts["accepted"], progress.run.round), progress.run.round
-    return {"site": site.site, "status": site.status, "counted": counted, "num_rounds": num_rounds, **counts}
+    return {
+        "site": site.site,
+        "status": site.status,
+        "counted": site.num_counted,
+        "num_rounds": site.num_rounds,
+        **counts,
+    }
 
 
 @dataclass(frozen=True, slots=True)

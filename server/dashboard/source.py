@@ -7,22 +7,16 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-import grpc
-
-from ...errors import AccessDenied, VersionMismatch
-from ...protos.status import from_rpc_error
 from ...protos.v1 import operations_pb2 as pb
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ..api.messages import read_run
 from ..api.operator import show
 from ..api.verdict import RunVerdict
-from . import older_server
 from .run_table import LIVE
 
 T = TypeVar("T")
 
 MAX_CACHED = 128
-MAX_DERIVED = 30  # runs whose summaries are derived from their rounds, if the server cannot send them
 ENDED_SECONDS = 10.0  # lifetime of an ended run's summary, to which a site's last privacy report may still be added
 REST_FACTOR = 10  # a changed result is read again after this many times the duration of its last read
 
@@ -51,31 +45,21 @@ class Cache:
 
 @dataclass(slots=True)
 class Source:
-    """The reads of one request.
-
-    Attributes:
-        older: The server lacks the calls for progress and summaries, which are then derived from the runs' rounds.
-    """
+    """The reads of one request."""
 
     stub: OperationsStub
     cache: Cache
-    older: bool = False
 
     async def read_progress(self, run: str) -> pb.RunProgress:
         """Return a run's progress. The other reads of a run start from it."""
-        progress: pb.RunProgress | None = await self._try(self.stub.ShowProgress(pb.RunRequest(run=run)))
-        if progress is not None:
-            return progress
-        shown = await self.stub.ShowRun(pb.RunRequest(run=run))
-        return older_server.derive_progress(shown, await self._read_whole(shown))
+        progress: pb.RunProgress = await self.stub.ShowProgress(pb.RunRequest(run=run))
+        return progress
 
     async def read_listed(self, run: pb.Run) -> pb.RunProgress:
         """Return the progress of a run from ``ListRuns``. That of a run that has ended is read only once."""
         if run.state in LIVE:
             return await self.read_progress(run.id)
-        progress = await self.cache.get(("ended", run.id, run.state, run.round), 0, lambda: self.read_progress(run.id))
-        self.older |= not progress.revision
-        return progress
+        return await self.cache.get(("ended", run.id, run.state, run.round), 0, lambda: self.read_progress(run.id))
 
     async def read_verdict(self, run: pb.Run) -> RunVerdict | None:
         """Return the verdict on a run that has ended. Only its result is valid, because most rounds are not read."""
@@ -88,7 +72,7 @@ class Source:
         return await self.cache.get(("verdict", run.id, run.state, run.round), 0, read)
 
     async def read_summaries(self, runs: Sequence[pb.Run]) -> dict[str, pb.Run]:
-        """Return the summaries of the runs from ``ListRuns``, by id. An older server gives only the newest."""
+        """Return the summaries of the runs from ``ListRuns``, by id."""
         known, started = self.cache.summaries, self.cache.now()
 
         def is_due(run: pb.Run) -> bool:
@@ -98,9 +82,7 @@ class Source:
             return [one async for one in self.stub.SummariseRuns(pb.SummariseRunsRequest(runs=due))]
 
         due = {run.id: run.state for run in runs if is_due(run)}
-        summaries = await self._try(read(), marks_older=False) if due else []
-        if summaries is None:
-            return {run.id: await self._read_whole(run) for run in runs[-MAX_DERIVED:]}
+        summaries = await read() if due else []
         rested = self.cache.now() + REST_FACTOR * (self.cache.now() - started)
         for one in summaries:
             known[one.id] = one, due[one.id], rested + (0 if due[one.id] in LIVE else ENDED_SECONDS)
@@ -108,8 +90,6 @@ class Source:
 
     async def read_curves(self, progress: pb.RunProgress, metric: str = "", *, with_range: bool = False) -> pb.Curves:
         """Return a run's curves, with ``metric`` or else the plan's metric first."""
-        if self.older:
-            return older_server.derive_curves(await self._read_whole(progress.run), metric)
         request = pb.CurvesRequest(run=progress.run.id, metric=metric, with_range=with_range)
         curves: pb.Curves = await self._cache(
             progress, ("curves", metric, with_range), lambda: self.stub.ShowCurves(request)
@@ -118,8 +98,6 @@ class Source:
 
     async def read_totals(self, progress: pb.RunProgress) -> list[pb.SiteTotals]:
         """Return each site's totals."""
-        if self.older:
-            return older_server.derive_totals(await self._read_whole(progress.run))
 
         async def read() -> list[pb.SiteTotals]:
             batches = self.stub.ListSiteTotals(pb.RunRequest(run=progress.run.id))
@@ -131,33 +109,18 @@ class Source:
         self, progress: pb.RunProgress, first: int, last: int, *, scores_only: bool = False, metrics: Sequence[str] = ()
     ) -> list[pb.SiteWork]:
         """Return the sites' work in rounds ``first`` to ``last``, with these ``metrics`` of each site."""
-        if self.older:
-            return older_server.derive_work(await self._read_whole(progress.run), first, last)
         request = pb.SiteWorkRequest(
             run=progress.run.id, first_round=first, last_round=last, scores_only=scores_only, metrics=metrics
         )
         return [work async for batch in self.stub.ListSiteWork(request) for work in batch.work]
 
-    async def read_audit(self, before: int, *, with_rounds: bool) -> pb.AuditPage | None:
-        """Return a page of the audit log, or None if the server is too old to send it."""
+    async def read_audit(self, before: int, *, with_rounds: bool) -> pb.AuditPage:
+        """Return a page of the audit log."""
         request = pb.AuditRequest(before=before, with_rounds=with_rounds)
-        return await self.cache.get(
-            ("audit", before, with_rounds), object(), lambda: self._try(self.stub.ListAuditEntries(request))
+        page: pb.AuditPage = await self.cache.get(
+            ("audit", before, with_rounds), object(), lambda: self.stub.ListAuditEntries(request)
         )
+        return page
 
     async def _cache(self, progress: pb.RunProgress, key: Hashable, read: Callable[[], Awaitable[T]]) -> T:
         return await self.cache.get((key, progress.run.id, progress.run.state), progress.revision, read)
-
-    async def _read_whole(self, run: pb.Run) -> pb.Run:
-        revision = object() if run.state == "running" else run.round
-        return await self.cache.get(("whole", run.id, run.state), revision, lambda: show(self.stub, run.id))
-
-    async def _try(self, call: Awaitable[T], *, marks_older: bool = True) -> T | None:
-        try:
-            return await call
-        except grpc.aio.AioRpcError as error:
-            # A server denies the methods that it does not know. An operator without access fails at the next call.
-            if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
-                raise
-        self.older |= marks_older
-        return None

@@ -4,7 +4,7 @@ An entry's digest is SHA-256(previous digest ‖ canonical entry), so changing o
 digest.
 
 The field ``actor`` is "operator:NAME", "site:NAME", "server", or "local" for a command on the server's machine. The
-entries of earlier releases lack it.
+stored entries may lack it.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class StoredQuery:
 
     Attributes:
         attempt: The number of the latest attempt at the current sum, or 0 before the first.
-        submitter: The operator's name, or empty if an earlier release stored the query.
+        submitter: The operator's name, or empty if that was not recorded.
         number: The number of the current sum. Only a query with analyses has more than one.
         step_json: The text with which the current sum is requested, if it has a step.
         cohort: For analyses, the sites of the first sum, once there is one.

@@ -17,7 +17,6 @@ from ...core.notice import Notice as Notice
 from ...core.protections import MODES, RETIRED_MODES, ProtectionMode
 from ...errors import Objection
 from ...plan import Cohort, Plan, Protection
-from ...privacy.secagg.planning.fallback import replace_mode
 from ...protos.messages import Phase
 from ...stored_plans import read_stored_plan
 from .database import Row
@@ -86,6 +85,7 @@ class Run:
         submitter: Name of the operator who submitted it, or empty if that was not recorded.
         waits_for_all: Whether its author stated no cohort size. ``plan`` cannot tell, since fitting may set one.
         retired: Why this version cannot continue the run, or empty if it can. Its history and models stay readable.
+        plan_json: The plan's text as it is stored, with any retired keys.
     """
 
     id: str
@@ -101,11 +101,9 @@ class Run:
     calibrated_rounds: int = 0
     selection: str = field(default="", repr=False)
     submitter: str = ""
-    guesses_structure: bool = False  # DOOMED
     waits_for_all: bool = False
     retired: str = ""
-    level: Any = None  # DOOMED
-    must_upgrade: tuple[str, ...] = ()  # DOOMED
+    plan_json: str = field(default="", repr=False, compare=False)
 
     @property
     def stated_plan(self) -> Plan:
@@ -243,13 +241,6 @@ class NoisedRelease:
     key: bytes | None = field(default=None, repr=False)  # replaces the round's noise seed
 
 
-def with_protection(run: Run, protection: Protection) -> Run:
-    """Return the run with its plan switched to the given secure aggregation mode."""
-    if protection == run.plan.protection:
-        return run
-    return replace(run, plan=replace_mode(run.plan, protection))
-
-
 def with_opening_count(run: Run, round: Round) -> Run:
     """Return the run with the ``cohort.count`` for which a round was sampled. Central DP divides its sum by that."""
     if round.opened_with is None:
@@ -282,7 +273,7 @@ def run_from(row: Row) -> Run:
         submitter=row["submitter"],
         waits_for_all=bool(row["waits_for_all"]),
         retired=plan.retired or ("" if (row["level"] or 0) >= PLAN_LEVEL else _PLANNED_EARLIER),
-        level=row["level"],  # DOOMED
+        plan_json=row["plan_json"],
     )
 
 

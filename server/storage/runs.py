@@ -37,7 +37,6 @@ class RunRecords:
         submitter: str = "",
         *,
         waits_for_all: bool = False,
-        **_doomed: object,
     ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)

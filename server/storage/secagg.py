@@ -9,19 +9,17 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from ...privacy.secagg.crypto.encoding import SITE_ID_BYTES
-from ...privacy.secrets import Secret
 from ...protos.messages import Work
 from .database import Store
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSession:
-    """A stored session. ``secret`` is the server's private randomness; a None in ``messages`` closes a phase."""
+    """A stored session. A None in ``messages`` closes a phase."""
 
     attempt: int
     descriptor: bytes
     roster_version: int
-    secret: Secret
     messages: tuple[bytes | None, ...]
 
 
@@ -31,12 +29,12 @@ class SecAggRecords:
 
     store: Store
 
-    def open(self, work: Work, attempt: int, descriptor: bytes, roster_version: int, secret: Secret) -> None:
+    def open(self, work: Work, attempt: int, descriptor: bytes, roster_version: int, _doomed: object = None) -> None:
         """Record a session. Call this before announcing it to any site."""
         with self.store.transaction(f"opening secure aggregation for {work}") as db:
             db.execute(
                 "INSERT INTO secure_sessions VALUES (?, ?, ?, ?, ?, ?, ?, 0)",
-                (work.run, work.round, attempt, descriptor, roster_version, secret.reveal_bytes(), b""),
+                (work.run, work.round, attempt, descriptor, roster_version, b"", b""),
             )
 
     def blame(self, work: Work, attempt: int, sites: Collection[bytes]) -> None:
@@ -106,14 +104,13 @@ class SecAggRecords:
             found["attempt"],
             found["descriptor"],
             found["roster_version"],
-            Secret(found["secret"]),
             tuple(row["message"] for row in messages),
         )
 
     def forget(self, run: str, through: int) -> None:
         """Delete a run's sessions and messages up to and including round ``through``.
 
-        The first session's descriptor is kept, because groups that are fixed for the run are derived from it.
+        The first session's descriptor is kept, because a restore charges lost rounds by its noise.
         """
         with self.store.transaction(f"deleting secure aggregation sessions of run {run}") as db:
             db.execute("DELETE FROM secure_messages WHERE run = ? AND round <= ?", (run, through))

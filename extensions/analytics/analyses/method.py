@@ -28,7 +28,7 @@ EVENT_CODES_HINT = (
     'if all sites use other codes, define them in the dictionary, such as type = "category" with categories = '
     '{ no = ["1"], yes = ["2"] }; otherwise type = "boolean" shows which sites must map theirs with --replace'
 )
-_NEWER_KEYS = {"where": None, "event_value": None, "adjust_for_site": False}  # which older sites reject
+_OMITTED_DEFAULTS = {"where": None, "event_value": None, "adjust_for_site": False}
 
 
 def _spell_category(value: object) -> object:
@@ -168,13 +168,8 @@ class Method(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Keep the digest of an analysis that uses no newer key equal to that of release 0.3.0."""
-        return {key: value for key, value in handler(self).items() if (key, value) not in _NEWER_KEYS.items()}
-
-    @property
-    def is_extended(self) -> bool:
-        """Whether the analysis uses a key that older sites reject."""
-        return any(getattr(self, key, default) != default for key, default in _NEWER_KEYS.items())
+        """Leave out these keys at their defaults, which fixes the digests of stored queries."""
+        return {key: value for key, value in handler(self).items() if (key, value) not in _OMITTED_DEFAULTS.items()}
 
     def find_used(self, records: Records, context: Context) -> Mask:  # noqa: ARG002
         """Mark the records that the analysis uses, each by its own values alone."""

@@ -170,6 +170,6 @@ class Results(Settings):
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Older clients reject the last four keys, so a server leaves them to the client."""
-        newer = ("query_json", "purpose", "approval_reference", "finished")
-        return {key: value for key, value in handler(self).items() if value or key not in newer}
+        """Leave out the last four keys unless they are set. The server stores none of them; the client adds them."""
+        origin = ("query_json", "purpose", "approval_reference", "finished")
+        return {key: value for key, value in handler(self).items() if value or key not in origin}

@@ -15,7 +15,6 @@ from ....errors import AnalysisFailed, ConfigError, SecureSumFailed, TooFewSites
 from ....privacy.events import Event
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....protos.messages import Outcome, Release
-from ....server.compat.analytics import asks_site_without_flow
 from ....server.federation import Federation
 from ....server.rounds.shortfall import describe_silence, format_reasons
 from ....server.storage.queries import StoredQuery
@@ -23,7 +22,7 @@ from ....server.storage.records import Verdict
 from ..analyses.results import Result
 from ..query import Query, Step
 from ..sessions import Total, read_total
-from ..steps import build_results, decode_step, omit_flow, run_analyses
+from ..steps import build_results, decode_step, run_analyses
 from .attempts import describe_unavailable, list_wanted, open_attempt
 from .coordinator import compute_sum
 
@@ -35,7 +34,6 @@ class _Series:
         query: The query with its next step, or None once there are ``results``.
         events: The privacy event of each sum with noise.
         failures: The reasons for which steps had no sum.
-        has_flow: Whether every analysis so far has counted the record flow.
     """
 
     def __init__(self, query: Query) -> None:
@@ -43,7 +41,6 @@ class _Series:
         self.results: tuple[Result, ...] = ()
         self.events: list[Event] = []
         self.failures: list[str] = []
-        self.has_flow = True
         self._steps = run_analyses(query)
         try:
             self.query = next(self._steps)
@@ -59,10 +56,8 @@ class _Series:
                 self.failures.append(outcome)
                 self.query = self._steps.throw(AnalysisFailed(outcome))
                 return
-            if len(outcome.counters_K) != self.query.shape.num_counters:  # a stored sum that included an older site
-                self.query = omit_flow(self.query)
-            if self.query.step is not None and self.query.step.number == 0:
-                self.has_flow = self.query.step.flow
+            if len(outcome.counters_K) != self.query.shape.num_counters:
+                raise _make_replay_error()
             if self.query.noise:
                 self.events.append(outcome.event)
             self.query = self._steps.send(decode_step(self.query, outcome.counters_K, outcome.deviation))
@@ -94,9 +89,6 @@ async def answer_analyses(fed: Federation, stored: StoredQuery) -> StoredQuery:
         try:
             if not stored.attempt:
                 stored = await open_attempt(fed, stored)
-            if _must_omit_flow(fed, stored, series):
-                series.query = omit_flow(series.query)
-                stored = fed.queries.begin_steps(stored.id, series.query.model_dump_json())
             session, opened = await compute_sum(fed, stored, series.query)
             outcome, cohort = read_total(series.query, session.descriptor, opened), tuple(sorted(session.masked))
         except (TooFewSites, SecureSumFailed, ConfigError) as error:
@@ -111,8 +103,6 @@ async def answer_analyses(fed: Federation, stored: StoredQuery) -> StoredQuery:
     if all(result.problem in series.failures for result in series.results):
         raise TooFewSites("; ".join(dict.fromkeys(series.failures)))
     warnings = _list_warnings(fed, stored, cohort)
-    if not series.has_flow:
-        warnings.append("there is no record flow, and units and outcomes are not compared, until all sites upgrade")
     results = build_results(stored.query, series.results, cohort, series.events, warnings)
     return fed.queries.save_results(stored.id, results)
 
@@ -131,15 +121,6 @@ def describe_progress(fed: Federation, stored: StoredQuery) -> str:
     if offline := describe_silence(fed, {site for site in wanted if fed.sessions.get(site) is None}):
         text += f", waiting for {format_reasons(offline)}"
     return text
-
-
-def _must_omit_flow(fed: Federation, stored: StoredQuery, series: _Series) -> bool:
-    """Return whether a step that no site has seen yet asks an older site for the record flow."""
-    if series.query is None or series.query.step is None or not series.query.step.flow:
-        return False
-    if fed.secagg.find(stored.work) is not None:
-        return False
-    return not series.has_flow or asks_site_without_flow(fed, stored)
 
 
 async def _replay(fed: Federation, stored: StoredQuery) -> _Series:

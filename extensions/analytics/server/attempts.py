@@ -10,7 +10,6 @@ from functools import partial
 from ....errors import TooFewSites
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
-from ....server.compat.analytics import describe_outdated
 from ....server.federation import Federation
 from ....server.rounds.objections import is_permanent
 from ....server.rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
@@ -52,7 +51,6 @@ def list_wanted(fed: Federation, stored: StoredQuery) -> set[str]:
 def describe_unavailable(fed: Federation, stored: StoredQuery, sites: Collection[str]) -> dict[str, str]:
     """Return the reason for each of these sites that cannot be asked. A site that has refused has its own reason."""
     reasons = describe_silence(fed, {site for site in sites if fed.sessions.get(site) is None})
-    reasons |= {site: reason for site, reason in describe_outdated(fed, stored).items() if site in sites}
     unlisted = {*sites} - {*reasons, *_list_eligible(fed, stored), *fed.secagg.list_blamed(stored.work)}
     return reasons | dict.fromkeys(unlisted, "not in the roster, or without records")
 
@@ -89,7 +87,6 @@ def _list_eligible(fed: Federation, stored: StoredQuery) -> list[str]:
     # Analyses need every site, so one that had a temporary error is asked again.
     refused = {one.site for one in refusals if not stored.query.analyses or is_permanent(one)}
     excluded = fed.secagg.list_blamed(stored.work) | refused | fed.registry.hosts()
-    excluded |= describe_outdated(fed, stored).keys()
     keys, named = fed.registry.signing_keys(), stored.cohort or stored.query.sites
     wanted = keys.keys() if named is None else keys.keys() & set(named)
     return sorted(site for site in wanted - excluded if site_id(keys[site]) in known)

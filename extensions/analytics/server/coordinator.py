@@ -10,18 +10,14 @@ import asyncio
 
 from ....errors import ConfigError, PolicyRefused, SecureSumFailed
 from ....privacy.secagg.crypto.signing import site_id
-from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
-from ....protos.levels import Level
 from ....protos.messages import Outcome, Release, Work
 from ....protos.objections import NEW_COHORT
-from ....server.compat.analytics import asks_site_without_flow, describe_rules
 from ....server.federation import Federation
 from ....server.protection.session.phases import collect_phase, run_phases
 from ....server.protection.session.queries import build_query_request
 from ....server.protection.session.site_limits import count_assumed_colluders
 from ....server.rounds.shortfall import format_reasons
-from ....server.secagg_state.session_state import snapshot_state
 from ....server.secagg_state.sessions import SecAggSession
 from ....server.storage.queries import StoredQuery
 from ....server.storage.records import Verdict
@@ -113,11 +109,8 @@ async def _run_session(fed: Federation, stored: StoredQuery, query: Query) -> Se
 
 def _choose_step(fed: Federation, stored: StoredQuery) -> tuple[StoredQuery, Query]:
     """Store whether a new attempt at questions compares the sites' units, and return the query that it sends."""
-    query, step_json = stored.query, ""
-    if not asks_site_without_flow(fed, stored):
-        query = add_units_step(query)
-    if query.has_units_step:
-        step_json = query.model_dump_json()
+    query = add_units_step(stored.query)
+    step_json = query.model_dump_json() if query.has_units_step else ""
     if step_json != stored.step_json:
         stored = fed.queries.begin_steps(stored.id, step_json)
     return stored, query
@@ -132,14 +125,7 @@ def _open_session(fed: Federation, stored: StoredQuery, query: Query) -> SecAggS
     participants = tuple(site_id(keys[site]) for site in cohort)
     assumed = count_assumed_colluders(fed, cohort, roster, len(cohort))
     descriptor = build_query_descriptor(
-        query,
-        stored.work,
-        stored.attempt,
-        roster,
-        participants,
-        assumed,
-        needs_all=bool(stored.cohort),
-        small_sums=fed.sessions.have_level(cohort, Level.V0_6),
+        query, stored.work, stored.attempt, roster, participants, assumed, needs_all=bool(stored.cohort)
     )
     return fed.secagg.open(stored.work, stored.attempt, descriptor, roster)
 
@@ -149,17 +135,16 @@ def _release_dropouts(fed: Federation, work: Work, session: SecAggSession) -> No
     remaining, masked = {session.names[id] for id in session.outgoing}, session.masked
     for asked in fed.queries.asked(work.run):
         if asked.verdict is Verdict.ASKED and asked.site in masked:
-            fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED, reason=describe_rules(fed, asked.site))
+            fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED)
         elif asked.verdict is Verdict.ASKED and asked.site not in remaining:
             fed.queries.settle(work.run, asked.site, Verdict.ABSENT, reason=NOT_INCLUDED)
             fed.sessions.send(asked.site, Release(work, Outcome.LATE, NOT_INCLUDED))
 
 
 async def _unmask(fed: Federation, work: Work, session: SecAggSession) -> UnmaskedSum:
-    rows, state = fed.secagg.list_masked_vectors(work), snapshot_state(session.state)
+    rows, state = fed.secagg.list_masked_vectors(work), session.state.snapshot()
 
     def unmask() -> UnmaskedSum:
-        assert isinstance(state, MaskingServer)  # noqa: S101  (counters are summed under masks)
         return unmask_sum(state.descriptor, recover_masks(state), rows)
 
     return await asyncio.to_thread(unmask)

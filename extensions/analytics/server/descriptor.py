@@ -30,13 +30,11 @@ def build_query_descriptor(
     assumed: int = 0,
     *,
     needs_all: bool = False,
-    small_sums: bool = False,
 ) -> SessionDescriptor:
     """Build the descriptor of one attempt at a query. ``participants`` are site ids, in any order.
 
     ``assumed`` colluders raise the default. The query itself must not change, because sites compare its digest.
-    With ``needs_all``, no sum over fewer than all participants can be unmasked. ``small_sums`` can raise the
-    colluders without requiring more sites.
+    With ``needs_all``, no sum over fewer than all participants can be unmasked.
 
     Raises:
         ConfigError: A session parameter is out of range.
@@ -45,7 +43,7 @@ def build_query_descriptor(
     least = len(participants) if needs_all else query.min_sites
     masking = choose_masking_parameters(len(participants), colluders, least)
     min_sites, fields = max(least, colluders + MIN_HONEST), session_fields(query)
-    colluders = resolve_query_colluders(query, len(participants), assumed, small_sums=small_sums)
+    colluders = resolve_query_colluders(query, len(participants), assumed, small_sums=True)  # requires no more sites
     masking = replace(masking, threshold=share_threshold(len(participants), colluders, masking.degree))
     return build_integer_descriptor(
         work, attempt, roster, participants, masking, colluders, min_sites, query.deadline_seconds, fields

@@ -49,7 +49,7 @@ def _check_queries(budgets: PrivacyBudgets, policy: Policy, request: ReviewReque
         size = min(query.min_sites, request.num_sites)
         choose_source(policy, None, query, size, time())
         require_table_budget(budgets, policy, query, request.id)
-        session = _outline_session(query, size, small_sums=request.small_sums)
+        session = _outline_session(query, size)
         limits = policy.for_queries(query.columns, size, noisy=query.noise is not None)
         if objections := limits.list_objections(session, request.num_sites):
             return objections
@@ -62,7 +62,7 @@ def _check_queries(budgets: PrivacyBudgets, policy: Policy, request: ReviewReque
     return []
 
 
-def _outline_session(query: Query, num_sites: int, *, small_sums: bool) -> SessionDescriptor:
-    colluders = resolve_query_colluders(query, num_sites, small_sums=small_sums)
+def _outline_session(query: Query, num_sites: int) -> SessionDescriptor:
+    colluders = resolve_query_colluders(query, num_sites, small_sums=True)
     masking = replace(choose_masking_parameters(num_sites, colluders, num_sites), min_survivors=num_sites)
     return outline_integer_sum(num_sites, colluders, masking, session_fields(query))

@@ -34,7 +34,7 @@ from ....client_sdk.storage.home import SiteHome
 from ....client_sdk.studies.privacy_unit import save_unit
 from ....core.configuration import validate_json
 from ....core.logs import log_event
-from ....errors import SiteVeto
+from ....errors import Objection, SiteVeto
 from ....privacy.events import Event, NoiselessRelease
 from ....privacy.guarantee import Coverage
 from ....privacy.secagg.client.state import Step
@@ -292,6 +292,7 @@ def require_allowed(policy: Policy, query: Query, cohort_size: int, local_time: 
     """
     policy.analytics.require(query)
     if policy.hours is not None and not is_within_hours(policy.hours, local_time):
-        raise SiteVeto(f"it is {local_time:%H:%M} at the site, whose policy allows only the hours {policy.hours}")
+        reason = f"it is {local_time:%H:%M} at the site, whose policy allows only the hours {policy.hours}"
+        raise SiteVeto(reason, objections=[Objection("policy/hours", reason, "hours", remedy="time")])
     if cohort_size < policy.smallest_cohort:
         raise SiteVeto(f"the query has {cohort_size} sites, but the site's smallest_cohort is {policy.smallest_cohort}")

@@ -20,7 +20,7 @@ from ....core.extensions import TABULAR_TASK
 from ....core.files import storage_errors
 from ....core.inputs import read_bytes
 from ....core.logs import log_event
-from ....errors import AccessDenied, AttestationFailed, ConfigError, ProtocolError, VersionMismatch
+from ....errors import AttestationFailed, ConfigError, ProtocolError
 from ....privacy.attested_code import LAST_BOOT_PCR, TOKEN_KEY, CodeDigests, compute_qualifying_data
 from ....privacy.pki.certificates import fingerprint, key_sha256
 from ....protos.bounds import require_digest, require_size
@@ -147,9 +147,6 @@ def measure_code(home: SiteHome, config: SiteConfig) -> CodeDigests:
 
 
 async def _is_required(stub: enrolment_pb2_grpc.EnrolmentStub) -> bool:
-    try:
-        with translate_rpc_errors():
-            reply = await stub.Locate(enrolment_pb2.LocateRequest(), timeout=WAIT_SECONDS)
-    except (AccessDenied, VersionMismatch):  # the responses of a server that predates this call
-        return False
+    with translate_rpc_errors():
+        reply = await stub.Locate(enrolment_pb2.LocateRequest(), timeout=WAIT_SECONDS)
     return bool(reply.requires_attestation)

@@ -1,6 +1,6 @@
 """Answer the queries that precede tabular training, from the records on which the site would train.
 
-Sites of earlier releases reject new keys, so such a query is known by its name. Its first question is about the target.
+Such a query is known by its name. Its first question is about the target.
 
 Shape suffixes: K counters.
 """

@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from ....algorithms.private_training.selection import select_private_training
 from ....core.parameters import STATISTICS
 from ....errors import FoedusError
-from ....plan import Plan
+from ....stored_plans import read_stored_plan
 
 LEADING = ("purpose", "rounds", "protection", "aggregator", "privacy", "training", "evaluation")
 IN_HEADING = ("name", "task", "model")
@@ -37,8 +37,8 @@ def hide_internals(plan: Mapping[str, Any]) -> dict[str, Any]:
 def list_settings(plan: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return the keys and values that differ from the defaults, the main ones first."""
     try:
-        parsed = Plan.model_validate(plan)
-    except (ValidationError, FoedusError):  # from a newer server
+        parsed = read_stored_plan(json.dumps(plan))
+    except FoedusError:  # such as a plugin that this machine lacks
         return []
     shown = _omit(hide_internals(plan), *IN_HEADING)
     implied = select_private_training(parsed).implied_training
@@ -55,6 +55,8 @@ def list_settings(plan: Mapping[str, Any]) -> list[tuple[str, str]]:
 def _list_changed(table: Mapping[str, Any], parsed: object, prefix: str) -> Iterator[tuple[str, str]]:
     for key, value in _omit(table, STATISTICS).items():
         inner = None
+        if key in getattr(parsed, "retired_keys", ()):
+            continue
         if isinstance(parsed, BaseModel) and key in type(parsed).model_fields:
             inner = getattr(parsed, key)
             default = type(parsed).model_fields[key].get_default(call_default_factory=True)

@@ -103,11 +103,12 @@ def skip_rounds(fed: Federation, run: Run, lost: range, loss: Loss) -> str:
             forget_secrets(db, run.id)
             append_event(db, now, "run_stopped", {"run": run.id, "reason": reason})
         else:
-            db.execute(
-                "UPDATE runs SET plan_json = ?, calibrated_rounds = ? WHERE id = ?",
-                (plan.model_dump_json(), run.announced_rounds if has_site_target(plan) else 0, run.id),
-            )
-    get_protection(fed, plan.protection).forget(run, lost[-1])
+            calibrated_rounds = run.announced_rounds if has_site_target(plan) else 0
+            db.execute("UPDATE runs SET calibrated_rounds = ? WHERE id = ?", (calibrated_rounds, run.id))
+            if plan.rounds != run.plan.rounds:
+                db.execute("UPDATE runs SET plan_json = ? WHERE id = ?", (plan.model_dump_json(), run.id))
+    if not plan.retired:
+        get_protection(fed, plan.protection).forget(run, lost[-1])
     fed.inbox.forget_run(run.id)
     return reason
 

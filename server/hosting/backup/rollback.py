@@ -1,17 +1,15 @@
 """Detection of a restore from what the sites say, whether it was made with the command or by copying the home.
 
-A site's watermarks are checked before it gets any assignment. Sites of release 0.1.0 keep none, so for them the
-evidence is that they refuse a round as finished.
+A site's watermarks are checked before it gets any assignment. If the server knows that it was restored, a site's
+refusal of a round as finished is evidence too.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Sequence
 
 from ....core.logs import log_event
-from ....errors import NotFound, RunStateError
+from ....errors import NotFound
 from ....protos.messages import Outcome, Phase, Refusal, Release, Work
 from ...federation import Federation
 from ...notices import record_notice
@@ -38,18 +36,6 @@ from .watermarks import Progress, Watermarks
 log = logging.getLogger(__name__)
 
 
-def require_watermarks(fed: Federation, run: Run) -> None:
-    """Raise RunStateError if continuing a restored gossip run could make a connected site repeat a round and its masks.
-
-    Call this before a failed run is resumed or a finished one extended. ``RollbackGuard`` checks later connections.
-    """
-    if run.plan.gossip is None or _find_restore(fed, run) != RESTORED:
-        return
-    for session in filter(None, map(fed.sessions.get, fed.available(run.plan.task, peers=True))):
-        if session.hello.watermarks is None:
-            raise RunStateError(f"run {run.id} cannot continue: {_describe_older_site(run, session.site)}")
-
-
 class RollbackGuard:
     """Keeps the sites' watermarks current, and adjusts the runs whose later rounds the server has lost."""
 
@@ -58,7 +44,6 @@ class RollbackGuard:
         self._runs = runs
         self._watermarks = Watermarks(fed, authority_key)
         self._reported: set[str] = set()  # runs
-        self._refusals: defaultdict[Work, set[str]] = defaultdict(set)
         fed.sessions.before_send = self._watermarks.precede
 
     def greet(self, session: LiveSession) -> None:
@@ -73,10 +58,9 @@ class RollbackGuard:
         active = [
             run for run in fed.runs.recent(RECENT_RUNS) if fed.participations.has_participated(run.id, session.site)
         ]
-        for run in fed.runs.all(ALIVE) if session.hello.peer_card else ():
-            took_part = run in active and all(progress.run != run.id for progress in held)
-            offers = session.hello.watermarks is None and any(one.name == run.plan.task for one in session.hello.tasks)
-            if run.plan.gossip is not None and (took_part or offers) and _find_restore(fed, run) == RESTORED:
+        for run in active if session.hello.peer_card else ():
+            lacks_watermark = run.state in ALIVE and all(progress.run != run.id for progress in held)
+            if run.plan.gossip is not None and lacks_watermark and _find_restore(fed, run) == RESTORED:
                 self._stop_gossip(run, session.site)
         marks.greet(session)
         for run, progress in lost:
@@ -85,11 +69,8 @@ class RollbackGuard:
         for run in reversed(active):
             marks.send(session, run.id)
 
-    def record_refusal(self, session: LiveSession, refusal: Refusal) -> None:
-        """Skip the open round if sites refuse it as finished.
-
-        A refusal proves nothing. Unless the server knows that it was restored, most of the cohort must agree.
-        """
+    def record_refusal(self, _session: LiveSession, refusal: Refusal) -> None:
+        """Skip the open round if a site refuses it as finished and the server knows that it was restored."""
         fed, work = self._fed, refusal.work
         if not work.phase.trains or not refuses_finished_round(refusal):
             return
@@ -101,16 +82,8 @@ class RollbackGuard:
         num_lost = sum(round.state is RoundState.LOST for round in rounds)
         if num_lost >= run.plan.rounds - (0 if run.plan.gossip else num_lost):
             return  # more than the planned rounds cannot have been lost
-        if _find_restore(fed, run) is None:
-            # A site also refuses a round that it was released from when the run failed.
-            if session.hello.watermarks is not None or _find_event(fed, run, ("run_failed",), rounds[-1].started):
-                return
-            self._refusals[work].add(session.site)
-            majority = max(fed.participations.num_asked(work) // 2 + 1, min(2, len(rounds[-1].available)))
-            if len(self._refusals[work]) < majority:
-                return
-            del self._refusals[work]
-        self._skip(run, Loss(rounds[-1].number))
+        if _find_restore(fed, run) is not None:
+            self._skip(run, Loss(rounds[-1].number))
 
     def _recover(self, progress: Progress) -> Run | None:
         """Adjust a run to a lost watermark, and return it. Return None if the run itself was lost or deleted."""
@@ -159,7 +132,8 @@ class RollbackGuard:
             sentences = [f"The sites had reached round {loss.through}, but those rounds are lost."]
         if plan.site_privacy is not None or plan.secure.noise != "none":
             sentences.append("Its ε includes the lost rounds.")
-        if plan.mode.hides_updates and run.state is not RunState.STOPPED and not loss.allows_repeats:
+        can_continue = run.state is not RunState.STOPPED and not run.retired
+        if plan.mode.hides_updates and can_continue and not loss.allows_repeats:
             sentences.append(
                 "A site with strict limits refuses a second sum from that model (model-reused) unless its policy's "
                 f"secure.repeat_starts covers this run. Once it does, continue with 'foedus run resume {run.id}'."
@@ -174,7 +148,7 @@ class RollbackGuard:
         if run.plan.gossip is None and (run.plan.example_privacy or run.plan.evaluation.privacy):
             excess = ", so their ε can exceed the plan's target" if has_site_target(run.plan) else ""
             sentences.append(f"The sites' ledgers charge both the lost and the new rounds{excess}.")
-        if run.state is RunState.FINISHED:
+        if run.state is RunState.FINISHED and not run.retired:
             sentences.append(f"To add rounds, use 'foedus run extend {run.id}'.")
         text = " ".join(["The server was restored from a backup.", *sentences])
         record_notice(self._fed, run.id, Notice("server_restored", text))
@@ -182,29 +156,19 @@ class RollbackGuard:
     def _stop_gossip(self, run: Run, site: str) -> None:
         """Stop a restored gossip run for a member without a watermark, which would repeat a round and its masks."""
         self._runs.hold(run.id, LOST)
-        reason = _describe_older_site(run, site)
+        reason = describe_obstacle(run, f"{site} cannot say what round it had reached")
         self._fed.runs.move(run.id, RunState.STOPPED, allowed=ALIVE, reason=reason)
         self._fed.feed.publish("run_stopped", run=run.id, detail=reason)
 
 
-def _describe_older_site(run: Run, site: str) -> str:
-    return describe_obstacle(run, f"{site} ran an older foedus, which cannot say what round it had reached")
-
-
 def _find_restore(fed: Federation, run: Run) -> str | None:
     """Return the name of the latest entry that records a restore, unless the run has closed a round since."""
-    found = _find_event(fed, run, (RESTORED, "rounds_lost", "rounds_repeated", "round_closed"), run.created)
-    return None if found == "round_closed" else found
-
-
-def _find_event(fed: Federation, run: Run, names: Sequence[str], since: float) -> str | None:
-    """Return the name of the latest of these audit log entries that concerns the run or the whole server."""
     rows = fed.runs.store.query(
-        f"SELECT name FROM events WHERE name IN ({', '.join('?' * len(names))}) AND unix_seconds >= ? "  # noqa: S608
-        "AND coalesce(json_extract(fields, '$.run'), ?) = ? ORDER BY seq DESC LIMIT 1",
-        *names,
-        since,
+        "SELECT name FROM events WHERE name IN (?, 'rounds_lost', 'rounds_repeated', 'round_closed') "
+        "AND unix_seconds >= ? AND coalesce(json_extract(fields, '$.run'), ?) = ? ORDER BY seq DESC LIMIT 1",
+        RESTORED,
+        run.created,
         run.id,
         run.id,
     )
-    return rows[0]["name"] if rows else None
+    return rows[0]["name"] if rows and rows[0]["name"] != "round_closed" else None

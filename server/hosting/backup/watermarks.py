@@ -58,7 +58,7 @@ class Progress:
 
 
 class Watermarks:
-    """Issues watermarks to the sites that keep them, and verifies those that they return."""
+    """Issues watermarks to the sites, and verifies those that they return."""
 
     def __init__(self, fed: Federation, authority_key: bytes) -> None:
         self._fed = fed
@@ -87,8 +87,8 @@ class Watermarks:
         self._held[session.site] = set(session.hello.watermarks or ())
 
     def send(self, session: LiveSession, run: str, *, rewind: bool = False) -> None:
-        """Send a run's current watermark, unless the site has it or keeps none."""
-        if session.hello.watermarks is None or run not in self._latest:
+        """Send a run's current watermark, unless the site has it."""
+        if run not in self._latest:
             return
         if run not in self._tokens:
             self._tokens[run] = self._issue(run)
@@ -99,7 +99,7 @@ class Watermarks:
 
     def precede(self, session: LiveSession, message: ServerMessage) -> None:
         """Send new watermarks ahead of a message, so that no site sees a round or its model without one."""
-        if session.hello.watermarks is not None and (work := getattr(message, "work", None)) is not None:
+        if (work := getattr(message, "work", None)) is not None:
             self._catch_up()
             self.send(session, work.run)
         elif isinstance(message, CommitteeRequest):  # the member will lock the round to its set of uploads

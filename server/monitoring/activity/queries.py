@@ -91,7 +91,8 @@ def read_summary(store: Store, run: Run) -> pb.Run:
             run.plan.evaluation.metric,
         )
         best = highest if run.plan.evaluation.larger_is_better else lowest
-    summary = pb.Run(id=run.id, plan_json=run.plan.model_dump_json(), best_value=best, privacy_reports=reports)
+    plan_json = run.plan_json if run.retired else run.plan.model_dump_json()
+    summary = pb.Run(id=run.id, plan_json=plan_json, best_value=best, privacy_reports=reports)
     for site, phase, verdict, number in list_latest_work(store, run.id) if reports else ():
         summary.rounds.add(number=number).participations.add(site=site, phase=PHASES[Phase(phase)], verdict=verdict)
     metric = run.plan.evaluation.metric

@@ -18,7 +18,7 @@ def find_counting_round(plan: Plan, number: int, part: Participation) -> int:
         return 0
     if part.verdict is Verdict.ACCEPTED:
         return (part.combined_in or 0) if _buffers_updates(plan) else number
-    if part.verdict is Verdict.LATE:  # before 0.3.0, only its weight shows that a late update was used
+    if part.verdict is Verdict.LATE:  # a stored row may lack combined_in; its weight then shows that it was used
         return part.combined_in or (0 if part.weight is None else number + 1)
     return 0
 

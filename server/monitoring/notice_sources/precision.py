@@ -1,8 +1,7 @@
 """Warnings for the operator when clipping, rounding or capped weights make an aggregate differ from plain FedAvg.
 
-They use only what the server learns anyway: the plan, the secure aggregation parameters, the unmasked sums and, in the
-modes ``sketch`` and ``shares``, the norms of the updates. Under central DP they do not depend on the sum, which has no
-noise yet.
+They use only what the server learns anyway: the plan, the secure aggregation parameters and the unmasked sums.
+Under central DP they do not depend on the sum, which has no noise yet.
 """
 
 from __future__ import annotations
@@ -14,9 +13,8 @@ import numpy as np
 
 from ....aggregators.registry import aggregator_for
 from ....plan import Plan
-from ....privacy.secagg.crypto.quantise import MAX_WEIGHT
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
-from ....privacy.secagg.parameters.fixed_point import SMALLEST_NORM, Limit, supports_fixed_point
+from ....privacy.secagg.parameters.fixed_point import SMALLEST_NORM, Limit
 from ....privacy.secagg.parameters.narrow_words import EXACT_BITS, MIN_EXPONENT, NarrowWords
 from ....privacy.secagg.planning.session import is_example_weighted
 from ....privacy.secagg.server.unmasking import UnmaskedSum
@@ -40,7 +38,7 @@ COUNTERS_KEPT = Notice(
 WORDS_NOT_COMPRESSED = Notice(
     "secagg_uncompressed",
     "a round's masked uploads were not compressed. Compression needs every site's vote on the ranges, which a site "
-    "withholds if it drops out, runs foedus 0.2.0 or older, or sets secure.share_ranges = false. It also needs at most "
+    "withholds if it drops out or sets secure.share_ranges = false. It also needs at most "
     "256 sites, and tensors of more than about 60 values on average",
 )
 
@@ -58,8 +56,6 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
         fell_back = session.max_weight == 1 < plan.aggregator.max_examples  # to equal weights, with its own notice
         limits = total.trailer.limits - ({Limit.WEIGHT} if fell_back else set())
         yield from (_report_limit(plan, limit) for limit in Limit if limit in limits)
-    elif supports_fixed_point(plan):
-        yield _report_old_format(plan, session)
     if session.narrow is not None and total.ranges:
         yield from _check_narrow_words(plan, session, session.narrow, total)
         return
@@ -109,20 +105,14 @@ def _bound_rounding_error(session: SessionDescriptor, total: UnmaskedSum) -> flo
     """Bound the root mean square of the mean's L2 error: each rounding has a variance of at most 1/4 step²."""
     count = len(total.survivors)
     weight = max(total.total_weight, count)
-    # Outside the fixed-point format, older sites' weights w multiply the rounded values, and Σw² <= max(w) Σw.
-    roundings = count if session.fixed_point else min(MAX_WEIGHT, weight - count + 1) * weight
-    return math.sqrt(roundings * session.num_coordinates) / (2 * total.scale * weight)
+    return math.sqrt(count * session.num_coordinates) / (2 * total.scale * weight)
 
 
 def _suggest_precision(plan: Plan) -> str:
-    if plan.secure.scale is not None:
-        return "raise secure.scale or leave it out"
     fix = "set secure.clip_norm just above the norm of the updates"
     if is_example_weighted(plan):
         fix += " and aggregator.max_examples to the size of the largest site"
-    if plan.protection in ("sketch", "shares"):
-        return f"{fix}, or use protection 'masks' or 'groups', which use wider integers"
-    return f"{fix}, or leave secure.max_word_bits out" if plan.secure.max_word_bits else fix
+    return fix
 
 
 def _report_limit(plan: Plan, limit: Limit) -> Notice:
@@ -131,21 +121,14 @@ def _report_limit(plan: Plan, limit: Limit) -> Notice:
         return Notice(
             "secagg_saturated",
             "at least one site reduced values that were too large for secure aggregation's integer range; "
-            "unless training diverges, set "
-            "secure.clip_norm above the norm of the updates and leave secure.scale and secure.max_word_bits out",
+            "unless training diverges, set secure.clip_norm above the norm of the updates",
         )
     if limit is Limit.CLIP_NORM:
         bound = "the largest_clip_norm of its own policy"
         if secure.explicit_clip_norm is not None:
             bound = f"norm {secure.clip_norm:g}; raise secure.clip_norm or leave it out"
         return Notice("secagg_clipped", f"at least one site clipped its update to {bound}")
-    if secure.exact_weights:
-        return _report_max_examples(plan)
-    return Notice(
-        "weight_capped",
-        f"at least one site's weight was capped at {MAX_WEIGHT * secure.examples_per_weight:,} examples; "
-        "leave secure.examples_per_weight out for exact weights",
-    )
+    return _report_max_examples(plan)
 
 
 def _report_max_examples(plan: Plan) -> Notice:
@@ -153,17 +136,4 @@ def _report_max_examples(plan: Plan) -> Notice:
         "weight_capped",
         f"at least one site's weight was capped at {plan.aggregator.max_examples:,} examples; "
         "raise aggregator.max_examples",
-    )
-
-
-def _report_old_format(plan: Plan, session: SessionDescriptor) -> Notice:
-    limits = f"clips updates to norm {session.clip_norm:g} (secure.clip_norm)"
-    if session.weighted:
-        examples = MAX_WEIGHT * plan.secure.examples_per_weight
-        limits += f" and caps weights at {examples:,} examples (secure.examples_per_weight)"
-    return Notice(
-        "secagg_old_format",
-        f"a participant ran an older foedus, so the round used a secure aggregation format that {limits} "
-        "without reporting it; "
-        "upgrade every site, or raise the limits",
     )

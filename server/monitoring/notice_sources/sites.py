@@ -30,7 +30,7 @@ def warn_of_lost_charges(site: str) -> Notice:
         f"ledger_rolled_back:{site}",
         f"{site} reports a lower ε than before, so its privacy ledger was probably restored from a backup. The run "
         "keeps the highest figure, but the true ε may be higher still, and the site may overspend its budget. Restore "
-        "its newer ledger, and upgrade foedus there.",
+        "its newer ledger.",
     )
 
 

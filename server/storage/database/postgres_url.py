@@ -1,6 +1,6 @@
 """Parsing of the ``database`` URL. No error or representation contains its credentials.
 
-libpq's own parser is not used: its errors quote the URL, and it reads some URLs that release 0.2.0 accepted in another
+libpq's own parser is not used: its errors quote the URL, and it reads some URLs that foedus accepts in another
 way, such as those with an unencoded ``/`` or ``%`` in the password.
 """
 
