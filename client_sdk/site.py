@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -24,12 +24,10 @@ from ..errors import StoreError
 from ..protos.messages import ActivityKind
 from .config import SiteConfig
 from .connection.session import ServerConnection
-from .data.splits import use_split_secret
 from .diagnostics.doctor_service import answer_doctor
 from .diagnostics.monitoring.endpoint import serve_metrics
 from .policy.code_approval import load_policy
 from .policy.ledger.record_key import open_record_key
-from .policy.ledger.split_mode import read_split_secret
 from .rounds.budget import PrivacyBudgets, open_ledger
 from .rounds.isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, load_site_task, view_tasks
 from .rounds.isolation.task_spec import SiteFile
@@ -39,7 +37,6 @@ from .storage.home import SiteHome
 from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
 from .storage.status_file import write_status
-from .studies.surveys import SurveyStore
 from .tasks.placement import log_report
 
 log = logging.getLogger(__name__)
@@ -63,7 +60,6 @@ class Site:
     config: SiteConfig
     tasks: dict[str, InstalledTask]
     _workers: SiteWorkers | None = field(default=None, repr=False, compare=False, kw_only=True)
-    _split_secret: bytes | None = field(default=None, repr=False, compare=False, kw_only=True)  # when the tasks loaded
 
     @staticmethod
     def from_home(folder: str | Path, *, isolate: bool = True) -> Site:
@@ -83,15 +79,10 @@ class Site:
         require_storage(home, config)
         load_policy(home)
         home.create()
-        SurveyStore(home).create()
-        secret = read_split_secret(home.path, config.ledger)
-        with use_split_secret(secret):
-            if not isolate:
-                tasks = {name: load_site_task(home.path, config, name) for name in config.tasks}
-                return Site(home, config, tasks, _split_secret=secret)
-            workers = SiteWorkers(replace(file, split_secret=secret.hex()))
-            tasks = cast("dict[str, InstalledTask]", workers.load_tasks())
-            return Site(home, config, tasks, _workers=workers, _split_secret=secret)
+        if not isolate:
+            return Site(home, config, {name: load_site_task(home.path, config, name) for name in config.tasks})
+        workers = SiteWorkers(file)
+        return Site(home, config, cast("dict[str, InstalledTask]", workers.load_tasks()), _workers=workers)
 
     def run(self, *, within: AbstractAsyncContextManager[object] | None = None) -> None:
         """Serve until SIGTERM or SIGINT. Unfinished work resumes at the next start.
@@ -103,7 +94,7 @@ class Site:
 
         Raises:
             StoreError: another process uses this home, or the disk fails.
-            VersionMismatch, AccessDenied: the server rejects the site.
+            AccessDenied: the server rejects the site.
         """
 
         async def serve() -> None:
@@ -123,13 +114,8 @@ class Site:
         try:
             require_storage(self.home, self.config)
             require_writable(self.home, self.config)
-            SurveyStore(self.home).create()
             open_record_key(self.home.path / self.config.ledger.folder, self.home.key)
-            secret = self._split_secret
-            if secret is None:
-                secret = read_split_secret(self.home.path, self.config.ledger)
-            with use_split_secret(secret):
-                await self._serve()
+            await self._serve()
         finally:
             if self._workers is not None:
                 await asyncio.to_thread(self._workers.stop)
@@ -147,6 +133,7 @@ class Site:
         outbox = Outbox.open(home.outbox, SystemClock())
         record_setup(home, self.config)
         shutil.rmtree(home.scratch, ignore_errors=True)
+        shutil.rmtree(home.sums / "files", ignore_errors=True)  # the secret shares of retired modes
         secagg_store = SecAggStore.open(home.sums)
         budgets = PrivacyBudgets(home, self.config.federation, open_ledger(home, self.config.ledger))
         connection = ServerConnection(
@@ -214,11 +201,12 @@ class Site:
             await asyncio.sleep(STATUS_SECONDS)
 
     def _write_status(self, connection: ServerConnection, *, running: bool) -> None:
+        problem = connection.version_problem or connection.certificate.problem or connection.attestation_problem
         status: dict[str, Any] = {
             "unix_seconds": time.time(),
             "running": running,
             "connected": connection.connected.is_set(),
-            "connection_problem": connection.certificate.problem or connection.attestation_problem or None,
+            "connection_problem": problem or None,
             "working_on": str(connection.worker.current) if connection.worker.current else None,
             "progress": connection.worker.progress,
             "waiting_updates": len(connection.outbox.pending()),

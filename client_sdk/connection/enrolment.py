@@ -45,7 +45,6 @@ from ..rounds.transport.endpoint import find_first_cause
 from ..rounds.transport.rpc import translate_rpc_errors
 from ..rounds.transport.transfer import DOWNLOADS
 from ..storage.home import Credentials, SiteHome
-from ..studies.surveys import SurveyStore
 
 POLL_SECONDS: Final = 5.0  # interval between requests while approval is pending
 RATE_LIMIT_RETRIES: Final = 24
@@ -123,7 +122,6 @@ async def join(
         write(home.address, f"{invitation.address}\n")
         return identity
     home.create()
-    SurveyStore(home).create()
     if not home.policy.exists():
         write(home.policy, format_policy_toml(codes))
     if not home.config.exists():
@@ -169,6 +167,14 @@ async def renew(channel: grpc.aio.Channel, home: SiteHome) -> bytes:
     return certificate
 
 
+async def describe_server(channel: grpc.aio.Channel, seconds: float = CALL_SECONDS) -> enrolment_pb2.LocateReply:
+    """Return what the server says about itself, without opening a session. It answers a site of any version."""
+    stub = enrolment_pb2_grpc.EnrolmentStub(channel)
+    with translate_rpc_errors():
+        reply: enrolment_pb2.LocateReply = await stub.Locate(enrolment_pb2.LocateRequest(), timeout=seconds)
+    return reply
+
+
 async def recover(
     address: str, home: SiteHome, now: float, *, status_only: bool = False, seconds: float = CALL_SECONDS
 ) -> enrolment_pb2.RecoverReply:
@@ -178,7 +184,6 @@ async def recover(
 
     Raises:
         NotApproved, EnrolmentError: the site is suspended, revoked or has enrolled again with another key.
-        AccessDenied: the server predates this call.
         ConnectionFailed: the call did not reach the server, or a proxy replaced the client certificate.
     """
     current = home.credentials()

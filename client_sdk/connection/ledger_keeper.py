@@ -52,9 +52,7 @@ class LedgerKeeper:
     async def begin_session(self, welcome: Welcome) -> None:
         """Compare the ledger with the server's state. Call this before handling any later message."""
         self._session, self._gap = object(), ""
-        if not welcome.keeps_ledger_states:
-            self.recovery.ledger.witness.set_link(Link())
-        elif not await self._link(welcome.ledger_state):
+        if not await self._link(welcome.ledger_state):
             self._retry = asyncio.create_task(self._link_later(welcome.ledger_state))
 
     def end_session(self) -> None:

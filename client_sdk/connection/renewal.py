@@ -19,8 +19,8 @@ import grpc
 
 from ...core.logs import log_event
 from ...core.output import format_time
-from ...errors import AccessDenied, CertificateExpired, ConnectionFailed, FoedusError, VersionMismatch
-from ...privacy.pki.certificates import expires, key_sha256, read_identity, renew_at, serves_peers
+from ...errors import CertificateExpired, ConnectionFailed, FoedusError
+from ...privacy.pki.certificates import expires, key_sha256, read_identity, renew_at
 from ...protos.locator import ServerLocator
 from ..rounds.transport.backoff import Backoff
 from ..rounds.transport.endpoint import find_first_cause
@@ -34,7 +34,6 @@ log = logging.getLogger(__name__)
 TICK_SECONDS: Final = 1.0
 # A diagnosis opens a second connection. It waits after a lost session, or a server's restart would get twice the load.
 DIAGNOSIS_DELAY_SECONDS: Final = (10.0, 30.0)
-UNSUPPORTED: Final = (AccessDenied, VersionMismatch)  # the responses of a server without ``Enrolment.Recover``
 
 
 @dataclass(slots=True)
@@ -45,7 +44,6 @@ class CertificateKeeper:
         channel: Returns the site's current channel.
         connected: Set while the site has a session.
         change_channel: Moves the site to a new channel with the certificate in its home.
-        listens: Whether the site accepts connections from peers.
     """
 
     home: SiteHome
@@ -53,7 +51,6 @@ class CertificateKeeper:
     channel: Callable[[], grpc.aio.Channel]
     connected: asyncio.Event
     change_channel: Callable[[], Awaitable[None]]
-    listens: bool = False
     _credentials: Credentials = field(init=False)  # those of the current channel
     _failed: bool = False
     _was_connected: bool = False
@@ -78,8 +75,6 @@ class CertificateKeeper:
         """Run until cancelled."""
         self._credentials = self.home.credentials()
         backoff, next_renewal, next_check = Backoff(longest_seconds=60.0), 0.0, 0.0
-        # A listener needs a certificate for incoming connections. Try only once, as an older server issues none.
-        due_now = self.listens and not serves_peers(self._credentials.certificate_pem)
         find_renewal_time = lru_cache(maxsize=1)(renew_at)
         while True:
             await asyncio.sleep(TICK_SECONDS)
@@ -90,7 +85,7 @@ class CertificateKeeper:
             if may_check and time.monotonic() >= next_check:
                 await self._check()
                 next_check = time.monotonic() + POLL_SECONDS
-            elif (due_now or time.time() >= find_renewal_time(certificate)) and time.monotonic() >= next_renewal:
+            elif time.time() >= find_renewal_time(certificate) and time.monotonic() >= next_renewal:
                 if self.problem:
                     continue
                 try:
@@ -101,7 +96,6 @@ class CertificateKeeper:
                     next_renewal = time.monotonic() + backoff.next_seconds()
                 else:
                     backoff.reset()
-                    due_now = False
 
     async def _check(self) -> None:
         """Request a renewal if the certificate has expired, and otherwise look for a proxy or a wrong clock."""
@@ -146,12 +140,6 @@ def describe_expiry(credentials: Credentials, response: str | FoedusError) -> Ce
         f"ask the federation administrator to run 'foedus server sites approve {name}' "
         f"(key {key_sha256(credentials.key_pem)[:16]}); 'foedus site up' then connects by itself"
     )
-    if isinstance(response, UNSUPPORTED):
-        return CertificateExpired(
-            f"{message}, and the server's version cannot renew it",
-            hint=f"ask the server administrator to upgrade the server, or to revoke and invite {name} again; "
-            "'foedus site join' in this home keeps the keys, policy and ledger",
-        )
     if isinstance(response, ConnectionFailed):
         return CertificateExpired(
             f"{message} by this machine's clock, and the server is unreachable", hint=f"once it is back, {approve}"

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from ...core import extensions
 from ...core.logs import log_event
-from ...errors import FoedusError, SiteVeto, TaskFailed
+from ...errors import FoedusError, Objection, SiteVeto, TaskFailed
 from ...protos.bounds import printable
 from ...protos.messages import Question, Refusal, Release, SecureMessage, SiteMessage, Work
 from ..config import RecordsEntry
@@ -56,7 +56,7 @@ class QueryResponder:
         try:
             self.accounts.studies.admit_query(question)
         except FoedusError as error:
-            self._refuse(question.work, error.code, str(error), None)
+            self._refuse(question.work, error.code, str(error), None, error.objections)
             return
         except Exception as error:  # noqa: BLE001  (a request that breaks a method's checks must not end the session)
             self._refuse(question.work, TaskFailed.__name__, f"{type(error).__name__}; {SEE_LOG}", error)
@@ -101,7 +101,7 @@ class QueryResponder:
             if step.reply is not None and step.words is not None:  # words: the masked vector
                 self.send(SecureMessage(work, step.reply, step.words.tobytes()))
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
-            self._refuse(work, error.code, str(error), error.__cause__)
+            self._refuse(work, error.code, str(error), error.__cause__, error.objections)
         except Exception as error:  # noqa: BLE001  (the site's own code may raise anything)
             self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; {SEE_LOG}", error)
 
@@ -111,7 +111,9 @@ class QueryResponder:
         )
         return self._masker
 
-    def _refuse(self, work: Work, code: str, reason: str, cause: BaseException | None) -> None:
+    def _refuse(
+        self, work: Work, code: str, reason: str, cause: BaseException | None, objections: tuple[Objection, ...] = ()
+    ) -> None:
         reason = printable(reason)
         log_event(log, "query_refused", logging.WARNING, cause, work=str(work), code=code, reason=reason)
-        self.send(Refusal(work, code, reason))
+        self.send(Refusal(work, code, reason, objections))

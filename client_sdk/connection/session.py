@@ -9,11 +9,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
-from pathlib import Path
 
 import grpc
-import numpy as np
-import numpy.typing as npt
 
 from ... import __version__
 from ...core import extensions
@@ -27,20 +24,16 @@ from ...errors import (
     ConfigError,
     ConnectionFailed,
     FoedusError,
-    StaleRound,
+    ProtocolError,
+    UpgradeRequired,
     VersionMismatch,
 )
 from ...privacy.attested_code import CodeDigests
-from ...privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
-from ...protos.levels import CURRENT, LEVELS, Level, find_level
 from ...protos.link import find_estimate
 from ...protos.locator import ServerLocator
 from ...protos.messages import (
-    LEDGER_STATES,
     SPLIT_WORKER,
-    STUDIES,
     STUDY_APPROVAL,
-    STUDY_REVIEW,
     Assignment,
     CommitteeRelease,
     CommitteeRequest,
@@ -71,13 +64,13 @@ from ...protos.messages import (
 )
 from ...protos.server_name import is_misrouted
 from ...protos.v1 import session_pb2, session_pb2_grpc
+from ...protos.versions import require_compatible
 from ...protos.wire import server_message_from_pb, site_message_to_pb
 from ..config import AttestationEntry, PeerSettings, RecordsEntry
 from ..protection.committee.identity import CandidateIdentity
 from ..protection.committee.member import CommitteeMember
-from ..protection.session.client import SecAggClient, read_update
+from ..protection.session.client import SecAggClient
 from ..rounds.budget import PrivacyBudgets
-from ..rounds.download import fetch_share
 from ..rounds.gossip.merge_ledger import MergeLedger, open_merge_ledger
 from ..rounds.gossip.model_store import GossipStore
 from ..rounds.gossip.peer import Peer
@@ -87,14 +80,13 @@ from ..rounds.transport.backoff import Backoff
 from ..rounds.transport.rpc import translate_rpc_errors
 from ..storage.home import SiteHome
 from ..storage.outbox import Outbox
-from ..storage.payload import UploadPayload
 from ..storage.secagg_store import SecAggStore
 from ..studies.exit import SessionExit
 from ..studies.liaison import StudyLiaison
 from ..tasks.entry import code_sha256
 from ..tasks.placement import DeviceReport, join_labels
 from ..training.algorithm.features import list_features
-from .compat import add_server_fallback, find_accepted_version
+from .enrolment import describe_server
 from .ledger_keeper import LedgerKeeper, open_recovery
 from .renewal import CertificateKeeper
 from .responder import QueryResponder
@@ -104,8 +96,7 @@ from .worker import SiteWorker
 
 log = logging.getLogger(__name__)
 
-# Reconnecting cannot fix these errors.
-FATAL_ERRORS = (VersionMismatch, AccessDenied)
+VERSION_ERRORS = (UpgradeRequired, VersionMismatch)  # the site waits until it or the server is upgraded
 MIN_HEARTBEAT_SECONDS = 1.0  # between the heartbeats that report a change of activity early
 EARLY_HEARTBEATS_PER_SECOND = 200  # of all sites of a cohort together
 POLICY_POLL_SECONDS = 2.0
@@ -141,6 +132,7 @@ class ServerConnection:
     devices: tuple[DeviceReport, ...] = ()
     attestation: AttestationEntry | None = None
     attestation_problem: str = field(init=False, default="")  # the cause and the fix, if the last attestation failed
+    version_problem: str = field(init=False, default="")  # who must upgrade, if the server has another version
     worker: SiteWorker = field(init=False)
     split_worker: extensions.split_learning.SplitWorker | None = field(init=False, default=None)
     secagg: SecAggClient = field(init=False)
@@ -158,8 +150,7 @@ class ServerConnection:
     _ledger: LedgerKeeper = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
-    _version: str = field(init=False, default=__version__)  # to announce in the next Hello
-    _server_level: Level = field(init=False, default=CURRENT)
+    _incompatible: tuple[int, str] | None = field(init=False, default=None)  # a Welcome's instance and version
     _announced: _Announcement = field(init=False, default=_Announcement())  # in the latest Hello
     _cohort_size: int = field(init=False, default=0)  # of the latest assignment
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
@@ -171,7 +162,7 @@ class ServerConnection:
             self._attester = extensions.attestation.Attester(self.home, self.attestation)
         self._server = replace(self.home.locate(self.address), open_channel=self._open_channel_to)
         self.certificate = CertificateKeeper(
-            self.home, self._server, lambda: self._channel, self.connected, self._change_channel, self.peers is not None
+            self.home, self._server, lambda: self._channel, self.connected, self._change_channel
         )
         self.peer_transport = GrpcPeerTransport(
             self.home,
@@ -190,9 +181,7 @@ class ServerConnection:
         self.studies = StudyLiaison(self.accounts.studies, self._send, self._stop_run, notify=self.reviewer.notify)
         candidate = CandidateIdentity(self.peer_transport.identity)
         self.member = CommitteeMember(self.home, candidate, self.sum_store, lambda: self._channel)
-        self.secagg = SecAggClient(
-            self.home, self.sum_store, self._send, self._cancel, self._read_update, self._fetch_share, self._upload_sums
-        )
+        self.secagg = SecAggClient(self.home, self.sum_store, self._send, self._cancel)
         self.queries = QueryResponder(self.home, self.records, self.secagg, self.accounts, self._send, self.workers)
         if self.attestation is not None and self.records is not None:
             self.queries.records_sha256 = code_sha256(self.records.entry, self.home.path)
@@ -225,10 +214,10 @@ class ServerConnection:
         return open_merge_ledger(self.home.merges, self.accounts.federation, run, self.site, key, SystemClock())
 
     async def serve(self) -> None:
-        """Stay connected and handle requests until cancelled.
+        """Stay connected and handle requests until cancelled. The site waits while the server has another version.
 
         Raises:
-            VersionMismatch, AccessDenied: the server rejects the site permanently.
+            AccessDenied: the server rejects the site permanently.
             Exception: a background task failed. Continuing would leave the site connected but idle.
         """
         self._channel = self._open_channel()
@@ -249,26 +238,24 @@ class ServerConnection:
         background = (worker, secagg, peers, renewal, studies)
         try:
             while True:
-                failure = await self._find_server() or await self._attest() or await self._run_session({*background})
+                failure = (
+                    await self._find_server()
+                    or await self._check_known_server()
+                    or await self._attest()
+                    or await self._run_session({*background})
+                )
                 self._report_attestation(failure)
+                self._report_version(failure)
                 _require_running(*background)
-                announced, self._version = self._version, __version__
-                accepted = find_accepted_version(failure)
-                if announced == __version__ and accepted != __version__:
-                    self._version = accepted
-                    continue
-                if isinstance(failure, FATAL_ERRORS):
+                if isinstance(failure, AccessDenied):
                     raise failure
                 if self._renewed.is_set():
                     continue
-                self.certificate.note_failure(failure)
                 wait = self.backoff.next_seconds()
-                log_event(
-                    log,
-                    "session_ended",
-                    reason=str(failure or "the server closed the connection"),
-                    again_in_seconds=wait,
-                )
+                if not self.version_problem:
+                    self.certificate.note_failure(failure)
+                    reason = str(failure or "the server closed the connection")
+                    log_event(log, "session_ended", reason=reason, again_in_seconds=wait)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wait):
                         await self._renewed.wait()
@@ -305,6 +292,33 @@ class ServerConnection:
             await self._abandon_channels(channel)
         return None
 
+    async def _check_known_server(self) -> FoedusError | None:
+        """Return the version error of the last ``Welcome``, unless the server has restarted since.
+
+        That server admits the site, so each further session would make it count the site as online and assign work.
+        """
+        if self._incompatible is None:
+            return None
+        instance, version = self._incompatible
+        self._renewed.clear()  # otherwise a failure would be repeated without a pause
+        try:
+            if (await describe_server(self._channel)).instance == instance:
+                require_compatible("the server", version, "this site")
+        except FoedusError as error:
+            return error
+        self._incompatible = None
+        return None
+
+    def _report_version(self, failure: FoedusError | None) -> None:
+        """Log once who must upgrade."""
+        if not isinstance(failure, VERSION_ERRORS):
+            self.version_problem = ""
+            return
+        problem = "; ".join(filter(None, (str(failure), failure.hint)))
+        if problem != self.version_problem:
+            log_event(log, "upgrade_required", logging.WARNING, failure, hint=failure.hint)
+        self.version_problem = problem
+
     async def _attest(self) -> FoedusError | None:
         """Earn the token for the next session; return the error if that fails."""
         if self._attester is None:
@@ -334,33 +348,28 @@ class ServerConnection:
         offered = {} if self.is_split_worker else self.tasks  # so that no run samples the worker as a site
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
         self._announced = self._read_announcement()
-        self._outgoing = outgoing
-        self._send(
-            Hello(
-                self._version,
-                offers,
-                time.time(),
-                self.peer_transport.begin_session(),
-                secagg_version=NARROW_VERSION,
-                watermarks=self.outbox.list_watermarks(),
-                committee_version=LEVELS[CURRENT].committee_version,
-                committee_record=keys.record,
-                committee_keys=keys.held,
-                without_data=not offers and self.records is None and not self._announced.has_tables,
-                reads_round_files=True,
-                describes_tasks=True,
-                level=CURRENT,
-                features=list_features(self._announced.colluding_all_but)
-                | {LEDGER_STATES}
-                | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES, STUDY_REVIEW})
-                | ({STUDY_APPROVAL} if self._announced.needs_approval and not self.is_split_worker else set()),
-                device=join_labels(self.devices, has_tables=TABULAR_TASK in self.tasks),
-            )
+        features = list_features(self._announced.colluding_all_but)
+        if self.is_split_worker:
+            features |= {SPLIT_WORKER}
+        elif self._announced.needs_approval:
+            features |= {STUDY_APPROVAL}
+        hello = Hello(
+            __version__,
+            offers,
+            time.time(),
+            self.peer_transport.begin_session(),
+            watermarks=self.outbox.list_watermarks(),
+            committee_record=keys.record,
+            committee_keys=keys.held,
+            without_data=not offers and self.records is None and not self._announced.has_tables,
+            features=features,
+            device=join_labels(self.devices, has_tables=TABULAR_TASK in self.tasks),
         )
+        outgoing.put_nowait(self._exit.release(hello))
         self.studies.begin_session()
         self._renewed.clear()
         call = session_pb2_grpc.SessionStub(self._channel).Open(_encode_messages(outgoing))
-        listening = asyncio.create_task(self._listen(call))
+        listening = asyncio.create_task(self._listen(call, outgoing))
         renewed = asyncio.create_task(self._renewed.wait())
         outdated = asyncio.create_task(self.member.wait_for_new_record())
         registered = asyncio.create_task(self._wait_for_new_policy())
@@ -382,7 +391,6 @@ class ServerConnection:
             self._outgoing = None
             self._ledger.end_session()
             self.reviewer.end_session()
-            self.worker.code.resume(enabled=False)
             self.worker.inline.reset(enabled=False)
             self.connected.clear()
             call.cancel()
@@ -410,11 +418,14 @@ class ServerConnection:
             if self._read_announcement() != self._announced:
                 return
 
-    async def _listen(self, call: AsyncIterator[session_pb2.ServerMessage]) -> None:
+    async def _listen(
+        self, call: AsyncIterator[session_pb2.ServerMessage], outgoing: asyncio.Queue[SiteMessage | None]
+    ) -> None:
         heartbeat: asyncio.Task[None] | None = None
         try:
             with translate_rpc_errors():
-                async for message in _split_batches(call):
+                async for message in self._check_version(_split_batches(call)):
+                    self._outgoing = outgoing  # until now, the site has sent only its Hello
                     match server_message_from_pb(message):
                         case Welcome() as welcome:
                             heartbeat = heartbeat or asyncio.create_task(
@@ -432,9 +443,7 @@ class ServerConnection:
                             # The review assumes that the server knows it. The next session repeats the proposal.
                             self._renewed.set()
                             return
-                        case StudyProposal() as proposal:
-                            await self._handle_study(add_server_fallback(proposal, self._server_level))
-                        case StudyEnd() as study:
+                        case StudyProposal() | StudyEnd() as study:
                             await self._handle_study(study)
                         case ReviewRequest() as draft if not self.is_split_worker:
                             self.reviewer.review_draft(draft)
@@ -444,10 +453,8 @@ class ServerConnection:
                             self.queries.ask(question)
                         case Release() as release if release.work.phase is Phase.QUERY:
                             self.queries.release(release)
-                            self.studies.note_release(release)
                         case Release() as release:  # the server has finished with this work
                             self.worker.release(release)
-                            self.studies.note_release(release)
                         case SecureMessage() as secure:
                             await self.secagg.receive(secure)
                         case ParcelWaits() | PublishedRoster() as notice:  # a relayed message, or the list of sites
@@ -472,6 +479,34 @@ class ServerConnection:
             if heartbeat is not None:
                 heartbeat.cancel()
 
+    async def _check_version(
+        self, messages: AsyncIterator[session_pb2.ServerMessage]
+    ) -> AsyncIterator[session_pb2.ServerMessage]:
+        """Yield a session's messages, but none until its ``Welcome`` has stated a compatible version.
+
+        Raises:
+            UpgradeRequired: the server has another minor version.
+            ProtocolError: it sends anything but the roster before its ``Welcome``.
+        """
+        early: list[session_pb2.ServerMessage] = []
+        async for message in messages:
+            if message.HasField("welcome"):
+                break
+            if early or not message.HasField("roster"):
+                raise ProtocolError("the server has not begun the session with a Welcome")
+            early.append(message)
+        else:
+            return
+        try:
+            require_compatible("the server", message.welcome.version, "this site")
+        except UpgradeRequired:
+            self._incompatible = message.welcome.instance, message.welcome.version
+            raise
+        for checked in (*early, message):
+            yield checked
+        async for message in messages:
+            yield message
+
     def _handle_assignment(self, assignment: Assignment) -> None:
         self._cohort_size = assignment.cohort_size
         refusal = self.reviewer.find_refusal(assignment.work)
@@ -485,8 +520,6 @@ class ServerConnection:
         if isinstance(message, StudyEnd) and message.outcome == POSTPONED:
             self.reviewer.postpone(message.run)
             return
-        if isinstance(message, StudyProposal) and (obstacle := await self.reviewer.find_obstacle(message)):
-            self.studies.hold(message.run, obstacle)
         failure = await self.studies.handle(message, self._find_code)
         if isinstance(message, StudyEnd):
             self.reviewer.end(message.run)
@@ -517,16 +550,14 @@ class ServerConnection:
             server_version=welcome.version,
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
-        self._server_level = find_level(welcome)
-        self.reviewer.begin_session(self._server_level)
+        self.reviewer.begin_session()
         if not self.is_split_worker:
             self.reviewer.survey_tasks()
         self._server.learn(welcome.addresses, welcome.instance)
-        self.worker.resume_reports(enabled=welcome.accepts_privacy_reports, accepts_units=welcome.accepts_privacy_units)
-        self.worker.code.resume(enabled=welcome.accepts_code_reports)
-        self.worker.inline.reset(enabled=welcome.accepts_inline_updates)
+        self.worker.repeat_reports()
+        self.worker.inline.reset(enabled=True)
         self.backoff.reset()
-        self.attestation_problem = ""
+        self.attestation_problem = self.version_problem = ""
         self.connected.set()
 
     async def _send_heartbeats(self, seconds: float) -> None:
@@ -542,22 +573,6 @@ class ServerConnection:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds - pause):
                     await timelines.changed.wait()
-
-    def _read_update(self, session: SessionDescriptor) -> npt.NDArray[np.float32]:
-        if session.staleness:  # an asynchronous run, where the update may be from an earlier round
-            payload = self.outbox.newest(session.run, session.round)
-        else:
-            payload = self.outbox.find(session.run, session.round, session.model_digest.hex())
-        if payload is None:
-            raise StaleRound(f"this site no longer has its update for round {session.round} of run {session.run}")
-        return read_update(payload.path, session.num_coordinates)
-
-    async def _fetch_share(self, folder: Path, sha256: str, num_bytes: int) -> None:
-        await fetch_share(folder, lambda: self._channel, sha256, num_bytes)
-
-    async def _upload_sums(self, payload: UploadPayload) -> None:
-        await asyncio.to_thread(self.accounts.disclose_upload, payload.header, "share message")
-        await extensions.frozen_modes.upload_sum_shares(lambda: self._channel, payload)
 
     def _add_progress(self, num_bytes: int) -> None:
         self.worker.add_progress(num_bytes)

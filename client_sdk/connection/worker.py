@@ -200,10 +200,10 @@ class SiteWorker(BaseWorker):
             self._describing[task] = threading.Event()
             self._spawn(self._describe(task))
 
-    def resume_reports(self, *, enabled: bool, accepts_units: bool = False) -> None:
-        """Repeat the recent privacy reports on a new session, if its server accepts them."""
-        self._reporter.enabled, self._reporter.accepts_units = enabled, accepts_units
+    def repeat_reports(self) -> None:
+        """Repeat the recent reports of privacy loss and of code on a new session."""
         self._spawn(self._reporter.report())
+        self.code.repeat()
 
     def set_queued(self, queued: bool) -> None:
         """Record whether work waits for the cluster's scheduler. A change brings the next heartbeat forward."""
@@ -293,7 +293,7 @@ class SiteWorker(BaseWorker):
             try:
                 self._outbox.begin(work.run, work.round, model_sha256, executor.training.seed, job.assignment_sha256)
             except StaleRound as error:
-                raise Refused(error.code, str(error)) from None
+                raise Refused(error.code, str(error), error.objections) from None
             await self._train_update(executor, use, received)
         if work.phase is Phase.PREPARE:  # asynchronous secure aggregation: hold the update until it is requested
             self._send(Ready(work, model_sha256))

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
 from ...core import extensions
 from ...core.clock import Clock
@@ -29,17 +30,16 @@ from ...privacy.secagg.crypto.signing import site_id
 from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set, split_address
 from ...protos.server_name import select_server_name
 from ...protos.status import TIME_KEY, TLS_PROXY_HINT
+from ...protos.versions import require_compatible
 from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
 from ..config.cluster import ClusterSettings
 from ..config.data_rules import use_data_rules
 from ..config.devices.choice import Devices
-from ..connection.enrolment import recover
+from ..connection.enrolment import describe_server, recover
 from ..connection.ledger_keeper import require_no_gap
 from ..connection.renewal import describe_expiry
-from ..data.splits import use_split_secret
 from ..policy import Policy, check_membership
 from ..policy.code_approval import list_changed_tasks, load_policy
-from ..policy.ledger.split_mode import read_current_key, read_split_secret, require_mode
 from ..rounds.budget import open_ledger
 from ..rounds.loading import NO_CLUSTER, load_tasks
 from ..rounds.readiness import require_gpu, require_storage, require_writable
@@ -115,6 +115,8 @@ async def examine(home: SiteHome, clock: Clock, *, reads_data: bool = True) -> l
         findings.append(await check_port(address))
     connection = await examine_connection(home, address, credentials, clock)
     if all(finding.ok for finding in connection):
+        connection.append(await check_version(address, credentials))
+    if all(finding.ok for finding in connection):
         if isinstance(policy, Policy):
             findings += await examine_committee(home, policy, address, credentials)
         findings += await extensions.attestation.examine_attestation(home, config, address)
@@ -134,19 +136,15 @@ def _examine_work(
     split = []
     if isinstance(policy, Policy):
         split = [name for name, task in policy.tasks.items() if task.split_learning != "none"]
-    secret = b""
-    with suppress(FoedusError):  # check_ledger reports it
-        secret = read_split_secret(home.path, config.ledger)
-    with use_split_secret(secret):
-        tasks, codes, needed_bytes = check_tasks(
-            config.tasks,
-            home.path,
-            split,
-            has_data=not config.split_worker,
-            devices=config.devices,
-            cluster=config.cluster,
-            require=partial(require_gpu, home, config),
-        )
+    tasks, codes, needed_bytes = check_tasks(
+        config.tasks,
+        home.path,
+        split,
+        has_data=not config.split_worker,
+        devices=config.devices,
+        cluster=config.cluster,
+        require=partial(require_gpu, home, config),
+    )
     ledger = check_ledger(home, config.ledger)
     if isinstance(policy, FoedusError):
         return [*tasks, fail_check("policy", policy), ledger], needed_bytes
@@ -294,7 +292,6 @@ def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
         chain = open_ledger(home, place).chain
         entries = chain.entries()
         require_no_gap(home)
-        require_mode(read_current_key(chain))
         return Finding("ledger", True, f"intact, {len(entries)} entries")
     except FoedusError as error:
         return fail_check("ledger", error)
@@ -492,6 +489,17 @@ async def check_server(address: str, credentials: Credentials, clock: Clock) -> 
         hint = "the server is starting or shutting down; try again later"
         return Finding("server", False, "reachable, but not accepting requests", hint), skew
     return Finding("server", True, "authenticated on both sides, and serving"), skew
+
+
+async def check_version(address: str, credentials: Credentials) -> Finding:
+    """Check that the server runs the site's minor version. This leaves the session of a running site alone."""
+    try:
+        async with await select_server_name(credentials.channel(address), WAIT_SECONDS) as channel:
+            version = (await describe_server(channel, WAIT_SECONDS)).version
+        require_compatible("the server", version, "this site")
+    except FoedusError as error:
+        return fail_check("version", error)
+    return Finding("version", True, f"the server runs foedus {version} and this site {__version__}")
 
 
 def estimate_skew(timestamp: str | bytes | None, asked: float, answered: float) -> Skew | None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ...errors import FoedusError, ProtocolError
-from ...privacy.pki.certificates import peer_name, read_identity, serves_peers
+from ...privacy.pki.certificates import peer_name, read_identity
 from ..config import PeerSettings
 from ..policy import ANY_SITE, Policy, check_membership
 from ..protection.committee.links import LINK
@@ -61,9 +61,6 @@ def check_peers(policy: Policy) -> Finding:
 
 async def check_listener(place: PeerSettings, credentials: Credentials, method: str = DELIVER) -> Finding:
     """Check that the listen address is free or, if it is in use, that this site answers there."""
-    if not serves_peers(credentials.certificate_pem):
-        detail = "the certificate is not valid for incoming connections"
-        return Finding("listener", False, detail, "start the site: it renews its certificate at once")
     address, (host, _, port) = place.address or place.listen, place.listen.rpartition(":")
     try:
         (await asyncio.start_server(lambda _reader, _writer: None, host.strip("[]"), int(port))).close()

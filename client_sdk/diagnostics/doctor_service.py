@@ -57,7 +57,7 @@ def examine_service(home: SiteHome) -> list[Finding]:
 
 
 def _ask_site(home: SiteHome) -> list[Finding]:
-    if not is_running(read_status(home.status)) or not home.doctor.exists():  # release 0.4.0 does not answer
+    if not is_running(read_status(home.status)) or not home.doctor.exists():
         return []
     request = home.doctor / f"{secrets.token_hex(8)}.request"
     reply = request.with_suffix(".reply")

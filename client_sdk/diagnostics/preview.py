@@ -33,12 +33,9 @@ from ...planning.resolver import RunSpec, resolve
 from ...planning.scaling import add_measured_columns
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.peers.records import PeerRecord
-from ...privacy.secagg.parameters.descriptor import NARROW_VERSION
 from ...privacy.secagg.parameters.staleness import to_round_plan
 from ...protos.bounds import MAX_REASON_LENGTH
-from ...protos.levels import CURRENT, LEVELS
 from ...protos.messages import (
-    STUDIES,
     STUDY_APPROVAL,
     CodeReport,
     Evaluation,
@@ -66,7 +63,7 @@ from ..rounds.code_report import describe_code
 from ..rounds.encoding import encode_upload
 from ..rounds.evaluation import evaluate_task
 from ..rounds.isolation.site_tasks import load_site_task
-from ..rounds.loading import InstalledTask, use_site_splits
+from ..rounds.loading import InstalledTask
 from ..rounds.validation import validate_result
 from ..storage.home import SiteHome
 from ..studies.size import read_public_terms, state_run
@@ -115,7 +112,7 @@ def preview(
         PolicyRefused: the site's policy forbids the round.
         InvalidUpdate, TaskFailed: the task's result cannot be sent.
     """
-    with use_site_splits(home), use_data_rules(read_site_rules(home, task)):
+    with use_data_rules(read_site_rules(home, task)):
         return _preview_round(home, task, folder, model, plan, num_sites)
 
 
@@ -286,15 +283,10 @@ def _build_hello(
         offers,
         SystemClock().now(),
         peer_record,
-        secagg_version=NARROW_VERSION,
-        committee_version=LEVELS[CURRENT].committee_version,
         committee_record=member_record,
         committee_keys=(PeerRecord.from_bytes(member_record).exchange_key,) if member_record else (),
-        reads_round_files=True,
-        describes_tasks=True,
-        level=CURRENT,
         features=list_features(policy.secure.colluding_all_but)
-        | ({STUDIES, STUDY_APPROVAL} if policy.approve_studies else {STUDIES}),
+        | ({STUDY_APPROVAL} if policy.approve_studies else set()),
         device=join_labels(
             report_device(found.task, config.devices, has_layout=False, may_initialise=True) for found in tasks.values()
         ),

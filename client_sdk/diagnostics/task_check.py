@@ -219,7 +219,7 @@ def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
     if torch_task is not None:
         for name, data in (("training", torch_task.train_data()), ("held-out", torch_task.test_data())):
             if data is not None:
-                counts = _count_records(torch_task, data, held_out=name == "held-out", is_private=is_private)
+                counts = _count_records(torch_task, data, is_private=is_private)
                 report.add(f"{name} records", counts)
     notes = survey_task(task, is_private=is_private).describe(task.name, get_run_labels())
     for fact in notes.facts:
@@ -228,7 +228,7 @@ def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
         report.add("records", f"question: {question}")
 
 
-def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bool) -> str:
+def _count_records(task: TorchTask, data: Any, *, is_private: bool) -> str:
     """Say how many examples a data function has returned, and what foedus does with them."""
     from ..tasks.torch_data import TaskData
 
@@ -236,7 +236,7 @@ def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bo
     if examples is None:
         return "a stream, which is used as it is returned"
     sizes = [1] * len(examples)
-    units = task.find_units(examples, held_out=held_out) if is_private else None
+    units = task.find_units(examples) if is_private else None
     if units is not None:
         sizes = [len(members) for members in units.examples]
     groups = [size for size in sizes if size > 1]

@@ -34,7 +34,6 @@ from ..policy.ledger.ledger import open_ledger as open_ledger
 from ..policy.ledger.new_budgets import NewBudgets
 from ..policy.ledger.paid_records import Records, add_paid, keep_paid, read_records
 from ..policy.ledger.settings import DatasetSettings
-from ..policy.ledger.split_mode import read_current_key, require_mode
 from ..policy.ledger.units import convert_uses, find_unit
 from ..storage.evaluations import EvaluationStore
 from ..storage.home import SiteHome
@@ -45,7 +44,7 @@ from ..studies.size import state_run
 from ..task import TrainingJob
 from .health import RESTORE, HealthCheck, report_fault
 from .isolation.call import NO_CONTROL, Control, Interrupted
-from .isolation.site_tasks import SiteTask, call_task, get_name, get_task_secret, retire_workers
+from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
 log = logging.getLogger(__name__)
@@ -105,7 +104,6 @@ class PrivacyBudgets:
             ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it.
         """
         policy = self.policy
-        self.require_split(task)
         self.studies.admit_code(job.run, task.code_sha256)
         self.studies.admit_result(Work(job.run, job.round, phase))
         if phase.trains:
@@ -150,15 +148,6 @@ class PrivacyBudgets:
     def open_health_check(self, task: SiteTask, run: str, training: LocalTraining, control: Control) -> HealthCheck:
         """Return the checks that precede a run's charges."""
         return HealthCheck(self.home, task, run, training, control, self.policy.approve_studies)
-
-    def require_split(self, task: SiteTask) -> None:
-        """Check that the site knows its split mode, and that the task was loaded under it."""
-        key = read_current_key(self.ledger.chain)
-        require_mode(key)
-        if key.split_secret != get_task_secret(task):
-            raise StoreError(
-                "the site's split mode was recovered or changed after the task had loaded: restart the site"
-            )
 
     def find_metrics_epsilon(self, assignment: Assignment) -> float | None:
         """Return the ε, at the dataset's δ, of all of a run's metrics if the budget forbids exact ones, or None."""
@@ -274,7 +263,7 @@ class PrivacyBudgets:
             splits |= {(use.run, one.use.split) for one in reservation.planned if "+" in one.use.split}
         return {run for run, split in splits if split not in ("", NO_RECORDS)}
 
-    def summarise_runs(self, run: str | None, limit: int, *, per_example: bool = False) -> list[RunStatement]:
+    def summarise_runs(self, run: str | None, limit: int) -> list[RunStatement]:
         """Return what the server may know of one of its runs, or of its last ``limit`` runs that used noise."""
         policy = self.policy
         uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
@@ -283,7 +272,7 @@ class PrivacyBudgets:
         statements = []
         for one in runs[-limit:]:
             limits, terms = policy.limits_of(one[-1].dataset), self.studies.find_public_terms(one[-1].run)
-            statements.append(state_run(one, limits, terms, per_example=per_example))
+            statements.append(state_run(one, limits, terms))
         return statements
 
     def list_evaluations(self, run: str, round: int | None = None) -> tuple[Event, ...]:
@@ -401,7 +390,6 @@ class PrivacyBudgets:
         """
         events, unit = self._plan_round(task, job, protection, control)
         self.charge(replace(use, events=events, unit=unit), repeatable=repeatable)
-        self.require_split(task)  # the charge may have waited for a recovery
         return tuple(event for event in events if isinstance(event, PoissonSampledGaussian))
 
     def release(self, work: Work, sha256: str) -> None:
@@ -475,8 +463,7 @@ def _plan_evaluation(task: SiteTask, job: TrainingJob, evaluation: Evaluation | 
 
 def _plan_training(task: SiteTask, job: TrainingJob, protection: Protection, control: Control) -> _Planned:
     if job.privacy is not None:
-        checks_guess = job.round == 1 and not job.structure
-        events, unit = call_task(task, PlanDpSgd(JobSettings.from_job(job), checks_guess), control)
+        events, unit = call_task(task, PlanDpSgd(JobSettings.from_job(job)), control)
         return tuple(map(event_from_json, events)), unit
     if find_personal(job.algorithm):  # noise in the sum would not cover the personal weights, whose metrics are sent
         return (NoiselessRelease(),), "example"

@@ -24,20 +24,18 @@ class CodeReporter:
     """The sender of a report for each job. ``send`` drops messages while the site is disconnected."""
 
     send: Callable[[CodeReport], None]
-    _is_enabled: bool = False
     _latest: dict[tuple[str, Phase], CodeReport] = field(default_factory=dict)  # by run and phase, oldest first
 
-    def resume(self, *, enabled: bool) -> None:
-        """Repeat the latest reports on a new session, if its server accepts them."""
-        self._is_enabled = enabled
-        for report in self._latest.values() if enabled else ():
+    def repeat(self) -> None:
+        """Repeat the latest reports on a new session."""
+        for report in self._latest.values():
             self.send(report)
 
     def report(self, assignment: Assignment, code_sha256: str) -> None:
         """Report a job's code. Raise ``Refused`` if the assignment requires other code."""
         report = CodeReport(assignment.work, describe_code(code_sha256))
         key = report.work.run, report.work.phase
-        if self._latest.pop(key, None) != report and self._is_enabled:
+        if self._latest.pop(key, None) != report:
             self.send(report)
         self._latest[key] = report
         if len(self._latest) > MAX_REMEMBERED:
@@ -52,8 +50,7 @@ class CodeReporter:
         """Report the columns that differ from the model's scale. Each job repeats this, in case a report is lost."""
         report = CodeReport(work, describe_code(code_sha256), columns, is_accepted)
         self._latest[work.run, work.phase] = report
-        if self._is_enabled:
-            self.send(report)
+        self.send(report)
 
 
 def describe_code(code_sha256: str) -> TaskCode:

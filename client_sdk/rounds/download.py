@@ -1,4 +1,4 @@
-"""Download models, their frozen bases and encrypted shares, retrying after transient failures."""
+"""Download models, their frozen bases and relayed messages, retrying after transient failures."""
 
 from __future__ import annotations
 
@@ -307,11 +307,11 @@ async def _retry(job: Job, attempt: Callable[[], Awaitable[R]], max_corrupt: flo
             await job.pause(backoff)
 
 
-async def fetch_share(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:
-    """Durably download another site's encrypted secret share or peer message to ``folder / sha256``.
+async def fetch_parcel(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:
+    """Durably download another site's encrypted message to ``folder / sha256``.
 
     Raises:
-        FoedusError: the share cannot be stored, or the download failed permanently.
+        FoedusError: the message cannot be stored, or the download failed permanently.
     """
     backoff = Backoff()
     while True:

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
 from ...core import extensions
-from ...core.configuration import load
 from ...errors import ConfigError
-from ..config import SiteConfig, TaskEntry
+from ..config import TaskEntry
 from ..config.cluster import ClusterSettings
 from ..config.data_rules import NO_RULES, DataRules, get_data_rules
 from ..config.devices.choice import Devices
 from ..config.devices.visibility import avoid_missing_compiler, restrict_gpus
-from ..data.splits import use_split_secret
-from ..policy.ledger.split_mode import read_split_secret
 from ..task import Task
 from ..tasks.entry import code_sha256, load_task
 from ..tasks.placement import place_task
@@ -39,11 +35,6 @@ class InstalledTask:
 def make_tabular_entry(home: Path) -> TaskEntry:
     """Return the entry of the built-in tabular task, which ``site.toml`` does not list."""
     return TaskEntry(entry="foedus.extensions.no_code.site.task:build_task", parameters={"home": str(home.absolute())})
-
-
-def use_site_splits(home: Path) -> AbstractContextManager[None]:
-    """Make the tasks that are loaded and called within the block split their data as the site in ``home`` does."""
-    return use_split_secret(read_split_secret(home, load(SiteConfig, home / "site.toml").ledger))
 
 
 def load_tasks(

@@ -19,27 +19,17 @@ RECENT_RUNS = 5  # number of runs reported again after a reconnection
 
 @dataclass(slots=True)
 class PrivacyReporter:
-    """Sends a report after each charge, and again after a reconnection. Runs without any noise have none.
-
-    Attributes:
-        enabled: whether the connected server accepts reports.
-        accepts_units: whether it knows privacy units. Any other server shows every ε as one per example.
-    """
+    """Sends a report after each charge, and again after a reconnection. Runs without any noise have none."""
 
     accounts: PrivacyBudgets
     send: Callable[[SiteMessage], None]
-    enabled: bool = False
-    accepts_units: bool = False
     _in_order: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def report(self, run: str | None = None) -> None:
         """Report one run, or the most recent ones."""
-        if not self.enabled:
-            return
         async with self._in_order:
             try:
-                summarise = self.accounts.summarise_runs
-                statements = await asyncio.to_thread(summarise, run, RECENT_RUNS, per_example=not self.accepts_units)
+                statements = await asyncio.to_thread(self.accounts.summarise_runs, run, RECENT_RUNS)
             except FoedusError as error:
                 log_event(log, "privacy_not_reported", logging.WARNING, reason=str(error))
                 return

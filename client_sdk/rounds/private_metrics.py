@@ -111,10 +111,10 @@ def choose_bounds(
 
 
 def _has_counted_curve(evaluation: Evaluation, event: Gaussian, round: int, rounds: int) -> bool:
-    """Return whether the learning curve has pooled metrics. Programs read them wherever release 0.4.0 sent them."""
+    """Return whether the learning curve has pooled metrics, judged by the noise that equal shares would give."""
     if not evaluation.favour_last:
         return event.noise_multiplier <= MAX_COUNTED_NOISE
-    if evaluation.first:  # no plan of that release has this key
+    if evaluation.first:
         return False
     share = compute_share(evaluation, round, rounds, is_final=False)
     noise_of_equal_shares = event.noise_multiplier * math.sqrt(share * count_releases(evaluation, rounds))

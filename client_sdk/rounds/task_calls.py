@@ -13,7 +13,6 @@ import numpy as np
 from ...algorithms.compression.uploads import UpdateCompressor
 from ...algorithms.extras import encode_extras
 from ...algorithms.scaling.measuring_round import HISTOGRAMS
-from ...algorithms.tuning.run_structure import require_right_guess
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
@@ -272,20 +271,14 @@ class ListMissingTensors(Call[list[str]]):
 
 @dataclass(frozen=True, slots=True)
 class PlanDpSgd(Call[tuple[list[str], Coverage]]):
-    """Return the privacy events of a job with DP-SGD, each as JSON, and their privacy unit.
-
-    With ``checks_guess``, refuse the job if the order of the tensors suggests another head than the observed one.
-    """
+    """Return the privacy events of a job with DP-SGD, each as JSON, and their privacy unit."""
 
     job: JobSettings
-    checks_guess: bool = False
 
     def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
         parameters = dp_sgd_parameters(task, self.job.to_job(control))
         if parameters and (obstacle := find_own_code_obstacle(task, "train_privately")):
             raise ConfigError(obstacle)
-        if self.checks_guess and (observed := getattr(parameters, "observed_structure", "")):
-            require_right_guess(task.layout(), observed)
         events = [event_to_json(event) for event in parameters.events] if parameters else []
         return events, getattr(parameters, "unit", "example")  # a task may return an object of its own
 

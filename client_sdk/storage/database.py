@@ -19,7 +19,7 @@ CHECKPOINT_PAGES: Final = 256  # length at which the write-ahead log (WAL) is ch
 LOCAL_TYPES: Final = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay", "tmpfs"})
 
 # One row per trained round. ``order_sha256`` is the digest of the server's training request.
-# The receipt columns are set from the state ``delivered`` on. Only release 0.1.0 stores the state ``training``.
+# The receipt columns are set from the state ``delivered`` on. ``training`` occurs only in a database of schema 1.
 _SCHEMA: Final = """
 CREATE TABLE schema (version INTEGER NOT NULL);
 CREATE TABLE work (
@@ -130,7 +130,7 @@ def _reserve_wal(db: sqlite3.Connection, path: Path) -> None:
 def _use_rollback_journal(db: sqlite3.Connection, path: Path) -> None:
     """Select a rollback journal, which unlike WAL mode works on network file systems. Must be the first statement.
 
-    A database from a local disk or from release 0.1.0 is in WAL mode. SQLite merges its log when it switches.
+    A database from a local disk, or of schema 1, is in WAL mode. SQLite merges its log when it switches.
     """
     # In exclusive mode SQLite rebuilds the log's index in memory, instead of mapping a file that another host wrote.
     db.execute("PRAGMA locking_mode = EXCLUSIVE")

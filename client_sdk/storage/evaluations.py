@@ -21,7 +21,7 @@ class StoredEvaluation:
     Attributes:
         pooled: The metrics for secure aggregation; none if they are sent unmasked.
         min_sites: The fewest sites with which they may be aggregated, besides the policy's general limits.
-        task: The evaluated task, whose limits apply. Empty in a result that an earlier release stored.
+        task: The evaluated task, whose limits apply. Empty in a result that was stored without it.
         counts: The encoded counts of the pooled metrics, if the task has them and the policy allows them.
         overlaps: Whether the site reports that it has trained on some of the evaluated records.
         privacy_json: The private evaluation that the site has chosen, if the plan has none.

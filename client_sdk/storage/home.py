@@ -160,11 +160,6 @@ class SiteHome:
         return self.path / "sums"
 
     @property
-    def sum_files(self) -> Path:
-        """Secure aggregation data that is too large for messages or the database."""
-        return self.sums / "files"
-
-    @property
     def residuals(self) -> Path:
         """Rounding errors of masked updates, which error feedback adds to the next ones."""
         return self.sums / "residuals"

@@ -28,7 +28,8 @@ from typing import Any
 from ...core.clock import Clock
 from ...core.files import atomic_write, lock_folder, private_folder, sha256_file, storage_errors, sync_folder
 from ...core.logs import log_event
-from ...errors import ProtocolError, StaleRound, StoreError
+from ...core.review_rules import ROUND_FINISHED
+from ...errors import Objection, ProtocolError, StaleRound, StoreError
 from ...protos.bounds import MAX_WATERMARKS
 from ...protos.messages import Receipt, UploadHeader, Watermark
 from .database import database_errors, open_outbox_database, transaction
@@ -103,9 +104,10 @@ class Outbox:
         with self._locked():
             row = self._row(run, round)
             if row is not None and row["state"] == "released" and row["accepted"]:
-                raise StaleRound(
+                reason = (
                     f"the server has finished with round {round} of run {run}, so this site does not train it again"
                 )
+                raise StaleRound(reason, objections=[Objection(ROUND_FINISHED, reason, code=StaleRound.__name__)])
             same = row is not None and (row["model_sha256"], row["order_sha256"]) == (model_sha256, order_sha256)
             if row is not None and row["state"] in ("ready", "delivered") and same:
                 raise StaleRound(f"the update for round {round} of run {run} is already stored and is not retrained")
@@ -291,9 +293,9 @@ class Outbox:
 
     def _recover(self) -> None:
         with self._transaction() as db:
-            # This table needs no schema version, so release 0.1.0 can still open the outbox.
+            # This table has no schema version.
             db.execute("CREATE TABLE IF NOT EXISTS watermarks (run TEXT PRIMARY KEY, token BLOB NOT NULL)")
-            db.execute("DELETE FROM work WHERE state = 'training'")  # release 0.1.0 stored these
+            db.execute("DELETE FROM work WHERE state = 'training'")  # schema 1 stored these
             rows = db.execute("SELECT * FROM work WHERE state IN ('ready', 'delivered')").fetchall()
             kept: set[str] = set()
             for row in rows:

@@ -1,4 +1,4 @@
-"""Upload payloads: plain updates, masked vectors and encrypted shares."""
+"""Upload payloads: plain updates and masked vectors."""
 
 from __future__ import annotations
 
@@ -28,26 +28,19 @@ class UploadPayload:
 
         The vector stays in memory only, because it can be recomputed.
         """
-        header = self._build_secagg_header(message, words.nbytes)
-        return UploadPayload(header, self.path, self.seed, words=words)
-
-    def to_shared(self, path: Path, message: bytes) -> UploadPayload:
-        """Return the payload for the encrypted shares at ``path``, whose digest is in the signed ``message``."""
-        return UploadPayload(self._build_secagg_header(message, path.stat().st_size), path, self.seed)
-
-    def _build_secagg_header(self, message: bytes, num_bytes: int) -> UploadHeader:
-        return UploadHeader(
+        header = UploadHeader(
             run=self.header.run,
             round=self.header.round,
             model_sha256=self.header.model_sha256,
             layout_sha256=self.header.layout_sha256,
-            num_bytes=num_bytes,
+            num_bytes=words.nbytes,
             sha256=SignedMessage.from_bytes(message).body.hex(),
             num_examples=0,
             num_steps=0,
             masked=message,
             allows_repeats=self.header.allows_repeats,
         )
+        return UploadPayload(header, self.path, self.seed, words=words)
 
     def read_chunks(self, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes | memoryview]:
         """Yield the content from ``offset`` on, calling ``next_bytes`` for the size of each chunk.

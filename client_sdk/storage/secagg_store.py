@@ -2,13 +2,13 @@
 
 States contain secrets: the folder is owner-only, and erased data are overwritten.
 
-Tables: ``sums`` has each round's protocol state, ``trainings`` the models that sent updates started from, ``groups``
-this site's group in each run, ``answered`` the sites in each exact query result, ``spent`` the DP events of queries,
-and ``rosters`` the versions seen of the operator's signed list of sites. For committee rounds, ``contributions`` has
-the models that sent updates started from, and ``recipients`` the candidates that were given shares. For
-analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records. For exact
-queries, ``scopes`` has the table and columns that each reads, and ``cohorts`` the rows of ``answered`` by scope.
-``sketches`` has the sketch of the records of exact analyses, and what the review says about them.
+Tables: ``sums`` has each round's protocol state, ``trainings`` the models that sent updates started from, ``spent`` the
+DP events of queries, and ``rosters`` the versions seen of the operator's signed list of sites. For committee rounds,
+``contributions`` has the models that sent updates started from, and ``recipients`` the candidates that were given
+shares. For analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records. For
+exact queries, ``scopes`` has the table and columns that each reads, and ``cohorts`` the sites in each result by scope.
+``sketches`` has the sketch of the records of exact analyses, and what the review says about them. ``answered`` has the
+cohorts that were stored without a scope, and ``groups`` is unused.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from ...privacy.queries.overlap import QuerySketch
 from ...privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort
 from ...privacy.secagg.client.state import SiteState, deserialise_state, serialise_state
 from ...privacy.secagg.crypto.encoding import SITE_ID_BYTES
-from ...privacy.secagg.parameters.descriptor import Mode
 from ...privacy.secrets import Secret
 from ...protos.messages import Work
 from .database import database_errors, transaction
@@ -81,7 +80,7 @@ ALTER TABLE sums DROP COLUMN roster_version;
     "UPDATE trainings SET summed = NULL;",
 )
 SCHEMA_VERSION: Final = len(_MIGRATIONS)
-# These tables need no schema version, so release 0.1.0 can still open the store.
+# These tables have no schema version.
 _UNVERSIONED_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS contributions (
     model_sha256 TEXT NOT NULL,
@@ -128,7 +127,7 @@ CREATE TABLE IF NOT EXISTS sketches (
     findings TEXT NOT NULL
 ) STRICT;
 """
-# Earlier releases did not record which data a result was about.
+# A cohort that was stored without a scope counts for all data.
 _ADOPT_COHORTS: Final = (
     "INSERT INTO cohorts SELECT cohort, ? FROM answered WHERE cohort NOT IN (SELECT cohort FROM cohorts)"
 )
@@ -205,18 +204,8 @@ class SecAggStore:
             self._put(state)
             if state.sent and not session.whole:  # a model update, not integer counts
                 self._record_training(state)
-            if session.mode is Mode.GROUPS and state.exposures:  # attempts in which the masked update was sent
-                group = b"".join(session.participants)
-                self._db.execute("INSERT OR IGNORE INTO groups VALUES (?, ?)", (session.run, group))
             if cohort := find_exposed_cohort(state):
                 self._record_cohort(session.run, cohort)
-
-    def sessions(self) -> set[bytes]:
-        """Return the IDs of the sessions in which the site may still have to send or resend a reply."""
-        with self._locked():
-            rows = self._db.execute("SELECT state FROM sums WHERE state != ''").fetchall()
-        states = (deserialise_state(Secret(row["state"])) for row in rows)
-        return {state.descriptor.sid for state in states if state.answers}
 
     def record_scopes(self, run: str, scopes: Iterable[str]) -> None:
         """Permanently add to the scopes that an exact query reads."""
@@ -341,12 +330,6 @@ class SecAggStore:
                 row = (model_sha256, work.run, work.round)
                 self._db.execute("INSERT OR IGNORE INTO contributions VALUES (?, ?, ?)", row)
 
-    def group_in(self, run: str) -> tuple[bytes, ...]:
-        """Return the group in which this site has masked an update in a run; empty if it has not."""
-        with self._locked():
-            row = self._db.execute("SELECT participants FROM groups WHERE run = ?", (run,)).fetchone()
-        return _split_ids(row["participants"]) if row else ()
-
     def roster_version(self) -> int:
         """Return the highest roster version seen."""
         with self._locked():
@@ -380,7 +363,6 @@ class SecAggStore:
 
     def _record_cohort(self, run: str, cohort: Cohort) -> None:
         ids = b"".join(sorted(cohort))
-        self._db.execute("INSERT OR IGNORE INTO answered VALUES (?)", (ids,))  # earlier releases read this table
         rows = [(ids, scope) for scope in self._load_scopes(run)]
         self._db.executemany("INSERT OR IGNORE INTO cohorts VALUES (?, ?)", rows)
 

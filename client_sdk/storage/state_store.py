@@ -95,7 +95,7 @@ class StateStore:
         """Return the state of the update that the assignment names as counted."""
         run, counted, scope = assignment.work.run, assignment.counted, _scope(assignment)
         versions = [name for name in self._list_versions(run) if name.endswith(scope)]
-        if counted is None:  # an older server does not say, so assume that every update was counted
+        if counted is None:  # in gossip, every update counts
             limit = assignment.work.round + (not assignment.work.phase.trains)
             earlier = [name for name in versions if _round(name) < limit]
             return StoredState(self.folder / run / earlier[-1] if earlier else None)
@@ -104,7 +104,7 @@ class StateStore:
         if (name := _prefix(counted) + scope) in versions:
             return StoredState(self.folder / run / name)
         nearest = [name for name in self._read_counted(run) if name in versions]
-        cause = "the site's files were lost, or come from a backup or from an older foedus"
+        cause = "the site's files were lost, or come from a backup"
         if nearest and _round(nearest[-1]) > counted.round:
             cause = "the server was restored from a backup, and the site has since replaced that state"
         lost = f"the server last counted its update of round {counted.round}, whose state is missing ({cause})"

@@ -21,7 +21,7 @@ from .history import History
 from .review import RunRequest, check_policy, outline_work, review_run
 from .review_notes import read_notes
 from .server_seat import SEAT_TAKEN
-from .terms import find_first_rounds
+from .terms import find_first_rounds, read_terms
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def _asks_only_for_seat(history: History, proposal: Proposal) -> bool:
     approved = history.find_approved(proposal.run)
     if approved is None or history.waiting_reason != SEAT_TAKEN:
         return False
-    return (approved.request_json, approved.code_sha256) == (proposal.request_json, proposal.code_sha256)
+    return (read_terms(approved).plan, approved.code_sha256) == (read_terms(proposal).plan, proposal.code_sha256)
 
 
 def describe_conflict(objection: Objection) -> str:

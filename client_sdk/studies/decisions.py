@@ -44,11 +44,10 @@ def approve_study(
         accept_columns: Accept columns that differed grossly from the model's scale in the latest comparison.
     """
     study = find_study(list_studies(home), id)
+    if study.is_retired:
+        raise ConfigError(study.objection, hint="the researcher must submit a new study")
     if not study.sha256:
-        raise ConfigError(
-            f"study {study.id} cannot be approved, because the server has not sent its plan",
-            hint="the server needs foedus 0.3.0 or newer",
-        )
+        raise ConfigError(f"study {study.id} cannot be approved, because the site has no readable plan for it")
     if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
         raise _make_changed_error(study.id, sha256)
     policy = load_policy(home, keep_copies=False)

@@ -181,6 +181,8 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
         if terms.query.analyses and terms.query.noise is None:
             learns["server, at worst"] = "single records, by subtracting two results or by crafting its requests"
         return learns
+    if plan.retired:
+        return {"unknown": plan.retired}
     try:
         learns = describe_disclosure(outline_round(plan, max(num_sites, count_sites_needed(plan)), NOMINAL_LAYOUT))
     except ConfigError as error:

@@ -18,7 +18,7 @@ _UNITS = {
     "unknown": "unknown: ε covers one record unless the task or table names a person, which is not yet established",
     None: "",
 }
-ALERTS = ("fallback", "refused", "waits because", "conflict", "column differs")  # they precede the summary
+ALERTS = ("refused", "waits because", "conflict", "column differs")  # they precede the summary
 DECISION = ("decision", "digest")
 SECTIONS = {  # a label that is in none of them goes to the first
     "Request": (),
@@ -55,7 +55,6 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     noisy = [text for name, text in study.exposures.items() if name not in (SERVER_SEAT, NO_DP)]
     facts = [
         ("exposure", study.exposures.get(NO_DP, "")),
-        ("fallback", study.fallback),
         ("budget", study.remainder),
         ("privacy unit", _UNITS[study.privacy_unit]),
         ("exposure", study.server_seat),

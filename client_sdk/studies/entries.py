@@ -18,7 +18,7 @@ DisclosureKind: TypeAlias = Literal[
     "encrypted update",
     "masked ranges",  # the magnitudes of an update's tensors
     "secret shares",
-    "share message",  # encrypted shares of an update, or of values computed from it
+    "share message",  # only in stored entries of retired modes
     "peer message",  # a model for another site, measured before encryption
     "activations",  # the stream of one split learning job, whose size and digest are added at its end
     "evaluation activations",
@@ -35,7 +35,7 @@ class Proposal:
 
     Attributes:
         version: Rises whenever the study asks for more than before. An approval covers one version.
-        request_json: The plan or the query; empty if an older server has only sent assignments.
+        request_json: The plan or the query; empty in a stored entry of a study that had no proposal.
         tabular_json: The tabular plan that the run or query belongs to, if any.
         num_sites: The number of sites that the server expects to take part.
         dataset: The dataset that is charged; empty for a query that has none.
@@ -53,8 +53,8 @@ class Proposal:
         table, cohort: The data and the new set of sites for which it asks consent to exact results; see ``cohorts``.
         adds_site: Whether the server says that it has an exact result on the query's columns without this site.
         server_seat: Whether the server is a committee candidate: from the start, or only since an earlier decision.
-            It is empty for a study that release 0.4.0 or earlier has recorded.
-        fallback: To which level the run falls back, and who must upgrade, according to the server.
+            It is empty in an entry that was stored without this field.
+        fallback: Unused. Stored entries may have it, and their digests cover it.
     """
 
     study: str
@@ -191,7 +191,7 @@ class Deviation:
 
 Entry: TypeAlias = Proposal | Decision | Disclosure | Message | Ending | Deviation
 _CLASSES: dict[str, type[Entry]] = {one.__name__: one for one in get_args(Entry)}
-# These are left out while they are unset, so that a proposal of release 0.3.0 keeps its digest.
+# These are left out while they are unset, so that an entry that was stored without them keeps its digest.
 _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
     Proposal: (
         "first_rounds",

@@ -25,12 +25,6 @@ log = logging.getLogger(__name__)
 
 MAX_REMEMBERED = 4096  # kinds of message that need no look at the record
 _TEXTS = ("reason", "refusal", "state")  # the fields whose values are recorded
-_DATA_KINDS: dict[int, DisclosureKind] = {  # the other messages of secure aggregation carry keys and signatures
-    Kind.VOTE: "masked ranges",
-    Kind.DEAL: "share message",
-    Kind.PRODUCTS: "share message",
-    Kind.SUM: "share message",
-}
 
 
 @dataclass(slots=True)
@@ -101,8 +95,8 @@ def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> bo
         content = site_message_to_pb(message).SerializeToString(deterministic=True)
     elif message.words:
         kind, content = "masked answer" if work is message.work else "masked metrics", message.words
-    elif message.body[0] in _DATA_KINDS:  # a message starts with its kind, and shares may follow its signature
-        kind, content = _DATA_KINDS[message.body[0]], message.body
+    elif message.body[0] == Kind.VOTE:  # the other messages of secure aggregation carry keys and signatures
+        kind, content = "masked ranges", message.body
     else:
         return False
     sha256 = hashlib.sha256(content).hexdigest()

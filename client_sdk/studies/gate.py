@@ -31,13 +31,11 @@ from ..policy.ledger.entries import Use
 from ..storage.home import SiteHome
 from .cohorts import ADDED, has_consent, hash_cohort, is_announced, is_same_request, object_to_cohort
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
-from .history import Consent, History, Result, identify, identify_result
+from .history import Consent, Histories, History, Result, identify, identify_result
 from .intake import (
     EXPIRED,
     FindCode,
     check_proposal,
-    describe_assignment,
-    describe_question,
     has_expired,
     is_signed,
     place_proposal,
@@ -57,7 +55,7 @@ from .run_keys import has_run_key
 from .server_seat import SEAT_TAKEN, record_seat, request_seat
 from .sessions import find_pooling_excess, find_session_excess
 from .size import PublicTerms, read_public_terms
-from .terms import find_excess, find_first_rounds, read_terms, restore_sizes
+from .terms import dump_priced_keys, find_excess, find_first_rounds, find_retirement, read_terms, restore_sizes
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +76,6 @@ class StudyGate:
         self.policy = open_policy(home)
         self._home = home
         self._record = StudyRecord(home)
-        self._undescribed: dict[str, Assignment] = {}  # the first assignment of each run that has no plan
 
     @cached_property
     def _name(self) -> str:
@@ -108,26 +105,16 @@ class StudyGate:
             if outcome != "failed" or not history.has_ended(run):
                 self._set_outcome(history, run, outcome)
 
-    def end_undescribed(self, run: str) -> None:
-        """Record the end of a run or query whose server is too old to describe it, or to say how it has ended."""
-        with self._record.read() as histories:
-            history = histories.by_run.get(run)
-            if history is not None and not any(one.request_json for one in history.proposals):
-                self._set_outcome(history, run, "ended")
-
     def admit(self, assignment: Assignment) -> None:
         """Check an assignment before anything is read or sent for it."""
         policy, run = self.policy.read(), assignment.work.run
-        with self._record.held() as histories:
-            if run not in histories.by_run:
-                self._record.append(describe_assignment(assignment, policy, time.time()))
-            history = histories.by_run[run]
+        with self._record.read() as histories:
+            history = _require_proposed(histories, run)
             if has_run_key(self._home, run):
                 _admit_encrypted(history, policy, assignment)
             plan = self._find_plan(history, run, policy)
             _require_open(history, run, policy)
             if plan is None:
-                self._undescribed.setdefault(run, assignment)
                 return
             if not plan.cohort.admits(self._name):
                 self._handle_excess(history, run, policy, UNINVITED)
@@ -156,14 +143,12 @@ class StudyGate:
         """Check a query, or the pooling of an evaluation, before anything is read or sent for it."""
         policy, evaluation = self.policy.read(), question.work.pooled_evaluation
         run = (evaluation or question.work).run
-        with self._record.held() as histories:
-            if run not in histories.by_run and evaluation is None:
-                self._record.append(describe_question(question, policy, time.time()))
-            history = histories.by_run.get(run) or History(run)
+        with self._record.read() as histories:
+            history = _require_proposed(histories, run)
             proposal = self._require_consent(history, run, policy)
             _require_open(history, run, policy)
             is_step = evaluation is None and _admit_step(history, proposal, question)
-            if evaluation is None and proposal is not None and proposal.request_json:
+            if evaluation is None and proposal is not None:
                 is_same = proposal.kind == "query" and _is_same_json(proposal.request_json, question.query_json)
                 self._handle_excess(history, run, policy, "" if is_step or is_same else "another query")
                 if (query := read_terms(proposal).query) and query.sites is not None and self._name not in query.sites:
@@ -265,7 +250,7 @@ class StudyGate:
         return policy.for_study(needed & accepted)
 
     def request_consent(self, run: str) -> None:
-        """Make a study wait if its approval was given under a release or a policy that did not ask for an exposure."""
+        """Make a study wait if its approval does not accept an exposure that the policy now asks about."""
         needed, accepted = self._compare_exposures(self.policy.read(), run)
         if needed - accepted:
             self.request_approval(run, "its approval does not accept that the site's update is exposed")
@@ -300,6 +285,16 @@ class StudyGate:
             except SiteVeto as error:
                 return error.objections
         return ()
+
+    def find_retirement(self, run: str) -> Objection | None:
+        """Return the objection to a run that this version cannot continue, if it is one."""
+        with self._record.read() as histories:
+            return find_retirement(histories.by_run.get(run) or History(run), run)
+
+    def describe_priced_plan(self, run: str, plan: Plan) -> str:
+        """Return the result of ``dump_priced_keys``."""
+        with self._record.read() as histories:
+            return dump_priced_keys(histories.by_run.get(run) or History(run), run, plan)
 
     def find_latest(self, run: str) -> tuple[Proposal | None, Consent]:
         """Return the latest proposal of a run or query, if any, and the site's consent to it.
@@ -403,7 +398,7 @@ class StudyGate:
             history = histories.by_run.get(run) or History(run)
             first = next((one for one in history.proposals if one.run == run and one.request_json), None)
         plan = read_terms(first).plan if first else None
-        return read_public_terms(policy, plan or self._undescribed.get(run))
+        return read_public_terms(policy, plan)
 
     def stamp_files(self) -> tuple[object, ...] | None:
         """Return a cheap value that changes with the files behind ``list_decisions``, or None if one is missing."""
@@ -428,9 +423,9 @@ class StudyGate:
                 if (
                     policy.approve_studies
                     and state in ("waiting", "approved")
-                    and (refusal := check_proposal(policy, latest))
+                    and (refusal := find_retirement(history, run) or check_proposal(policy, latest))
                 ):
-                    state, reason = "waiting", refusal.reason  # the policy or the roster may yet change
+                    state, reason = "waiting", refusal.reason  # only the administrator declines a study
                 decisions.append(StudyDecision(run, sha256, state, reason))
         return decisions
 
@@ -451,18 +446,16 @@ class StudyGate:
             if reason:
                 text += f": {reason}"
             raise _veto(Objection(f"study/{consent}", text))
+        if (retired := find_retirement(history, run)) is not None:
+            raise _veto(retired)
         latest = history.find_latest(run)
         refusal = check_proposal(policy, latest)
         if refusal:
             raise refusal.error
         if not policy.approve_studies:
             return latest
-        text = "this site approves each study, but the server has not sent its plan: upgrade the server"
-        undescribed = Objection("study/undescribed", text, "approve_studies")
-        if latest is None:
-            raise _veto(undescribed)
-        if not latest.request_json:
-            raise _veto(undescribed)
+        if latest is None or not latest.request_json:
+            raise _refuse_unproposed(run)
         approved = history.find_approved(run)
         if approved is None:
             raise _await_approval(history, f"study {history.id}")
@@ -522,6 +515,19 @@ class StudyGate:
 
 def _veto(objection: Objection) -> SiteVeto:
     return SiteVeto(objection.reason, objections=[objection])
+
+
+def _require_proposed(histories: Histories, run: str) -> History:
+    """Return the study of a run or query. Without its plan, the site could check none of its work."""
+    history = histories.by_run.get(run) or History(run)
+    latest = history.find_latest(run)
+    if latest is None or not latest.request_json:
+        raise _refuse_unproposed(run)
+    return history
+
+
+def _refuse_unproposed(run: str) -> SiteVeto:
+    return _veto(Objection("study/undescribed", f"the site has no plan or query for {run}, so it does no work for it"))
 
 
 def _await_approval(history: History, subject: str) -> SiteVeto:

@@ -6,13 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ...core import extensions
-from ...core.configuration import validate_json
 from ...core.extensions import TABULAR_TASK
 from ...errors import ConfigError
 from ...plan import DEFAULT_MIN_SITES
 from ...privacy.submitters.attribution import OTHER_ROUNDS, UNSIGNED, Attribution
-from ...protos.levels import describe_fallback, read_level
-from ...protos.messages import Assignment, Question, StudyProposal
+from ...protos.messages import StudyProposal
 from ..policy import Policy, PolicyRefusal
 from ..policy.submitters import check_submitter, identify_submitter
 from ..storage.home import SiteHome
@@ -120,8 +118,6 @@ def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: flo
         tabular_json=message.tabular_json,
         num_sites=message.num_sites,
     )
-    if message.level and message.must_upgrade:
-        proposal = replace(proposal, fallback=describe_fallback(read_level(message.level), message.must_upgrade))
     terms = read_terms(proposal)
     if terms.plan is not None:
         name, task, dataset = terms.plan.name, terms.plan.task, policy.dataset_of(terms.plan.task)
@@ -188,7 +184,7 @@ def _is_signed_anew(earlier: list[Proposal], proposal: Proposal) -> bool:
     """Return whether a proposal has a valid statement that is newer than all that the site has verified."""
     if not proposal.is_verified or has_expired(proposal.signed_at, proposal.unix_seconds):
         return False
-    # Release 0.3.0 recorded only when a statement arrived.
+    # An entry that was stored without ``signed_at`` has only the time at which its statement arrived.
     return all(proposal.signed_at > (one.signed_at or one.unix_seconds) for one in earlier if one.is_verified)
 
 
@@ -254,20 +250,6 @@ def _keeps_tabular_plan(last: Proposal, revised: Proposal) -> bool:
         and after
         and (before.task, before.training, before.privacy) == (after.task, after.training, after.privacy)
     )
-
-
-def describe_assignment(assignment: Assignment, policy: Policy, now: float) -> Proposal:
-    """Return the entry for a run that an older server assigns without a proposal."""
-    run, task = assignment.work.run, assignment.task
-    name, dataset = assignment.run_name, policy.dataset_of(task)
-    return Proposal(study=run, run=run, kind="training", name=name, unix_seconds=now, task=task, dataset=dataset)
-
-
-def describe_question(question: Question, policy: Policy, now: float) -> Proposal:
-    """Like ``describe_assignment``, for a query. Raises ``ConfigError`` if it is invalid."""
-    run, query = question.work.run, validate_json(extensions.analytics.Query, question.query_json, "the query")
-    dataset = _find_dataset(query, policy)
-    return Proposal(study=run, run=run, kind="query", name=query.name, unix_seconds=now, dataset=dataset)
 
 
 def _find_dataset(query: extensions.analytics.Query, policy: Policy) -> str:

@@ -6,18 +6,11 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from ...core.logs import log_event
 from ...errors import FoedusError
-from ...protos.messages import (
-    Phase,
-    Release,
-    SiteMessage,
-    StudyDecision,
-    StudyEnd,
-    StudyProposal,
-)
+from ...protos.messages import SiteMessage, StudyDecision, StudyEnd, StudyProposal
 from .gate import StudyGate
 from .intake import FindCode
 
@@ -43,16 +36,10 @@ class StudyLiaison:
     _reported: dict[str, StudyDecision | None] = field(default_factory=dict)  # by the runs proposed in this session
     _stopped: set[str] = field(default_factory=set)
     _stamp: object = None  # of the files at the last report
-    _held: dict[str, str] = field(default_factory=dict, init=False)
 
     def begin_session(self) -> None:
         """Forget what the last server was told. It repeats its open proposals."""
         self._reported.clear()
-        self._held.clear()
-
-    def hold(self, run: str, reason: str) -> None:
-        """Report a run as waiting for the rest of the session, even once it is approved."""
-        self._held[run] = reason
 
     async def handle(self, message: StudyProposal | StudyEnd, find_code: FindCode) -> FoedusError | None:
         """Record a message, or return why that failed. Await this before the next one, which may be an assignment."""
@@ -72,12 +59,6 @@ class StudyLiaison:
             return error
         return None
 
-    def note_release(self, release: Release) -> None:
-        """Take the end of a study from an older server's release."""
-        if release.run_ended or release.work.phase is Phase.QUERY:
-            with suppress(FoedusError):  # the next admission reports it
-                self.gate.end_undescribed(release.work.run)
-
     async def run(self) -> None:
         """Act on new decisions until cancelled."""
         while True:
@@ -93,13 +74,8 @@ class StudyLiaison:
                 self._report()
                 self._stamp = stamp
 
-    def _apply_hold(self, decision: StudyDecision) -> StudyDecision:
-        if decision.run in self._held and decision.state in ("waiting", "approved"):
-            return replace(decision, state="waiting", reason=self._held[decision.run])
-        return decision
-
     def _report(self) -> None:
-        for decision in map(self._apply_hold, self.gate.list_decisions()):
+        for decision in self.gate.list_decisions():
             if self._reported.get(decision.run, decision) != decision:
                 self._reported[decision.run] = decision
                 self.send(decision)

@@ -27,7 +27,7 @@ class When(Enum):
 
     PLAIN = "no secure aggregation"
     MASKED = "masks"
-    SHARED = "the committee or secret sharing"
+    SHARED = "the committee"
     ENCRYPTED = "homomorphic encryption"
     GOSSIP = "gossip"
     TUNED = "automatic DP-SGD settings"
@@ -162,8 +162,7 @@ SERVICE = _public("any work as a committee member or split worker")
 FIELDS: tuple[tuple[str, str, Topic], ...] = (
     # The session.
     ("Work", "run round phase", CONTROL),
-    ("Hello", "version secagg_version committee_version keeps_watermarks reads_round_files describes_tasks", SETUP),
-    ("Hello", "level features without_data device", SETUP),
+    ("Hello", "version features without_data device", SETUP),
     ("Hello", "peer_card committee_record committee_keys", KEYS),
     ("Hello", "unix_seconds watermarks", CONTROL),
     ("TaskOffer", "name code_sha256", SETUP),
@@ -223,10 +222,9 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("SecureMessage", "words", (*ANSWER, *LAYOUT, *METRICS)),
     ("SignedMessage", "kind sid sender body signature", CONTROL),
     ("Kind", "KEYS SHARES UNMASK", KEYS),
-    ("Kind", "COMPLAINT ACK READY CONFIRM", CONTROL),
+    ("Kind", "COMPLAINT ACK READY", CONTROL),
     ("Kind", "MASKED", (*MASKED_UPDATE, *ANSWER, *LAYOUT, *METRICS)),
     ("Kind", "VOTE", MASKED_UPDATE),
-    ("Kind", "DEAL AGREE PRODUCTS SUM", SHARED_UPDATE),
     ("Trailer", "total_weight", SUMMED_SIZE),
     ("Trailer", "limits buffer_sum_F", MASKED_UPDATE),
     # The committee.

@@ -56,7 +56,7 @@ from .remainder import describe_remainder
 from .review_notes import read_notes
 from .server_seat import SERVER_SEAT, describe_seat
 from .surveys import SurveyStore
-from .terms import Terms, find_first_rounds, outline_tabular, read_terms
+from .terms import Terms, find_first_rounds, find_retirement, outline_tabular, read_terms
 
 LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
 State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
@@ -98,9 +98,9 @@ class Study:
         is_verified: Whether the site has verified the submitter's signature.
         changed_by: The operators who have amended or extended it.
         objection: Why the site refuses the study, whatever the administrator decides.
+        is_retired: Whether its plan has settings that this version no longer supports, so that it cannot continue.
         exposures: Who can read the site's update beyond what its policy allows. An approval must accept that.
         server_seat: Who can read the update because the server is on the committee, if it is.
-        fallback: To which level its plan falls back, and who must upgrade.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
         cautions: Known costs of the plan's rule in accuracy.
@@ -116,7 +116,7 @@ class Study:
         findings: What an exact query can reveal about this site or a few of its records. ``review_studies`` adds them.
         outputs: What leaves the site, by the plan. ``disclosures`` has what did leave.
         learns: What each party can learn.
-        request: The plan or query; empty if the study ran under an older release.
+        request: The plan or query; empty if the record does not have it.
         sha256: The digest that an approval must name; empty if there is nothing to approve.
         requested_epsilon: The most that it asks for; infinite without DP, and None if it cannot be known in advance.
         noisy_epsilon: The same without exact metrics. An approval limits the study to it by default.
@@ -147,9 +147,9 @@ class Study:
     unverified_reason: str = ""
     changed_by: tuple[str, ...] = ()
     objection: str = ""
+    is_retired: bool = False
     exposures: dict[str, str] = field(default_factory=dict, hash=False)
     server_seat: str = ""
-    fallback: str = ""
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
     cautions: tuple[str, ...] = ()
@@ -370,12 +370,22 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFile
     )
     if history.subject is None:
         return study
+    retired = find_retirement(history, history.training.run) if history.training else None
     try:
+        if retired is not None:
+            return _describe_retired(study, history, history.subject, files, retired.reason)
         return _describe(study, history, history.subject, files)
     except ConfigError as error:  # such as a plan whose plugin was removed, which must not hide the other studies
         state: State = "done" if history.is_done else "running"
         study = replace(study, privacy_unit=study.privacy_unit or "unknown")
         return replace(study, name=history.subject.name, state=state, objection=f"its plan cannot be read: {error}")
+
+
+def _describe_retired(study: Study, history: History, subject: Proposal, files: SiteFiles, reason: str) -> Study:
+    """Describe a study that this version cannot run. It has ended here, even if the server has not said so."""
+    ended = replace(history, outcomes={run: outcome or "retired" for run, outcome in history.outcomes.items()})
+    study = _describe(study, ended, subject, files)
+    return replace(study, objection=reason, waiting_reason="", is_retired=True)
 
 
 def _describe(study: Study, history: History, subject: Proposal, files: SiteFiles) -> Study:
@@ -432,7 +442,6 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
         exposures=exposures,
         server_seat=server_seat,
-        fallback=latest.fallback,
         conflicts=tuple(map(describe_conflict, outlook.objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
         cautions=(*forecast, *_list_cautions(terms, latest.num_sites)),
@@ -479,7 +488,7 @@ def _quote_source(home: SiteHome, history: History, latest: Proposal) -> tuple[s
 
 
 def _list_cautions(terms: Terms, num_sites: int) -> tuple[str, ...]:
-    if terms.plan is None:
+    if terms.plan is None or terms.plan.retired:
         return ()
     return tuple(notice.text for notice in check_discarded_updates(terms.plan, num_sites))
 

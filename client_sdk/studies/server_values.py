@@ -37,7 +37,6 @@ ASSIGNMENT: Final = {
     "committee.descriptor": "is compared with the plan on its own",
     "committee.roster": "is signed by the federation administrator",
     "committee.committee_roster": "is signed by the federation administrator",
-    "committee.version": "depends on the members' levels; a strict site accepts protocol 1 only with consent",
 }
 SESSION: Final = {
     "run": "selects the study",

@@ -12,11 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ...core.parameters import TOTAL_EPSILON
-from ...core.protections import MODES
 from ...core.rounding import round_down, round_up
 from ...plan import Plan
 from ...privacy.events import Event, PoissonSampledGaussian
-from ...protos.messages import Assignment
 from ..policy import Policy
 from ..policy.ledger.balance import RunStatement, summarise_run
 from ..policy.ledger.entries import Use
@@ -38,29 +36,27 @@ class PublicTerms:
     targets: tuple[float, ...] = ()
 
 
-def read_public_terms(policy: Policy, request: Plan | Assignment | None) -> PublicTerms | None:
+def read_public_terms(policy: Policy, plan: Plan | None) -> PublicTerms | None:
     """Return a run's public settings, or None if its updates state the site's size anyway."""
-    if request is None:
+    if plan is None:
         return PublicTerms()
-    if not MODES[request.protection].hides_updates and "none" in policy.for_task(request.task).protections:
+    if not plan.mode.hides_updates and "none" in policy.for_task(plan.task).protections:
         return None
-    privacy = request.example_privacy if isinstance(request, Plan) else request.privacy
+    privacy = plan.example_privacy
     if privacy is None:
         return PublicTerms()
-    stated = privacy.target_epsilon, request.training.parameters.get(TOTAL_EPSILON)
+    stated = privacy.target_epsilon, plan.training.parameters.get(TOTAL_EPSILON)
     targets = tuple(one for one in stated if isinstance(one, float))
-    return PublicTerms(request.training.steps, privacy.noise_multiplier, targets)
+    return PublicTerms(plan.training.steps, privacy.noise_multiplier, targets)
 
 
-def state_run(
-    uses: Sequence[Use], limits: DatasetSettings, terms: PublicTerms | None, *, per_example: bool = False
-) -> RunStatement:
+def state_run(uses: Sequence[Use], limits: DatasetSettings, terms: PublicTerms | None) -> RunStatement:
     """Return a run's statement for the server. No ε is below the ledger's, or above a target that the run has met."""
-    exact = summarise_run(uses, limits, per_example=per_example)
+    exact = summarise_run(uses, limits)
     if terms is None:
         return exact
     rounded_uses = [round_use(use, terms) for use in uses]
-    rounded = summarise_run(rounded_uses, limits, per_example=per_example).guarantee
+    rounded = summarise_run(rounded_uses, limits).guarantee
     ceilings = [*terms.targets, *filter(None, (limits.max_epsilon, limits.max_epsilon_per_study))]
     # A server detects a charge by a change of ε, so the report keeps growing slightly once it has reached a ceiling.
     ceilings += [ceiling * (1 - _HEADROOM / len(uses)) for ceiling in ceilings]

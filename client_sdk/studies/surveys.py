@@ -1,41 +1,25 @@
-"""A site's folder ``surveys``: what each task's data showed, and which tasks an earlier release approved."""
+"""A site's folder ``surveys``: what each task's data showed."""
 
 from __future__ import annotations
 
 import json
 import shlex
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from ...core.class_names import Names
-from ...core.configuration import load
-from ...core.files import private_folder, storage_errors, write_private
-from ...errors import ConfigError, Corrupt
-from ..config import SiteConfig
+from ...core.files import private_folder, write_private
+from ...errors import ConfigError
 from ..config.data_rules import DataNotes, DataRules, use_data_rules
 from ..policy import Policy
-from ..policy.code_approval import load_policy
 from ..policy.current import open_policy
 from ..policy.schema import ANY_CODE
 from ..storage.home import SiteHome
 from ..tasks.survey import DataSurvey
 
-
-@dataclass(frozen=True, slots=True)
-class _Inherited:
-    """The pins of the tasks that the site had before release 0.5.0, and whether it has run release 0.4.0."""
-
-    pins: dict[str, list[str]] = field(default_factory=dict)
-    keeps_guesses: bool = False
-
-    def covers(self, policy: Policy, task: str) -> bool:
-        return task in policy.tasks and policy.tasks[task].code_sha256 in self.pins.get(task, ())
-
-
-_INHERITED = TypeAdapter(_Inherited)
 _SURVEY = TypeAdapter(tuple[str, DataSurvey])
 
 
@@ -53,14 +37,9 @@ def read_site_rules(home: Path, task: str) -> DataRules:
 
 @dataclass(frozen=True, slots=True)
 class SurveyStore:
-    """A site's surveys. Its methods raise StoreError or Corrupt."""
+    """A site's surveys. Its methods raise StoreError."""
 
     home: SiteHome
-
-    def create(self) -> None:
-        """If the folder is missing, record the tasks that are approved already. Call this before approving any."""
-        if not self._inherited.exists():
-            self._write(self._inherited, _INHERITED.dump_json(self._read_inherited()))
 
     def read(self, task: str, code_sha256: str) -> DataSurvey | None:
         """Return the survey of this version of a task, if there is one."""
@@ -87,11 +66,8 @@ class SurveyStore:
         rules = DataRules(one_example_at_a_time=policy.one_example_at_a_time)
         if task not in policy.tasks:
             return rules
-        inherited = self._read_inherited()
         approved = policy.tasks[task]
         rules = replace(rules, equal_rows=approved.equal_rows)
-        if inherited.covers(policy, task):
-            return replace(rules, keeps_guesses=inherited.keeps_guesses, is_inherited=True)
         if not policy.limits_of(policy.dataset_of(task)).limited:
             return rules
         survey = self.read(task, approved.code_sha256)
@@ -110,33 +86,6 @@ class SurveyStore:
                 question = f"{warning} Is that intended? If not, fix it and run 'foedus site approve {arguments}'."
                 notes += DataNotes(questions=(question,))
         return notes
-
-    def _read_inherited(self) -> _Inherited:
-        if not self._inherited.exists():
-            return self._list_approved()
-        with storage_errors(f"reading {self._inherited}"), suppress(ValueError):
-            return _INHERITED.validate_json(self._inherited.read_bytes())
-        raise Corrupt(f"{self._inherited} is damaged", hint="restore it, or write {} to it to treat every task as new")
-
-    def _list_approved(self) -> _Inherited:
-        if not self.home.policy.exists() or not self.home.config.exists():
-            return _Inherited()
-        stated = open_policy(self.home).read().tasks
-        resolved = load_policy(self.home, keep_copies=False).tasks
-        pins = {name: [task.code_sha256, resolved[name].code_sha256] for name, task in stated.items()}
-        return _Inherited(pins, self._has_run_0_4())
-
-    def _has_run_0_4(self) -> bool:
-        """Look for what only that release writes. A home that shares the ledger may have upgraded its key already."""
-        ledger = self.home.path / load(SiteConfig, self.home.config).ledger.folder
-        with suppress(OSError, ValueError, AttributeError):
-            if json.loads((ledger / "records.key").read_bytes()).get("splits", "secret") == "secret":
-                return True
-        return self.home.labels.exists()
-
-    @property
-    def _inherited(self) -> Path:
-        return self.home.surveys / "inherited.json"
 
     def _locate(self, task: str, kind: str = "task") -> Path:
         return self.home.surveys / f"{kind}-{task}.json"

@@ -5,30 +5,34 @@ Each ``find_*`` function returns what exceeds the terms, or "" if nothing does.
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
+
+import pydantic_core
 
 from ...algorithms.compression.auto import CODECS, FULL
 from ...algorithms.tuning.run_structure import get_structure, with_structure
 from ...core import extensions
 from ...core.configuration import Settings, validate, validate_json
 from ...core.parameters import DICTIONARY
-from ...errors import ConfigError
-from ...plan import Compression, Plan, Protection
+from ...errors import ConfigError, Objection
+from ...plan import STORED, Compression, Plan
 from ...planning.amendment import AMENDED_TABLES, LIMITS
 from ...planning.assignments import plan_assignment
 from ...planning.resolver import resolve
 from ...privacy.committee.limits import resolve_quorum
 from ...privacy.committee.protocol.descriptor import RoundDescriptor
-from ...privacy.secagg.planning.fallback import replace_mode
-from ...protos.levels import CURRENT, SERVER, Level
 from ...protos.messages import Assignment, CommitteeOffer, Peers, Phase
+from ...stored_plans import read_stored_plan
 from .entries import Proposal
 from .history import History
 from .server_values import ASSIGNMENT, COMMITTEE_ROUND, list_differences, take_values
 
 SPARE_ROUNDS = 3  # a round that aborts after unmasking is replaced by one with the next number
+_UNPRICED = {"cohort", "buffer", "secure"}  # an amendment changes these tables, but not the cost
 _DESCRIPTIONS = {  # of the fields of an assignment that the plan names differently
     "examples_per_weight": "other weights",
     "staleness": "other staleness weights",
@@ -40,7 +44,7 @@ _DESCRIPTIONS = {  # of the fields of an assignment that the plan names differen
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """A proposal's parsed texts. It has a plan or a query, unless an older server has left it undescribed."""
+    """A proposal's parsed texts. It has a plan or a query, unless the entry was stored without either."""
 
     plan: Plan | None = None
     query: extensions.analytics.Query | None = None
@@ -55,12 +59,36 @@ def read_terms(proposal: Proposal) -> Terms:
 @lru_cache(maxsize=64)
 def _parse_terms(study: str, kind: str, text: str, tabular_json: str) -> Terms:
     what = f"the description of study {study}"
-    tabular = validate_json(extensions.no_code.TabularPlan, tabular_json, what) if tabular_json else None
+    tabular = validate_json(extensions.no_code.TabularPlan, tabular_json, what, STORED) if tabular_json else None
     if not text:
         return Terms()
     if kind == "query":
         return Terms(query=validate_json(extensions.analytics.Query, text, what), tabular=tabular)
-    return Terms(plan=validate_json(Plan, text, what), tabular=tabular)
+    return Terms(plan=read_stored_plan(text, what), tabular=tabular)
+
+
+def find_retirement(history: History, run: str) -> Objection | None:
+    """Return the objection to a run that this version cannot continue. Another plan for it does not lift that."""
+    for proposal in history.proposals:
+        with suppress(ConfigError):  # the checks that need the plan report it
+            if proposal.run == run and (plan := read_terms(proposal).plan) is not None and plan.retired:
+                reason = f"study {history.id} cannot continue, because {plan.retired}"
+                return Objection("study/retired", reason, fix="submit a new study")
+    return None
+
+
+def dump_priced_keys(history: History, run: str, plan: Plan) -> str:
+    """Return the JSON of the keys of a plan that its cost depends on, as the run's first equal proposal has them.
+
+    A stored reservation has a digest of that text, which may include retired keys.
+    """
+    current = plan.model_dump_json(exclude=_UNPRICED)
+    for proposal in history.proposals:
+        stored = read_terms(proposal).plan if proposal.run == run else None
+        if stored is not None and stored.model_dump_json(exclude=_UNPRICED) == current:
+            values = json.loads(proposal.request_json)
+            return pydantic_core.to_json({key: values[key] for key in values if key not in _UNPRICED}).decode()
+    return current
 
 
 def trains_only_head(proposal: Proposal) -> bool:
@@ -81,10 +109,10 @@ def find_first_rounds(history: History, run: str) -> int:
     return proposals[0].first_rounds or plan.rounds
 
 
-def outline_tabular(tabular: extensions.no_code.TabularPlan, num_sites: int, level: Level = CURRENT) -> Plan:
+def outline_tabular(tabular: extensions.no_code.TabularPlan, num_sites: int) -> Plan:
     """Return the run of a tabular plan as far as it is known before the statistics, or raise ``ConfigError``."""
-    draft = validate(Plan, extensions.no_code.draft_plan(tabular, num_sites, level), f"the plan {tabular.name!r}")
-    return resolve(draft, num_sites, calibrate=False, levels={SERVER: level}).plan
+    draft = validate(Plan, extensions.no_code.draft_plan(tabular, num_sites), f"the plan {tabular.name!r}")
+    return resolve(draft, num_sites, calibrate=False).plan
 
 
 def is_part_of(terms: Terms, tabular: extensions.no_code.TabularPlan, num_sites: int) -> bool:
@@ -98,18 +126,18 @@ def is_part_of(terms: Terms, tabular: extensions.no_code.TabularPlan, num_sites:
     if (plan := terms.plan) is None:
         return False
     try:
-        drafts = [outline_tabular(tabular, num_sites, level) for level in extensions.no_code.TABULAR_LEVELS]
+        draft = outline_tabular(tabular, num_sites)
     except ConfigError:
         return False
     target, features = (plan.training.parameters.get(name) for name in ("target", "features"))
     has_columns = target == tabular.tabular.target and isinstance(features, list) and {*features} <= columns
-    return has_columns and any(_sketch(plan) == _sketch(draft) and not _find_weakening(draft, plan) for draft in drafts)
+    return has_columns and _list_visibility(plan) == _list_visibility(draft) and not _find_weakening(draft, plan)
 
 
-def _sketch(plan: Plan) -> tuple[object, ...]:
+def _list_visibility(plan: Plan) -> tuple[object, ...]:
     """Return the settings of a tabular run that decide who learns what, and that no statistic affects."""
     return (
-        (plan.task, plan.coordinator, plan.protection, plan.aggregator.name, plan.secure.fallback, plan.secure.noise),
+        (plan.task, plan.coordinator, plan.protection, plan.aggregator.name, plan.secure.noise),
         (_dump(plan.algorithm), _dump(plan.split), plan.example_privacy is None, plan.shares_noise),
         (plan.evaluation.protection, plan.evaluation.every, plan.evaluation.first, plan.evaluation.privacy is None),
         plan.training.parameters.get(DICTIONARY),
@@ -169,7 +197,7 @@ def find_excess(plan: Plan, assignment: Assignment, first_rounds: int = 0) -> st
     excess = _find_extra_phase(plan, assignment)
     if excess:
         return excess
-    if assignment.protection not in list_modes(plan):
+    if assignment.protection != plan.protection:
         return f"the protection {assignment.protection}"
     differences = list_differences(_derive_assignment(plan, assignment), assignment)
     if differences:
@@ -231,16 +259,8 @@ def _find_extra_phase(plan: Plan, assignment: Assignment) -> str:
 
 def _derive_assignment(plan: Plan, asked: Assignment) -> Assignment:
     """Return the assignment that the plan implies, with the server's values and the adaptations that it may make."""
-    if asked.protection != plan.protection:
-        plan = replace_mode(plan, asked.protection)
     plan = with_structure(plan, get_structure(asked.algorithm))  # it affects neither the guarantee nor the charge
     expected = replace(plan_assignment(plan, asked.work), rounds=asked.rounds, **take_values(asked, ASSIGNMENT))
-    if not asked.examples_per_weight:  # equal weights reveal less
-        expected = replace(expected, examples_per_weight=0)
-    if not asked.training.stated_defaults:  # the digest of an older site would not cover them
-        expected = replace(expected, training=plan.training.model_copy(update={"stated_defaults": ()}))
-    if not asked.evaluation_every:  # an older server does not send it
-        expected = replace(expected, evaluation_every=0)
     if expected.evaluation is not None and asked.evaluation is not None:
         target = take_values(asked.evaluation, ASSIGNMENT, "evaluation")
         expected = replace(expected, evaluation=expected.evaluation.model_copy(update=target))
@@ -272,12 +292,6 @@ def _derive_codec(plan: Plan, asked: Assignment) -> Compression | None:
     if chosen.name in CODECS:
         return Compression(name=chosen.name, error_feedback=plan.compression.error_feedback)
     return None
-
-
-def list_modes(plan: Plan) -> set[Protection]:
-    """Return the plan's protection and the mode that it may fall back to."""
-    fallback = plan.secure.fallback or ("shares" if plan.protection == "sketch" else "none")
-    return {plan.protection} if fallback == "none" else {plan.protection, fallback}
 
 
 def _dump(table: Settings | None) -> dict[str, Any] | None:

@@ -26,6 +26,7 @@ from ....planning.ported_training import TrainingChanges, list_changes
 from ....privacy.accounting.accountant import epsilon
 from ....protos.messages import LayerReport, ReviewRequest, StudyProposal, StudyReview
 from ....protos.objections import AWAITS_APPROVAL, hash_review
+from ....stored_plans import read_stored_plan
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
 from ...policy.history import read_model_uses
@@ -109,9 +110,12 @@ class Assessor:
 
     def review_proposal(self, message: StudyProposal, control: Control) -> StudyReview:
         """Review a recorded run. If the site accepts it, its cost is reserved on return."""
-        plan, policy = validate_json(Plan, message.request_json, "the plan"), load_policy(self.budgets.home)
-        task = self._find_task(policy, plan.task)
         run = message.run
+        if (retired := self.budgets.studies.find_retirement(run)) is not None:
+            self.budgets.ledger.unreserve(self.budgets.federation, run)
+            return StudyReview(run, hash_review(message.request_json, message.num_sites), (retired,))
+        plan, policy = read_stored_plan(message.request_json), load_policy(self.budgets.home)
+        task = self._find_task(policy, plan.task)
         request = self._build_request(task, plan, run, message.num_sites, message.model_sha256, message.rounds_done)
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
@@ -204,9 +208,9 @@ class Assessor:
         budget = self._read_budget(policy, request, earlier)
         if budget.limits.limited or plan.example_privacy is not None:
             ledger.witness.require_no_gap()
-        self.budgets.require_split(task)
         decision = ColumnStore(self.budgets.home, request.run).read().decision
-        terms_sha256 = _hash_terms(request, budget, objections, decision)
+        priced = self.budgets.studies.describe_priced_plan(request.run, plan)
+        terms_sha256 = _hash_terms(priced, request, budget, objections, decision)
         held = ledger.find_reservation(request.federation, request.run)
         if held is not None and held.terms_sha256 == terms_sha256:
             return conclude(plan, objections, Cost(held.planned, held.objections, held.metrics, held.metrics_epsilon))
@@ -449,12 +453,13 @@ def _states_epsilon(policy: Policy, plan: Plan) -> bool:
     return privacy is not None and privacy.target_epsilon is not None and privacy.delta <= limits.delta
 
 
-def _hash_terms(request: RunRequest, budget: BudgetState, objections: Sequence[Objection], decision: str) -> str:
-    """Hash what a run's cost depends on. The sites and the deadlines, which an amendment changes, are left out.
+def _hash_terms(
+    plan: str, request: RunRequest, budget: BudgetState, objections: Sequence[Objection], decision: str
+) -> str:
+    """Hash what a run's cost depends on. ``plan`` is the result of ``dump_priced_keys``.
 
     A ``decision`` on the columns counts, because corrected records may begin a new split, which costs the metrics ε.
     """
-    plan = request.plan.model_dump_json(exclude={"cohort", "buffer", "secure"})
     share = budget.share and budget.share.epsilon
     terms = plan, request.code_sha256, request.calibrated_rounds, budget.limits.model_dump_json(), share, objections
     return hashlib.sha256(f"{terms!r}{decision}".encode()).hexdigest()

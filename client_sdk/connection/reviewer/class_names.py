@@ -122,5 +122,5 @@ def _fits_any_order(classes: TaskClasses) -> bool:
     if not classes.can_renumber or declared.renumber_targets is False:
         return False
     if not any(classes.sets):
-        return bool(declared.is_explicit or declared.renumber_targets or classes.keeps_guesses)
-    return all(stored and stored.is_certain and (classes.keeps_guesses or not stored.doubt) for stored in classes.sets)
+        return bool(declared.is_explicit or declared.renumber_targets)
+    return all(stored and stored.is_certain and not stored.doubt for stored in classes.sets)

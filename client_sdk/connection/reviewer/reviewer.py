@@ -12,7 +12,6 @@ from functools import partial
 
 from ....core.logs import log_event
 from ....errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefused
-from ....protos.levels import CURRENT, Level
 from ....protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
 from ....protos.objections import hash_review, list_refusing
 from ...rounds.isolation.call import Control, Interrupted
@@ -20,7 +19,6 @@ from ...rounds.isolation.failures import redact_error
 from ...rounds.task_thread import run_task_code
 from ...studies.review_notes import remove_notes
 from .assessment import Assessor
-from .older_servers import find_obstacle_at_0_3, review_for_server
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +71,6 @@ class Reviewer:
     _closed: _Stop = field(default_factory=_Stop)
     _sweep: asyncio.Task[None] | None = None
     _survey: asyncio.Task[None] | None = None
-    _server_level: Level = field(default=CURRENT, init=False)
 
     @property
     def is_busy(self) -> bool:
@@ -85,10 +82,9 @@ class Reviewer:
         if self._survey is None:
             self._survey = asyncio.create_task(self._survey_tasks())
 
-    def begin_session(self, server_level: Level = CURRENT) -> None:
+    def begin_session(self) -> None:
         """Call this once a server has answered. It proposes its open runs again."""
         self.end_session()
-        self._server_level = server_level
         self._sweep = asyncio.create_task(self._free_forgotten())
 
     def end_session(self) -> None:
@@ -115,15 +111,6 @@ class Reviewer:
             self._replace(proposal.run, partial(self._follow, proposal))
         else:
             self.send(_build_refusal(proposal.run, proposal.request_json, proposal.num_sites, failure))
-
-    async def find_obstacle(self, proposal: StudyProposal) -> str:
-        """Return why a run must wait for an upgrade of a server that asks for no reviews, or ""."""
-        if self._server_level != Level.V0_3 or proposal.is_query:
-            return ""
-        control = Control(check=self._closed.check, should_stop=self._closed.is_set)
-        with suppress(Exception):  # a task's own code may raise anything, and the first job reports it
-            return await run_task_code(find_obstacle_at_0_3, self.assessor, proposal, control)
-        return ""
 
     def find_refusal(self, work: Work) -> Refusal | None:
         """Return the answer to a job of a run that the review has ruled out. The site takes no part of such a run."""
@@ -170,7 +157,7 @@ class Reviewer:
         self._runs[run] = _Following(stop, asyncio.create_task(take_over()))
 
     async def _follow(self, proposal: StudyProposal, stop: _Stop) -> None:
-        assess = partial(review_for_server, self.assessor, self._server_level, proposal)
+        assess = partial(self.assessor.review_proposal, proposal)
         sent, seen = None, None
         while not stop.is_set():
             consent = await self._read_consent(proposal.run)

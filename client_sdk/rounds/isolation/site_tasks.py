@@ -26,9 +26,7 @@ from ....planning.ported_training import PortedTraining, describe_ported
 from ...config import SiteConfig
 from ...config.data_rules import NO_RULES, DataRules, use_data_rules
 from ...config.devices.visibility import restrict_gpus
-from ...data.splits import get_split_secret, use_split_secret
 from ...policy.code_approval import list_changed_tasks
-from ...policy.ledger.split_mode import read_split_secret
 from ...policy.tables.registered import load_data_settings
 from ...storage.home import SiteHome
 from ...storage.source.snapshot import OWN_PACKAGE, read_code
@@ -91,10 +89,7 @@ class ConfiguredTasks(UserDict[str, Any]):
             config = task.load.site.parse()
             log_event(log, "task_not_isolated", task=name, reason="this program has read it from Site.tasks")
             task.pool.retire()
-            home = task.load.site.home
-            with use_split_secret(get_task_secret(task)):
-                task = load_site_task(home, config, name)
-            self.data[name] = task
+            self.data[name] = task = load_site_task(task.load.site.home, config, name)
         return task
 
     def clear(self) -> None:
@@ -261,11 +256,6 @@ def get_name(task: SiteTask) -> str:
     return task.name if isinstance(task, IsolatedTask) else task.task.name
 
 
-def get_task_secret(task: SiteTask) -> bytes:
-    """Return the split secret under which a task is loaded and called."""
-    return bytes.fromhex(task.load.site.split_secret) if isinstance(task, IsolatedTask) else get_split_secret()
-
-
 def refresh_task(task: SiteTask) -> SiteTask:
     """Return the version of a task that is now on disk, for the policy to check.
 
@@ -281,9 +271,7 @@ def refresh_task(task: SiteTask) -> SiteTask:
         raise TaskFailed(f"the task's code cannot be read; {SEE_LOG}") from None
     if sha256 != task.code_sha256 and task.load.site.parse().attestation is not None:
         raise TaskFailed(f"the code of task {task.name} has changed; restart the site so that it attests the new code")
-    site = task.load.site
-    site = replace(site, split_secret=read_split_secret(site.home, site.parse().ledger).hex())
-    return replace(task, load=replace(task.load, site=site, code_sha256=sha256))
+    return replace(task, load=replace(task.load, code_sha256=sha256))
 
 
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:

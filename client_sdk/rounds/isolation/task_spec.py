@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from ....core.configuration import validate
@@ -11,7 +11,6 @@ from ....core.toml_parser import parse_toml
 from ....plan import LocalTraining
 from ....planning.ported_training import PortedTraining, describe_ported
 from ...config import SiteConfig
-from ...data.splits import set_split_secret
 from ...storage.home import SiteHome
 from ...task import Task, get_layout
 from ...tasks.entry import require_code
@@ -29,7 +28,6 @@ class SiteFile:
 
     home: Path
     text: str
-    split_secret: str = field(default="", repr=False)  # in hex; a worker is replaced when it changes
 
     def parse(self) -> SiteConfig:
         """Return the settings; raise ``ConfigError`` if they are invalid."""
@@ -49,7 +47,6 @@ class LoadTask(Call[DeviceReport]):
         """Import the task; raise ``ConfigError`` on failure."""
         config = self.site.parse()
         entry = config.tasks.get(self.name) or make_tabular_entry(self.site.home)
-        set_split_secret(bytes.fromhex(self.site.split_secret))
         if self.name in config.tasks:
             mounts = open_task_mounts(SiteHome(self.site.home), config, self.name)
             mounts.require()

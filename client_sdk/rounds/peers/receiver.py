@@ -21,7 +21,7 @@ from ....protos.incoming import IncomingFiles, PartialFiles, read_label
 from ....protos.messages import ParcelTaken, Receipt, SiteMessage
 from ....protos.v1 import peers_pb2, transfer_pb2
 from ....protos.wire import receipt_to_pb
-from ..download import fetch_share
+from ..download import fetch_parcel
 from ..transport.transfer import Connect
 from .inbox import PeerInbox
 
@@ -101,7 +101,7 @@ class PeerReceiver:
         try:
             inbox.validate(header)
             if not inbox.has(header):
-                await fetch_share(self._begin(header).parent, self.relay, digest, header.num_sealed_bytes)
+                await fetch_parcel(self._begin(header).parent, self.relay, digest, header.num_sealed_bytes)
                 await self._store(header)
             self.report(ParcelTaken(digest))  # the relay may now delete it
         except NotFound as error:

@@ -20,7 +20,7 @@ class InlineUploads:
         self._waiting: dict[int, asyncio.Future[Receipt | None]] = {}
 
     def reset(self, *, enabled: bool) -> None:
-        """Give up on all replies when a session ends or begins. ``enabled`` says whether it accepts updates."""
+        """Give up on all replies when a session ends or begins. ``enabled`` says whether one is open."""
         self._enabled = enabled
         for number in self._waiting:
             self.settle(InlineReceipt(number, None))

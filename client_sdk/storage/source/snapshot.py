@@ -20,7 +20,6 @@ from functools import lru_cache
 from importlib.machinery import BuiltinImporter, FrozenImporter
 from pathlib import Path
 
-from ....core.aliases import MODULES
 from ....core.files import sha256_file
 from ....errors import ConfigError
 from .locate import (
@@ -59,7 +58,6 @@ class TaskCode:
         modules: The modules to import from the task's folder and the site's home, by name.
         folders: The folders whose modules count as the task's own code.
         sha256: The digest that a policy pins.
-        entry_sha256: The digest of the entry's file or package alone, which is what release 0.1.0 pinned.
         runs_files: Whether the code runs files by path, as with ``runpy.run_path``.
     """
 
@@ -69,7 +67,6 @@ class TaskCode:
     modules: Mapping[str, Location]
     folders: tuple[Path, ...]
     sha256: str
-    entry_sha256: str
     runs_files: bool = False
 
 
@@ -80,7 +77,6 @@ def read_code(entry: str, base_folder: Path) -> TaskCode:
         ConfigError: the source cannot be found or read.
     """
     source = entry.partition(":")[0]
-    source = MODULES.get(source, source)  # the path in an earlier release
     try:
         reader = _Reader(base_folder.resolve())
         return reader.read_script(source) if source.endswith(".py") else reader.read_module(source)
@@ -128,7 +124,7 @@ class _Reader:
             self._read(path)
         digest = self._hash_package(package) if package else self._files[file].sha256
         if name == OWN_PACKAGE:
-            return TaskCode(module, None, self._files, {}, (), digest, digest)
+            return TaskCode(module, None, self._files, {}, (), digest)
         if is_library(self._root):
             self._installed = {name: top}
         self._names.add(module)
@@ -146,9 +142,7 @@ class _Reader:
         text = "".join(f"\0{name}\0{sha256}" for name, sha256 in imported)
         digest = _hash(os.fsencode(f"foedus/task-code\0{entry_sha256}{text}")) if imported else entry_sha256
         folders = dict.fromkeys([*([] if self._installed else [self._root]), self._home, *self._added])
-        return TaskCode(
-            module, self._script, self._files, self._modules, tuple(folders), digest, entry_sha256, self._runs_files
-        )
+        return TaskCode(module, self._script, self._files, self._modules, tuple(folders), digest, self._runs_files)
 
     def _follow_imports(self) -> None:
         done: set[tuple[str, int]] = set()  # names are searched again when there is another folder to search

@@ -18,7 +18,7 @@ class ApprovedCode:
     """The code that a pin in ``policy.toml`` stands for.
 
     Attributes:
-        sha256: The code's digest. It differs from the pin if that is from release 0.1.0 and omits imported files.
+        sha256: The code's digest. It differs from a stored pin that omits the imported files.
         reviewed: Whether ``site join`` or ``site approve`` made the pin.
         files: The files, by name.
     """
