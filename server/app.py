@@ -27,16 +27,10 @@ from ..protos.address import split_address
 from ..protos.channel import SERVER_OPTIONS
 from ..protos.chunks import decode_split_message
 from ..protos.v1 import (
-    committee_pb2,
-    enrolment_pb2,
     enrolment_pb2_grpc,
-    operations_pb2,
     operations_pb2_grpc,
-    peers_pb2,
-    session_pb2,
     session_pb2_grpc,
     split_pb2,
-    transfer_pb2,
 )
 from .assembly import build_federation
 from .config import ServerConfig, ServerHome
@@ -203,8 +197,6 @@ async def _serving(
     healthy = health.HealthServicer()
     await healthy.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(healthy, grpc_server)
-    if config.reflection:
-        _enable_reflection(grpc_server)
     port = _bind(grpc_server, config.listen, authority)
     fed.metrics.active.set(1)
     standby_page, status.metrics = status.metrics, partial(metrics_page, fed, asyncio.get_running_loop())
@@ -258,20 +250,3 @@ def _bind(server: grpc.aio.Server, listen: str, authority: Authority) -> int:
     if not port:
         raise describe_busy_port(listen)
     return int(port)
-
-
-def _enable_reflection(server: grpc.aio.Server) -> None:
-    from grpc_reflection.v1alpha import reflection
-
-    schemas = (
-        enrolment_pb2,
-        session_pb2,
-        transfer_pb2,
-        peers_pb2,
-        committee_pb2,
-        split_pb2,
-        operations_pb2,
-        health_pb2,
-    )
-    names = [service.full_name for schema in schemas for service in schema.DESCRIPTOR.services_by_name.values()]
-    reflection.enable_server_reflection([*names, reflection.SERVICE_NAME], server)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from functools import partial
 
 from .. import __version__
@@ -11,7 +10,6 @@ from ..core.clock import Clock
 from ..core.files import private_folder
 from ..core.inputs import read_pem
 from ..privacy.pki.certificates import fingerprint
-from ..privacy.secagg.parameters.descriptor import SessionDescriptor
 from .collection import Collector
 from .config import ServerConfig, ServerHome
 from .federation import Federation
@@ -22,6 +20,7 @@ from .monitoring.events import EventFeed
 from .monitoring.metrics import new_metrics
 from .protection.committee.key_rotation import recover_server_keys
 from .protection.registry import build_protections
+from .retired_runs import end_retired_runs
 from .run_files import list_live_blobs
 from .runs import verify_inbox
 from .secagg_state.committee_relay import CommitteeRelay
@@ -49,7 +48,7 @@ from .storage.studies import StudyRecords
 def build_federation(
     home: ServerHome, config: ServerConfig, clock: Clock, store: Store, files: StateFiles | None = None
 ) -> Federation:
-    """Open the stored state and reconcile it with the files on disk.
+    """Open the stored state, end the runs that cannot continue, and reconcile the state with the files on disk.
 
     ``files`` comes from ``open_files``. Without it, they are kept in the home.
 
@@ -64,10 +63,6 @@ def build_federation(
     rosters = Rosters(store, clock, registry, config.federation)
     runs = RunRecords(store, clock)
     metrics = new_metrics(__version__)
-
-    def choose(run: str, session: SessionDescriptor, verified: extensions.frozen_modes.Candidates) -> Collection[bytes]:
-        return extensions.frozen_modes.select_sites(runs.find(run).plan, session, verified)
-
     fed = Federation(
         config=config,
         clock=clock,
@@ -87,7 +82,7 @@ def build_federation(
         blobs=Blobs(private_folder(home.blobs), files),
         inbox=inbox,
         sessions=Sessions(),
-        secagg=SecAggSessions(SecAggRecords(store), rosters, registry, choose, inbox),
+        secagg=SecAggSessions(SecAggRecords(store), rosters, registry),
         collector=Collector(clock, metrics.count_straggling),
         feed=EventFeed(clock, store.after_flush),
         metrics=metrics,
@@ -101,6 +96,7 @@ def build_federation(
     fed.protections = build_protections(fed)
     files.list_needed = partial(list_live_blobs, fed)
     fed.metrics.storage_unavailable.set_function(lambda: bool(files.describe_outage()))
+    end_retired_runs(fed)
     fed.blobs.sweep()
     finish_deletions(runs, fed.blobs, fed.inbox)
     verify_inbox(fed)

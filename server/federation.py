@@ -67,7 +67,7 @@ class Federation:
         refusals: Each site's latest refusal. One that follows an accepted update is not stored elsewhere.
         backing_off: Runs that are waiting for their next retry or for offline sites. Resuming ends the wait.
         permanent_codes: Further error codes of refusals that are not worth waiting for.
-        whole_digests: The digests of the whole files of recent round files, computed for older sites.
+        whole_digests: The digests of the whole files of recent round files, which operators fetch.
         transfers: The memory budget and the stripes of file transfers.
         links: The measured throughput of each site's link.
         started: Start time of the server, in monotonic seconds.
@@ -194,7 +194,7 @@ class Federation:
 
     def _has_accepted(self, run: Run, session: LiveSession) -> bool:
         asked = session.reviews.get(run.id)
-        if asked is None:  # an older site judges each job when it arrives
+        if asked is None:  # it lacks a feature that the plan needs, so the server refuses its jobs
             return True
         if asked.review is not None:
             return asked.review.accepts

@@ -20,16 +20,14 @@ from .storage.records import ALIVE, Run
 
 async def fetch_for_start(fed: Federation) -> None:
     """Fetch what the server needs to answer sites. A run whose object is lost pauses when it is resumed."""
-    files = fed.blobs.files
-    if not files.is_cache:
+    if not fed.blobs.files.is_cache:
         return
 
     async def fetch(run: Run) -> None:
         with suppress(Corrupt), fed.blobs.pin() as pins:
             await fetch_models(fed, pins, run)
 
-    sums = [path for path in files.list_remote(fed.inbox.folder) if path.name.endswith("~sums")]  # to replay sessions
-    await asyncio.gather(files.fetch(sums), *map(fetch, fed.runs.all(ALIVE)))
+    await asyncio.gather(*map(fetch, fed.runs.all(ALIVE)))
 
 
 async def fetch_models(fed: Federation, pins: BlobPins, run: Run) -> None:

@@ -18,10 +18,10 @@ from ..errors import (
 )
 from ..privacy.secagg.abort import AbortCode
 from ..protos.messages import Outcome, Phase, Release, Work
-from .compat.best_models import upgrade_best_models
 from .coordinators.resumption import cancel_unfinished, prepare_resume
 from .coordinators.round_loop import run_round
 from .federation import Federation
+from .retired_runs import require_not_retired
 from .rounds.assignments import list_open_work
 from .rounds.buffer import list_buffered, list_training, make_training_work
 from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_metrics, require_first_metrics
@@ -32,6 +32,7 @@ from .rounds.protection import get_protection
 from .rounds.shortening import KEEPS_MODEL
 from .rounds.stopping import check_privacy_budget, is_last_round
 from .run_files import fetch_models, fetch_received
+from .storage.best_models import upgrade_best_models
 from .storage.records import ALIVE, Round, RoundState, Run, RunState, Verdict
 from .studies.proposals import announce_end, propose_run
 
@@ -48,7 +49,7 @@ class RunManager:
 
     def recover(self) -> None:
         """Resume the runs that were queued or running when the server last exited."""
-        upgrade_best_models(self._fed)
+        upgrade_best_models(self._fed.runs, self._fed.rounds)
         for run in self._fed.runs.all((RunState.QUEUED, RunState.RUNNING)):
             self._drive(run.id)
 
@@ -73,6 +74,7 @@ class RunManager:
     def resume(self, id: str) -> Run:
         """Resume a paused or failed run, or retry a waiting one now. Otherwise raise RunStateError."""
         fed, run = self._fed, self._fed.runs.find(id)
+        require_not_retired(run, "resumed")
         if run.state.terminal and not run.plan.trains and fed.rounds.num_done(id):
             hint = "submit it again; --dry-run first shows whether the sites accept it"
             raise RunStateError(f"the evaluation of run {id} is over and cannot be resumed", hint=hint)

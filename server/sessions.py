@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from ..protos.levels import CURRENT, Level, find_level
-from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, StudyReview, TaskSchema, Work
+from ..protos.messages import SPLIT_WORKER, Hello, ServerMessage, StudyReview, TaskSchema, Work
+from ..protos.versions import describe_mismatch
 
 MAX_QUEUED = 256  # outgoing messages per site
 FEW_SITES = 20
@@ -50,10 +50,6 @@ class LiveSession:
     last_copy: tuple[str, float] | None = None  # the address and time of the last copy of the site that was turned away
     is_queued: bool = False  # on its cluster, according to the latest heartbeat
 
-    @property
-    def level(self) -> Level:
-        return find_level(self.hello)
-
     def find_copy(self, now: float) -> str:
         """Return the address of a second copy of the site that seems to be running, or ""."""
         if self.last_copy is None or now - self.last_copy[1] > COPY_SECONDS:
@@ -74,9 +70,9 @@ class LiveSession:
             self.end("the site does not read its messages, and the server's send queue is full")
 
     async def take_queued(self) -> list[ServerMessage | None]:
-        """Wait for an outgoing message, and return it. If the site reads batches, add the rest up to the first None."""
+        """Wait for an outgoing message, and return it with the rest of the queue, up to the first None."""
         messages = [await self.outgoing.get()]
-        while messages[-1] is not None and not self.outgoing.empty() and BATCHES in self.hello.features:
+        while messages[-1] is not None and not self.outgoing.empty():
             messages.append(self.outgoing.get_nowait())
         return messages
 
@@ -95,11 +91,13 @@ class Sessions:
     Attributes:
         before_send: Called by ``send``, and may queue other messages first.
         address: Called by ``send`` to add the fields that differ between sites.
+        refused_versions: The version of each site whose latest Hello was refused because of it.
     """
 
     def __init__(self) -> None:
         self.before_send: Callable[[LiveSession, ServerMessage], None] = lambda _session, _message: None
         self.address: Callable[[str, ServerMessage], ServerMessage] = lambda _site, message: message
+        self.refused_versions: dict[str, str] = {}
         self._live: dict[str, LiveSession] = {}
         self._changed = asyncio.Event()
         self._next_scan = 0.0  # in the event loop's time
@@ -108,6 +106,7 @@ class Sessions:
         """Register a session and end the one it replaces."""
         previous = self._live.get(session.site)
         self._live[session.site] = session
+        self.refused_versions.pop(session.site, None)
         if previous is not None:
             previous.end("replaced by a newer session of the same site")
         self.announce_change()
@@ -121,9 +120,11 @@ class Sessions:
             del self._live[session.site]
             self.announce_change()
 
-    def have_level(self, sites: Iterable[str], level: Level) -> bool:
-        """Return whether all of these sites that are connected have reached a level."""
-        return all(session.level >= level for session in map(self.get, sites) if session is not None)
+    def describe_upgrade(self, site: str) -> str:
+        """Return who must upgrade before a site can connect, or "" if its version is no known obstacle."""
+        if site in self._live or site not in self.refused_versions:
+            return ""
+        return describe_mismatch("the site", self.refused_versions[site], "the server")
 
     def get(self, site: str) -> LiveSession | None:
         return self._live.get(site)
@@ -144,13 +145,7 @@ class Sessions:
     def find_committee_record(self, site: str) -> bytes:
         """Return the peer record with which a connected site serves on committees, or b"" if it cannot serve now."""
         session = self._live.get(site)
-        serves = session is not None and not session.closing and session.hello.committee_version > 0
-        return session.hello.committee_record if session and serves else b""
-
-    def get_level(self, site: str) -> Level:
-        """Return a site's level. One that is offline counts as current."""
-        session = self.get(site)
-        return CURRENT if session is None else session.level
+        return b"" if session is None or session.closing else session.hello.committee_record
 
     def has_split_worker(self, name: str) -> bool:
         """Return whether a member is connected as a split worker."""
@@ -181,10 +176,9 @@ class Sessions:
                 session.send(message)
 
     def send_committee(self, message: ServerMessage) -> None:
-        """Send a message to every connected site that supports the committee protocol."""
+        """Send a message to every connected site, since any may have uploaded to a committee or serve on one."""
         for session in self._live.values():
-            if session.hello.committee_version:
-                session.send(message)
+            session.send(message)
 
     def end_all(self, reason: str) -> None:
         for session in list(self._live.values()):

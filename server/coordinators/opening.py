@@ -8,16 +8,12 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 
 from ...core.notice import Notice
-from ...core.review_rules import NOTHING_SPENT
 from ...core.site_names import MAX_NAMED
 from ...errors import ConfigError, RoundFailed, TooFewSites
-from ...plan import Protection
 from ...planning.check.duration import describe_run_cost
 from ...planning.outline import outline_round
 from ...planning.sampling import SampledCohort
 from ...protos.objections import AWAITS_APPROVAL
-from ..compat.stated_defaults import omit_defaults_for_older_sites
-from ..compat.whole_models import choose_start
 from ..federation import Federation
 from ..notices import record_notice
 from ..rounds.attendance import choose_reconnect_seconds, expects_all
@@ -31,12 +27,12 @@ from ..rounds.reviews import ReviewWait, confirm_start
 from ..rounds.shortfall import describe_attestation_refusals, format_reasons
 from ..rounds.structure import settle_structure
 from ..sessions import FEW_SITES
-from ..storage.records import Round, Run, with_protection
+from ..storage.records import Round, Run
 from ..storage.retries import load_retry_state
 from ..storage.run_sites import SiteStatus
 from ..studies.code import record_opening_code
 from ..studies.consent import EVENTS as DECISION_EVENTS
-from ..studies.consent import TOO_OLD, list_pending, list_unapproved
+from ..studies.consent import list_pending, list_unapproved
 from ..studies.reservations import restore_run
 from ..studies.review import REVIEWED, list_reviews
 from ..studies.verdict import format_objections
@@ -48,6 +44,7 @@ _SITE_EVENTS = (
     "site_disconnected",
     "site_revoked",
     "site_suspended",
+    "site_version_refused",
     "attestation_refused",
     "roster_published",
 )
@@ -63,18 +60,17 @@ async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round
         SecureSumFailed: The previous round was aborted after unmasking, and its model cannot safely be reused.
     """
     if previous is None and awaits_choice(fed, run):
-        pool, _ = await _wait_for_cohort(fed, run.id, Attempt(1, run.initial_sha256), run.plan.protection)
+        pool, _ = await _wait_for_cohort(fed, run.id, Attempt(1, run.initial_sha256))
         await settle_layers(fed, fed.runs.find(run.id), pool.eligible)
         run = fed.runs.find(run.id)
     number = previous.number + 1 if previous else 1
-    protection = (
-        get_protection(fed, previous.protection).choose_next_mode(run, previous) if previous else run.plan.protection
-    )
+    if previous is not None:
+        get_protection(fed, previous.protection).require_next_round(run, previous)
     base = previous.latest if previous else (run.initial_sha256, None, None)
     if previous and run.plan.training.measured_columns and fed.layout(base[0]).needs_scale:
         raise RoundFailed("round 1 was lost, and no other round measures the columns: submit a new run")
     cancel_outdated(fed, run, number)
-    return await _open_attempt(fed, run, Attempt(number, base[0]), protection, base[1:])
+    return await _open_attempt(fed, run, Attempt(number, base[0]), base[1:])
 
 
 async def reopen_round(fed: Federation, run: Run, failed: Round) -> Round:
@@ -82,26 +78,22 @@ async def reopen_round(fed: Federation, run: Run, failed: Round) -> Round:
     state = load_retry_state(fed.runs.store, run.id, failed.number)
     attempt = Attempt(failed.number, failed.base_sha256, failed, state.sites if state else ())
     states = (failed.base_optimizer_sha256, failed.base_aggregator_sha256)
-    return await _open_attempt(fed, run, attempt, failed.protection, states)
+    return await _open_attempt(fed, run, attempt, states)
 
 
-async def _open_attempt(
-    fed: Federation, run: Run, attempt: Attempt, protection: Protection, states: tuple[str | None, str | None]
-) -> Round:
+async def _open_attempt(fed: Federation, run: Run, attempt: Attempt, states: tuple[str | None, str | None]) -> Round:
     """Wait for the sites and store the attempt. ``states`` has the digests of the optimizer's and the rule's state."""
     retrying = fed.runs.find(run.id).reason if attempt.culprits else ""  # keep showing whom the run waits for
-    pool, selection = await _wait_for_cohort(fed, run.id, attempt, protection)
+    pool, selection = await _wait_for_cohort(fed, run.id, attempt)
     settle_structure(fed, fed.runs.find(run.id), pool.eligible)
     run = fed.runs.find(run.id)
     if is_starting(fed, run):
         announce_estimate(fed, run, pool.eligible)
-    ineligible = explain_ineligible(fed, with_protection(run, protection), attempt, pool)
+    ineligible = explain_ineligible(fed, run, attempt, pool)
     record_opening_code(fed, run, attempt.number, pool.eligible)
     record_opening(fed, run, attempt.number, pool.eligible, ineligible)
-    base_sha256 = await choose_start(fed, run, attempt.number, protection, attempt.base_sha256, pool.available)
     fed.runs.set_reason(run.id, retrying)
-    omit_defaults_for_older_sites(fed, run, attempt.number, protection)
-    adapt_uploads(fed, run, attempt.number, base_sha256, pool.available)
+    adapt_uploads(fed, run, attempt.number, attempt.base_sha256, pool.available)
     round = fed.rounds.open(
         run.id,
         attempt.number,
@@ -109,8 +101,8 @@ async def _open_attempt(
         cohort=selection.cohort,
         target=selection.target,
         quorum=selection.quorum,
-        protection=protection,
-        base_sha256=base_sha256,
+        protection=run.plan.protection,
+        base_sha256=attempt.base_sha256,
         base_optimizer_sha256=states[0],
         base_aggregator_sha256=states[1],
         trains=run.plan.trains,
@@ -119,9 +111,7 @@ async def _open_attempt(
     return round
 
 
-async def _wait_for_cohort(
-    fed: Federation, run_id: str, attempt: Attempt, protection: Protection
-) -> tuple[Pool, SampledCohort]:
+async def _wait_for_cohort(fed: Federation, run_id: str, attempt: Attempt) -> tuple[Pool, SampledCohort]:
     """Wait until the attempt has enough sites and the others have had time to reconnect, and sample its cohort.
 
     The plan and the sites are read again after every change, since an operator may amend them.
@@ -132,7 +122,7 @@ async def _wait_for_cohort(
     announced = skips = False
     reviews = ReviewWait()
     while True:
-        run, now = with_protection(fed.runs.find(run_id), protection), fed.clock.monotonic()
+        run, now = fed.runs.find(run_id), fed.clock.monotonic()
         if is_starting(fed, run):
             restore_run(fed, run_id)
         if text := describe_awaited_approvals(fed, run):
@@ -272,8 +262,7 @@ def describe_awaited_approvals(fed: Federation, run: Run) -> str:
     """Return for whom the run must wait, or "" if it may go on.
 
     It waits for every site that has yet to decide, except one that has appeared since the start. It also waits for a
-    site that has said no, unless the plan sets a quorum or samples its sites, and so allows for absent ones. It
-    waits for a site that must be upgraded, unless the plan says with how few sites it may run.
+    site that has said no, unless the plan sets a quorum or samples its sites, and so allows for absent ones.
     """
     if not (missing := list_unapproved(fed, run.id)):
         return ""
@@ -281,15 +270,10 @@ def describe_awaited_approvals(fed: Federation, run: Run) -> str:
     if not is_starting(fed, run):
         sites = {site for site in sites & missing.keys() if fed.participations.has_participated(run.id, site)}
         sites -= list_replaced_suspects(fed, run)
-    too_old = {site for site in sites if missing.get(site) == TOO_OLD}
-    if not run.waits_for_all:
-        sites -= too_old
     awaited = missing if expects_all(run.plan.cohort) else list_pending(missing)
     if not (awaited := {site: reason for site, reason in awaited.items() if site in sites}):
         return ""
     text = f"waiting for {format_reasons(awaited)}{_describe_conflicts(fed, run)}"
-    if too_old & sites and is_starting(fed, run):
-        text += f". {NOTHING_SPENT}. To do without an upgrade, stop the run and submit it while all sites are connected"
     named = sorted(awaited.keys() - list_pending(awaited).keys() or awaited)
     if len(named) > MAX_NAMED or len(named) == len(list_sites(fed, run)):
         return text

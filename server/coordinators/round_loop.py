@@ -25,7 +25,7 @@ from ..rounds.retries import wait_to_retry
 from ..rounds.selection_state import will_refuse
 from ..rounds.shortening import keep_model
 from ..rounds.shortfall import diagnose
-from ..storage.records import Participation, Round, RoundState, Run, Verdict, with_opening_count, with_protection
+from ..storage.records import Participation, Round, RoundState, Run, Verdict, with_opening_count
 from .asynchronous import evaluate_last, fill_buffer
 from .gossip.coordinator import exchange_models, merge_models, mix_models
 from .opening import open_round, reopen_round
@@ -128,7 +128,7 @@ async def run_round(fed: Federation, run: Run) -> Round:
         round = await open_round(fed, run, round)
     elif round.state is RoundState.COLLECTING and round.reason:  # the last attempt failed
         round = keep_model(fed, run, round) or await reopen_round(fed, run, round)
-    run = with_protection(fed.runs.find(run.id), round.protection)  # it may have been amended during the wait
+    run = fed.runs.find(run.id)  # it may have been amended during the wait
     coordinator = select_coordinator(run)
     for state, phase, step in (
         (RoundState.COLLECTING, "collect", coordinator.collect),

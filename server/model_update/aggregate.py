@@ -75,7 +75,7 @@ class Aggregate:
     """What a mode has learnt from a round's updates. The combined update is not computed until the model step.
 
     Attributes:
-        rows: The files to combine: the sites' updates, the means of groups, or a single mean.
+        rows: The files to combine: the sites' updates, or their mean.
         combination: The combination of the rows' trainable values.
         buffers: The combination of their buffers, counters and an algorithm's extras.
         scores: The weight, score and exclusion reason of each site's update.

@@ -14,20 +14,9 @@ from ...errors import ConfigError, Corrupt, FoedusError, NotFound
 from ...planning.assignments import plan_assignment
 from ...privacy.mechanisms.central_dp import expected_sites, sampling_probability
 from ...protos.messages import Assignment, Outcome, Phase, Release, Work
-from ..compat.stated_defaults import choose_training
 from ..federation import Federation
 from ..model_update.algorithm_state import AlgorithmState
-from ..storage.records import (
-    ALIVE,
-    EXCLUDED,
-    Round,
-    RoundState,
-    Run,
-    RunState,
-    Verdict,
-    get_model,
-    with_protection,
-)
+from ..storage.records import ALIVE, EXCLUDED, Round, RoundState, Run, RunState, Verdict, get_model
 from ..studies.code import find_required_code
 from .buffer import list_buffered, list_training, make_training_work
 from .compression.patches import list_patches
@@ -35,7 +24,6 @@ from .peers import build_peers
 from .protection import get_protection
 
 RECENT_RUNS = 20  # number of latest runs checked for missed releases
-UNWEIGHTED_ASSIGNMENTS = "secagg_assignment_changed"  # code of the notice after which assignments ask for no weights
 
 _PHASE_BY_STATE = {RoundState.COLLECTING: Phase.TRAIN, RoundState.COMMITTED: Phase.EVALUATE}
 _GOSSIP_PHASE_BY_STATE = {
@@ -55,18 +43,17 @@ def list_open_work(fed: Federation, run: Run) -> set[Work]:
 
 def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> Assignment:
     """Build the assignment for a phase, which is identical for all sites of the cohort."""
-    model_sha256, plan = get_model(round, phase), with_protection(run, round.protection).plan
+    model_sha256 = get_model(round, phase)
     assert model_sha256 is not None  # noqa: S101  (a committed round has a model)
     state = find_algorithm_state(fed, run, round) if phase.trains else None
     # A secure aggregation session is bound to the digest of its assignment, which an amendment must not change.
     cohort = round.opened_with if round.opened_with is not None and phase is Phase.TRAIN else run.plan.cohort
     # A site that approves studies refuses any other deviation from the plan; see ``client_sdk.studies.server_values``.
     assignment = replace(
-        plan_assignment(plan, Work(run.id, round.number, phase)),
+        plan_assignment(run.plan, Work(run.id, round.number, phase)),
         model_sha256=model_sha256,
         model_bytes=fed.blobs.path(model_sha256).stat().st_size,
         layout_sha256=fed.layout(run.initial_sha256 if round.mode.hides_model else model_sha256).digest,
-        training=choose_training(fed, run),
         cohort_size=_cohort_size(fed, run, round, phase),
         rounds=run.announced_rounds,
         deadline_seconds=cohort.deadline_seconds,
@@ -76,8 +63,6 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         peers=build_peers(fed, run, round, phase),
         patches=list_patches(fed, run.id, model_sha256) if run.plan.compresses else (),
     )
-    if assignment.examples_per_weight and fed.runs.has_notice(run.id, UNWEIGHTED_ASSIGNMENTS):
-        assignment = replace(assignment, examples_per_weight=0)
     return get_protection(fed, round.protection).complete_assignment(round, assignment)
 
 

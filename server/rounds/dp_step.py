@@ -6,8 +6,6 @@ import hmac
 import json
 from collections.abc import Mapping
 
-from ...core import extensions
-from ...privacy.accounting.renyi import epsilon
 from ...privacy.accounting.run_account import compose_round, read_account
 from ...privacy.events import Event
 from ...privacy.guarantee import DELTA
@@ -60,11 +58,10 @@ def derive_noise_key(seed: bytes, base_sha256: str, updates: Mapping[str, str | 
 
 
 def find_secagg_event(session: SessionDescriptor) -> Event | None:
-    """Return a session's site-level DP event, or None without noise. With groups, that of the costliest one."""
-    if session.noise is Noise.NONE:
+    """Return a session's site-level DP event, or None without noise or for a stored session of a retired mode."""
+    if session.noise is Noise.NONE or session.mode is not Mode.MASKS:
         return None
-    sums = extensions.frozen_modes.derive_group_sessions(session) if session.mode is Mode.GROUPS else (session,)
-    return max({make_site_event(one) for one in sums}, key=lambda event: epsilon([event], DELTA))
+    return make_site_event(session)
 
 
 def account_secagg_release(fed: Federation, session: SessionDescriptor) -> NoisedRelease | None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from ...models.head_only import freeze_body
 from ...models.modelfile import Model, ModelFile, write_model
 from ...planning.layers import choose_layers, describe_drowning, describe_head_only, watches_noise
-from ...protos.levels import LEVELS
 from ...protos.messages import LayerReport
 from ..federation import Federation
 from ..notices import record_notice
@@ -17,13 +16,11 @@ from ..storage.bases import SplitModel, scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
 from ..studies.proposals import propose_run
-from .structure import list_usable_reviews
+from ..studies.review import list_reviews
 
 
 def awaits_choice(fed: Federation, run: Run) -> bool:
     """Return whether ``settle_layers`` applies to a run without a round."""
-    if run.level is None or not LEVELS[run.level].chooses_layers:
-        return False
     return watches_noise(run.plan, fed.layout(run.initial_sha256))
 
 
@@ -33,7 +30,7 @@ async def settle_layers(fed: Federation, run: Run, sites: Collection[str]) -> No
     Raises:
         ConfigError: The plan asks for the head, and the sites have found none.
     """
-    reviews = list_usable_reviews(fed, run)
+    reviews = list_reviews(fed, run.id)
     reports = {site: reviews[site].layers if site in reviews else LayerReport() for site in sites}
     choice = choose_layers(run.plan, reports)
     if choice.head:

@@ -43,10 +43,7 @@ class Selection:
     convergence: Convergence = field(default_factory=Convergence)
 
     def to_json(self) -> str:
-        fields = asdict(self)
-        if self.convergence == Convergence():  # a standby of an earlier release rejects the key
-            del fields["convergence"]
-        return json.dumps(fields, default=sorted)
+        return json.dumps(asdict(self), default=sorted)
 
     @classmethod
     def from_json(cls, text: str) -> Selection:

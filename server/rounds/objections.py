@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from ... import errors
+from ...core.review_rules import MODEL_REUSED, ROUND_FINISHED
 from ...errors import Objection
-from ..compat.refusals import MODEL_REUSED, ROUND_FINISHED, parse_refusal
 
 # A site answers the same request with these errors until someone changes the plan, the policy or the task.
 _PERMANENT_ERRORS = (
@@ -33,15 +33,10 @@ class Answer(Protocol):
     def objections(self) -> tuple[Objection, ...]: ...
 
 
-def list_objections(answer: Answer) -> tuple[Objection, ...]:
-    """Return a refusal's objections. The text is read only if the site has sent no fields."""
-    return answer.objections or parse_refusal(answer.code, answer.reason)
-
-
 def is_permanent(answer: Answer) -> bool:
     """Return whether a site is expected to repeat a refusal or an invalid response if it is asked the same again."""
-    if objections := list_objections(answer):
-        return any(one.remedy not in _PASSING for one in objections)
+    if answer.objections:
+        return any(one.remedy not in _PASSING for one in answer.objections)
     error = errors.error_classes().get(answer.code)
     if error is None or error in (errors.CorruptTransfer, errors.StaleRound):
         return False
@@ -56,25 +51,24 @@ def is_policy_refusal(answer: Answer) -> bool:
 
 def count_sites_needed(answer: Answer) -> int:
     """Return the size of a round in which the site would take part, or 0 if more sites would not end its refusal."""
-    objections = list_objections(answer)
-    if any(one.remedy == "nothing" for one in objections):
+    if any(one.remedy == "nothing" for one in answer.objections):
         return 0
-    return max((one.sites_needed for one in objections if one.remedy == "sites"), default=0)
+    return max((one.sites_needed for one in answer.objections if one.remedy == "sites"), default=0)
 
 
 def needs_only_equal_weights(answer: Answer) -> bool:
     """Return whether the site would join the same session with equal weights."""
-    return {one.remedy for one in list_objections(answer)} == {"equal-weights"}
+    return {one.remedy for one in answer.objections} == {"equal-weights"}
 
 
 def refuses_used_model(answer: Answer) -> bool:
     """Return whether the site has already sent an update of the round's model in another run."""
-    return any(one.rule == MODEL_REUSED for one in list_objections(answer))
+    return any(one.rule == MODEL_REUSED for one in answer.objections)
 
 
 def refuses_finished_round(answer: Answer) -> bool:
     """Return whether the round is over at the site, which suggests that the server was restored from a backup."""
-    return any(one.rule == ROUND_FINISHED for one in list_objections(answer))
+    return any(one.rule == ROUND_FINISHED for one in answer.objections)
 
 
 def describe_refusal(answer: Answer) -> str:

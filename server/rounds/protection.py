@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar, TypeAlias
 
 from ...errors import FoedusError
-from ...plan import Cohort, Plan, Protection
+from ...plan import Cohort, Plan
 from ...planning.sampling import SampledCohort
 from ...protos.messages import Assignment, UploadHeader, Work
 from ..federation import Federation
@@ -74,9 +74,8 @@ class ServerProtection(ABC):
 
     # Opening a round
 
-    def choose_next_mode(self, run: Run, previous: Round) -> Protection:
-        """Return the mode of the round after ``previous``, or raise SecureSumFailed if none may follow."""
-        return run.plan.protection
+    def require_next_round(self, run: Run, previous: Round) -> None:
+        """Raise SecureSumFailed if no round may follow ``previous``."""
 
     def shape_cohort(self, run: Run, attempt: Attempt, available: list[str]) -> CohortRequest:
         """Return the conditions on an attempt's cohort, or raise SecureSumFailed if they can never be met."""
@@ -190,6 +189,6 @@ class ServerProtection(ABC):
 
 
 def get_protection(fed: Federation, name: str) -> ServerProtection:
-    """Return a secure aggregation mode. Name that of the round where there is one, since it can be a fallback."""
+    """Return a secure aggregation mode."""
     protection: ServerProtection = fed.protections[name]()
     return protection

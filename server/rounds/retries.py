@@ -13,10 +13,9 @@ from dataclasses import replace
 from typing import NoReturn
 
 from ...core.review_rules import NOT_READY
-from ...errors import QuorumNotMet, RunStateError, TaskFailed
+from ...errors import QuorumNotMet, RunStateError
 from ...plan import Plan
-from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
-from ...protos.messages import STUDY_REVIEW, Phase, Work
+from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
@@ -222,9 +221,6 @@ def _keeps_charge(fed: Federation, run: Run, round: Round, site: str, before: Re
         return False
     if site in before.epsilons:  # its ε has grown since an earlier failure, so it has already paid twice
         return False
-    session = fed.sessions.get(site)
-    if session is not None and STUDY_REVIEW not in session.hello.features:  # release 0.3.0 and earlier
-        return False
     parts = [part for part in list_training_parts(fed, round) if part.site == site]
     if any(one.rule == NOT_READY for part in parts for one in part.objections):
         return True
@@ -238,12 +234,8 @@ def _find_new_charges(
     if run.plan.example_privacy is None:
         return {}
     reports, charges = load_reports(fed.runs.store, run.id), {}
-    crashed = {part.site for part in list_training_parts(fed, round) if part.code == TaskFailed.__name__}
     for site in shortfall.temporary.keys() - shortfall.waiting:
-        report, session = reports.get(site), fed.sessions.get(site)
-        if report is not None and report.round >= round.number:
-            if report.training_epsilon != before.epsilons.get(site):
-                charges[site] = report.training_epsilon
-        elif session and session.hello.secagg_version < FIXED_POINT_VERSION and site in crashed:
-            charges[site] = 0.0  # release 0.1.0 sends no reports, so assume the worst
+        report = reports.get(site)
+        if report is not None and report.round >= round.number and report.training_epsilon != before.epsilons.get(site):
+            charges[site] = report.training_epsilon
     return charges

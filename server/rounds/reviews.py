@@ -148,7 +148,7 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=True))
     exact = check_exact_metrics(run.plan, (review for review in reviews.values() if review.accepts))
-    for notice in (*list_training_notices(reviews), *exact, *_check_class_numbers(fed, run, connected)):
+    for notice in (*list_training_notices(reviews), *exact, *_check_class_numbers(fed, run)):
         if not fed.runs.has_notice(run.id, notice.code):  # saves a transaction in every round
             record_notice(fed, run.id, notice)
     if silent := list_not_evaluating(fed, run.id):
@@ -156,10 +156,9 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
         record_notice(fed, run.id, Notice("evaluation_declined", text))
 
 
-def _check_class_numbers(fed: Federation, run: Run, connected: Collection[str]) -> Iterator[Notice]:
+def _check_class_numbers(fed: Federation, run: Run) -> Iterator[Notice]:
     reviews = list_reviews(fed, run.id)
-    numberings = dict.fromkeys({*connected} - reviews.keys() - list_reviewing(fed, run.id), "")  # older releases
-    numberings |= {site: review.numbering for site, review in reviews.items() if review.accepts}
+    numberings = {site: review.numbering for site, review in reviews.items() if review.accepts}
     return check_numbering(numberings, has_names=bool(fed.studies.find_labels(run.id)))
 
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from ...protos.messages import Phase
 from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
-from .comparison import Score, score_pooled, score_reports
+from .comparison import Score
 from .model_selection import Attendance, Selection, SelectionStep, update_selection
 from .objections import is_permanent
 from .stopping import is_last_round
@@ -37,24 +36,6 @@ def will_refuse(part: Participation) -> bool:
 
 
 def load_selection(fed: Federation, run: Run) -> Selection:
-    """Return a run's current state. For a run begun by release 0.2.0 or earlier, derive it from the best round."""
+    """Return a run's current state."""
     run = fed.runs.find(run.id)  # a background evaluation may have finished since the caller read the run
-    if run.selection:
-        return Selection.from_json(run.selection)
-    if run.best_value is None:
-        return Selection()
-    metric = run.plan.evaluation.metric
-    for round in fed.rounds.all(run.id):
-        if (round.model_sha256, round.evaluation_metrics.get(metric)) == (run.best_sha256, run.best_value):
-            best = _read_score(fed, run, round)
-            # Its value may have been incomparable, so it does not count towards the target.
-            return Selection(best, best.sites)
-    return Selection()
-
-
-def _read_score(fed: Federation, run: Run, round: Round) -> Score:
-    parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
-    reports = [(part.site, part.num_examples, part.metrics) for part in parts if part.verdict is Verdict.ACCEPTED]
-    if not run.plan.evaluation.is_pooled:
-        return score_reports(run.plan, round.number, round.evaluation_metrics, reports)
-    return score_pooled(run.plan, round.number, round.evaluation_metrics, [site for site, _, _ in reports], {})
+    return Selection.from_json(run.selection) if run.selection else Selection()

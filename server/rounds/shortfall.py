@@ -111,7 +111,9 @@ def _describe_member(fed: Federation, member: Member) -> str:
         return "connected, but no response in time"
     if member.certificate_expires is not None and member.certificate_expires <= fed.clock.now():
         return "certificate expired; see 'foedus server sites'"
-    return _ATTESTATION_REFUSED if _is_kept_out(fed, member.name) else "not connected"
+    if _is_kept_out(fed, member.name):
+        return _ATTESTATION_REFUSED
+    return fed.sessions.describe_upgrade(member.name) or "not connected"
 
 
 def _is_kept_out(fed: Federation, site: str) -> bool:

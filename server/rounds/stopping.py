@@ -16,7 +16,7 @@ def is_last_round(run: Run, round: Round) -> bool:
     if ends_by_itself and read_convergence(run).has_ended(run.plan, round.number):
         return True
     evaluation = run.plan.evaluation
-    reached = evaluation.target is not None and any(map(evaluation.reached, list_attained(run, round)))
+    reached = evaluation.target is not None and any(map(evaluation.reached, list_attained(run)))
     return round.number >= run.plan.rounds or reached or bool(check_privacy_budget(round))
 
 
@@ -27,13 +27,10 @@ def read_convergence(run: Run) -> Convergence:
     return Selection.from_json(run.selection).convergence
 
 
-def list_attained(run: Run, last: Round) -> list[float]:
-    """Return the values of the plan's metric that count towards a target, up to the run's ``last`` round."""
-    if run.selection:
-        known = [Selection.from_json(run.selection).attained]
-    else:  # stored by release 0.2.0 or earlier, whose gossip runs have no best value
-        known = [run.best_value, last.evaluation_metrics.get(run.plan.evaluation.metric) if run.plan.gossip else None]
-    return [value for value in known if value is not None]
+def list_attained(run: Run) -> list[float]:
+    """Return the values of the plan's metric that count towards a target."""
+    attained = Selection.from_json(run.selection).attained if run.selection else None
+    return [] if attained is None else [attained]
 
 
 def check_privacy_budget(round: Round) -> str:

@@ -66,7 +66,6 @@ class UploadReceiver:
 
         Raises:
             StaleRound: The work was not assigned, a newer stream took over, or the masks are for an earlier attempt.
-            AccessDenied: Shares of sums name another sender.
             DiskFull: The update does not fit on the disk.
         """
         header = limit_report(self._fed, header)

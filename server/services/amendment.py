@@ -13,7 +13,7 @@ from ...protos.messages import Outcome, Phase, Release, Work
 from ..coordinators.amended_round import RoundEffect, find_effect
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import format_choices
-from ..protection.session.eligibility import find_fixed_members
+from ..retired_runs import require_not_retired
 from ..rounds.membership import announce_amendment, is_starting, list_sites
 from ..rounds.peers import find_cyclic_holder
 from ..rounds.protection import get_protection
@@ -33,7 +33,7 @@ async def amend_run(
     """Amend a run, and return it with a notice of every change. A paused or failed run keeps its state.
 
     Raises:
-        RunStateError: The run has finished or was stopped.
+        RunStateError: The run has finished, was stopped or is retired.
         ConfigError: The amendment is invalid, changes nothing or cannot run. The run is unchanged.
     """
     _require_amendable(run)
@@ -41,8 +41,8 @@ async def amend_run(
     with fed.blobs.pin() as pins:
         await fetch_models(fed, pins, run)
         layout = fed.layout(run.initial_sha256)
-    num_sites, num_grouped = _count_sites(fed, run, amendment), len(find_fixed_members(fed, run))
-    amended = await asyncio.to_thread(amend_plan, run.plan, amendment, num_sites, layout, num_grouped)
+    num_sites = _count_sites(fed, run, amendment)
+    amended = await asyncio.to_thread(amend_plan, run.plan, amendment, num_sites, layout)
     if not (amended.changes or amendment.add_sites or amendment.remove_sites):
         raise ConfigError(f"the amendment changes nothing in run {run.id}", hint="see 'foedus run amend --help'")
     # No await from here on, so that the round cannot advance before the run's task is replaced.
@@ -79,6 +79,7 @@ async def amend_run(
 
 
 def _require_amendable(run: Run) -> None:
+    require_not_retired(run, "amended")
     hints = {
         RunState.FINISHED: f"add rounds with 'foedus run extend {run.id} --rounds N', then amend it",
         RunState.STOPPED: f"stopping is permanent: submit a new run with the model from 'foedus run fetch {run.id}'",

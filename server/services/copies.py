@@ -7,7 +7,7 @@ from contextlib import suppress
 from urllib.parse import unquote
 
 from ...errors import ProtocolError, StoreError
-from ...protos.messages import LEDGER_STATES, Ping
+from ...protos.messages import Ping
 from ..federation import Federation
 from ..monitoring.notice_sources.sites import warn_of_copy
 from ..notices import record_notice
@@ -24,7 +24,7 @@ async def refuse_copy(fed: Federation, site: str, origin: str) -> None:
     asked = None
     while True:
         session = fed.sessions.get(site)
-        if session is None or session is asked or LEDGER_STATES not in session.hello.features:
+        if session is None or session is asked:
             return
         asked = session  # another one may open meanwhile
         if await _answers(session) and fed.sessions.get(site) is session:

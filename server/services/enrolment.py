@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ... import __version__
 from ...core import extensions
 from ...errors import AccessDenied, EnrolmentError, PeerUntrusted, ProtocolError
 from ...privacy.attested_code import CodeDigests
@@ -97,13 +98,16 @@ class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
         return enrolment_pb2.CandidatesReply(roster=roster.to_bytes(), committee_roster=committee.to_bytes())
 
     async def Locate(self, request: enrolment_pb2.LocateRequest, context: Context) -> enrolment_pb2.LocateReply:
-        """Identify this start of the server, and return the addresses of all servers."""
+        """Identify this start of the server, and return its version and the addresses of all servers."""
         fed, who = self._fed, caller.get()
         must_attest = (
             who.identity.role == "site" and fed.attestation is not None and fed.attestation.applies_to(who.name)
         )
         return enrolment_pb2.LocateReply(
-            addresses=fed.config.announced_addresses, instance=fed.instance, requires_attestation=must_attest
+            addresses=fed.config.announced_addresses,
+            instance=fed.instance,
+            requires_attestation=must_attest,
+            version=__version__,
         )
 
     async def BeginAttestation(

@@ -22,8 +22,8 @@ from ...privacy.mechanisms.central_dp import build_round_events
 from ...protos.messages import Phase, Work
 from ..coordinators.asynchronous import cancel_training
 from ..federation import Federation
-from ..hosting.backup.rollback import require_watermarks
 from ..protection.repeated_starts import warn_of_repeated_start
+from ..retired_runs import require_not_retired
 from ..rounds.buffer import list_buffered, list_training
 from ..rounds.stopping import list_attained
 from ..run_files import fetch_models
@@ -70,10 +70,11 @@ async def extend_run(fed: Federation, run: Run, extension: Extension, signature:
     """Store a finished run as running with more rounds, and return it. The caller starts it.
 
     Raises:
-        RunStateError: The run is not finished.
+        RunStateError: The run is not finished, or is retired.
         ConfigError: The request is invalid, or would exceed a target ε without consent.
         Corrupt: The run's model, optimizer state or rule state is missing or damaged.
     """
+    require_not_retired(run, "extended")
     if not run.plan.trains:
         hint = f"to train its model, submit a plan with the file from 'foedus run fetch {run.id}'"
         raise RunStateError(f"run {run.id} only evaluates a model, and cannot be extended", hint=hint)
@@ -98,7 +99,6 @@ async def extend_run(fed: Federation, run: Run, extension: Extension, signature:
             f"run {run.id} was extended by another request, or a site has reported rounds that were lost in a restore",
             hint=f"check it with 'foedus run show {run.id}'",
         )
-    require_watermarks(fed, run)
     signed = read_signature(fed, signature, "extend", run)
     _discard_unused_work(fed, run, last)
     extended = fed.runs.extend(run, extended, notice)
@@ -116,7 +116,7 @@ def plan_extension(run: Run, history: RunHistory, extension: Extension) -> tuple
         raise ConfigError(f"cannot add {extension.rounds} rounds to a run, expected at least 1")
     plan = run.plan.model_copy(update={"rounds": done + extension.rounds})
     validate_json(Plan, plan.model_dump_json(), "the extended plan")
-    plan, changes = _replace_target(plan, run, history.last, extension.target)
+    plan, changes = _replace_target(plan, run, extension.target)
     plan, warnings = _extend_central_dp(plan, history, extension)
     calibrated_rounds, exceeded = _extend_site_targets(plan, run, history, extension)
     warnings += exceeded
@@ -140,10 +140,10 @@ def _require_finished(run: Run) -> None:
     )
 
 
-def _replace_target(plan: Plan, run: Run, last: Round, target: float | None) -> tuple[Plan, list[str]]:
+def _replace_target(plan: Plan, run: Run, target: float | None) -> tuple[Plan, list[str]]:
     """Set a new evaluation target, or remove one that is already reached and would end the run again."""
     before = plan.evaluation
-    known = list_attained(run, last)
+    known = list_attained(run)
     if target is None and not any(map(before.reached, known)):
         return plan, []
     evaluation = before.model_copy(update={"target": target})
@@ -189,7 +189,7 @@ def _extend_site_targets(plan: Plan, run: Run, history: RunHistory, extension: E
     """Return ``Run.calibrated_rounds``, and a warning if a target ε that the sites calibrate to will be exceeded.
 
     Each site derives its noise from the target, the number of rounds and its own dataset size. Announcing the original
-    number of rounds keeps that noise, also at sites of older releases. Only the sites' ledgers know the resulting ε.
+    number of rounds keeps that noise. Only the sites' ledgers know the resulting ε.
     """
     training, evaluation, rounds = plan.example_privacy, plan.evaluation, run.announced_rounds
     training_target = training.target_epsilon if training else None

@@ -15,13 +15,9 @@ from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
 from ...privacy.submitters.statements import QueryRequest
 from ...protos.invitation import Invitation
-from ...protos.levels import CURRENT
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
-from ..compat.noise_seeds import require_noise_seeds
-from ..compat.whole_models import map_to_whole_digests
 from ..federation import Federation
-from ..hosting.backup.rollback import require_watermarks
 from ..notices import check_metric
 from ..protection.committee.lost_members import release_replaced
 from ..rounds.suspension import disconnect_site
@@ -35,6 +31,7 @@ from ..storage.queries import StoredQuery
 from ..storage.records import Run, RunState
 from ..studies.code import describe_code
 from ..studies.proposals import repeat_proposals
+from ..whole_digests import map_to_whole_digests
 from . import views
 from .access import Context, caller
 from .amendment import amend_run
@@ -181,9 +178,6 @@ class OperationsService(HistoryMethods):
                 if self.draining:
                     raise Draining("the server is draining (shutting down) and cannot resume runs")
                 require_resumable(run, self._fed.registry.member("operator", name).operator_role)
-                require_noise_seeds(self._fed, run)
-                if run.state is RunState.FAILED:
-                    require_watermarks(self._fed, run)
                 changed = self._runs.resume(run.id)
             case "stop":
                 changed = await self._runs.stop(run.id)
@@ -274,15 +268,13 @@ class OperationsService(HistoryMethods):
         stored = await self._fed.open_query_runner().wait(request.query, request.wait_seconds)
         asked, results = self._fed.queries.asked(stored.id), self._fed.queries.find_results(stored.id)
         progress = extensions.analytics.describe_progress(self._fed, stored)
-        messages = [*views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched, progress=progress)]
+        messages = [*views.query_to_pb(stored, asked, progress=progress)]
         for signed in self._fed.signatures.chain(stored.id):
             if isinstance(signed.statement.request, QueryRequest):
                 messages[0].purpose = signed.statement.request.purpose
                 messages[0].approval_reference = signed.statement.request.approval_reference
-        if results is not None and request.with_results:
+        if results is not None:
             messages += views.results_to_pb(results, with_models=self._is_owner(stored))
-        elif results is not None:
-            messages[0].reason = "reading the results of analyses needs foedus 0.3.0 or later"
         for message in messages:
             yield message
 
@@ -346,7 +338,7 @@ class OperationsService(HistoryMethods):
         sites, hosts = [views.member_to_pb(self._fed, member) for member in members], self._fed.registry.hosts()
         for site in sites:
             site.without_data = site.role == "site" and site.name in hosts
-        return operations_pb2.ListSitesReply(sites=sites, level=CURRENT)
+        return operations_pb2.ListSitesReply(sites=sites, version=__version__)
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
         """Approve, suspend or revoke a member, or set an operator's role. A barred site's session is closed."""
@@ -378,9 +370,9 @@ class OperationsService(HistoryMethods):
         committee = self._fed.rosters.committee(roster.version) if roster else None
         reply = views.roster_to_pb(roster, committee, self._fed.identity.signing_key)
         submitters = self._fed.rosters.latest_submitters()
-        reply.submitters, reply.accepts_submitters = submitters.to_bytes() if submitters else b"", True
+        reply.submitters = submitters.to_bytes() if submitters else b""
         members = self._fed.rosters.members(roster.version) if roster else None
-        reply.members, reply.accepts_members = members.to_bytes() if members else b"", True
+        reply.members = members.to_bytes() if members else b""
         return reply
 
     async def PublishRoster(self, request: operations_pb2.Roster, context: Context) -> operations_pb2.Roster:

@@ -65,7 +65,6 @@ _SERVICES: dict[str, dict[str, frozenset[str]]] = {
         "Drain": ADMINISTRATOR,
     },
     "grpc.health.v1.Health": {"Check": MEMBER, "Watch": MEMBER},
-    "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": OPERATOR},
 }
 ALLOWED = {f"/{service}/{method}": roles for service, methods in _SERVICES.items() for method, roles in methods.items()}
 OPEN_SESSION = "/foedus.v1.Session/Open"

@@ -21,7 +21,7 @@ from ..protection.earlier_runs import trace_lineage
 from ..rounds.shortfall import format_reasons
 from ..storage.site_code import CodePeriod
 from ..studies.code import find_code_conflict
-from ..studies.review import ask_sites, describe_exposure, list_training_notices
+from ..studies.review import ask_sites, describe_exposure, describe_offline, list_training_notices
 from ..studies.verdict import count_needed, judge_reviews, refuses
 from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
 from .views import notice_to_pb
@@ -36,7 +36,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     submission = await check_submission(fed, read_plan(request.plan_json), request.stated_keys)
     require_model_size(fed, request.model_bytes)
     layout = Layout.from_json(request.layout_json).with_needs_scale(request.needs_scale)
-    spec = await fit_to_model(fed, submission, layout)
+    spec = await fit_to_model(submission, layout)
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     queries = tuple(request.queries_json)
@@ -90,7 +90,7 @@ def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, Study
         return verdict.state, verdict.reason
     obstacles = []
     connected = answers.keys() & fed.available(plan.task)
-    offline = format_reasons(dict.fromkeys(answers.keys() - connected, "not connected"))
+    offline = format_reasons({site: describe_offline(fed, site) for site in answers.keys() - connected})
     willing = connected - {site for site, review in reviews.items() if refuses(review)}
     missing = f"; missing: {offline}" if offline else ""
     if len(connected) < count_needed(plan):  # a site that refuses still counts towards cohort.minimum
@@ -103,7 +103,7 @@ def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, Study
         obstacles.append("it needs a roster of the sites, from 'foedus roster sign'")
     elif plan.protection == "committee" and fed.rosters.latest_committee() is None:
         obstacles.append("it needs a roster that names a committee, from 'foedus roster sign'")
-    elif plan.protection == "committee" and (absent := describe_missing_committee(fed, plan.aggregator)):
+    elif plan.protection == "committee" and (absent := describe_missing_committee(fed)):
         obstacles.append(absent)
     if obstacles:
         return "blocked", "; ".join(obstacles)

@@ -34,8 +34,6 @@ async def collect_schemas(
 
 
 async def _ask(session: LiveSession, task: str) -> tuple[str, TaskSchema]:
-    if not session.hello.describes_tasks:
-        return session.site, TaskSchema(task, refusal="its version of foedus cannot describe a task")
     reply: asyncio.Future[TaskSchema] = asyncio.get_running_loop().create_future()
     session.schema_requests[reply] = task
     session.send(SchemaRequest(task))

@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
-from ... import __version__
 from ...errors import (
     CertificateExpired,
     ConfigError,
@@ -20,14 +19,11 @@ from ...errors import (
     NotApproved,
     ProtocolError,
     StaleRound,
-    VersionMismatch,
 )
-from ...protos.bounds import MAX_INLINE_BYTES
+from ...protos.bounds import MAX_INLINE_BYTES, printable
 from ...protos.features import describe_missing_features
 from ...protos.messages import (
-    INLINE_MODELS,
     Assignment,
-    Evaluation,
     Hello,
     InlineReceipt,
     InlineUpdate,
@@ -39,8 +35,8 @@ from ...protos.messages import (
     SiteMessage,
 )
 from ...protos.v1 import session_pb2, session_pb2_grpc
+from ...protos.versions import is_compatible, require_compatible
 from ...protos.wire import server_message_to_pb, site_message_from_pb
-from ..compat.whole_models import adapt_assignment, translate_digest
 from ..federation import Federation
 from ..rounds.uploads import UploadReceiver
 from ..run_files import fetch_layout
@@ -51,6 +47,7 @@ from .site_messages import SessionHandler
 
 SILENCE_SECONDS = 60.0  # idle timeout of a stream; after Hello, at least four heartbeat intervals
 BATCH_BYTES = 64 << 10  # messages are joined up to this size
+MAX_VERSION_CHARACTERS = 64
 STORAGE_SECONDS = 5.0  # longest wait for the object store, during which the session reads no heartbeats
 
 
@@ -68,7 +65,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
     ) -> AsyncIterator[session_pb2.ServerMessage]:
         """Open a site's session, and exchange messages until it closes or the site's certificate expires."""
         fed, who = self._fed, caller.get()
-        hello = await _receive_hello(request_iterator)
+        hello = await _receive_hello(fed, who.name, request_iterator)
         await refuse_copy(fed, who.name, who.origin)
         fed.registry.authorise(who.identity, who.key_sha256)  # a suspension before Hello had no session to close
         if fed.attestation is not None:
@@ -86,8 +83,8 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 # Refusals take no turn: the first may fail the attempt, whose reason should name every such site.
                 sendable = [message for message in queued if not self._refuse_unsupported(session, message)]
                 await self._access.wait_turn(who)  # a broadcast wakes all sessions at once
-                adapted = [await self._adapt(session, message) for message in sendable]
-                for encoded in encode_messages([message for message in adapted if message is not None]):
+                completed = [self._complete(session, message) for message in sendable if message is not None]
+                for encoded in encode_messages(completed):
                     yield encoded
             if reader.done() and not reader.cancelled() and (error := reader.exception()) is not None:
                 raise error
@@ -106,13 +103,10 @@ class SessionService(session_pb2_grpc.SessionServicer):
             self._handler.handle(session, Refusal(message.work, ConfigError.__name__, missing))
         return True
 
-    async def _adapt(self, session: LiveSession, message: ServerMessage | None) -> ServerMessage | None:
-        """Return a message in the form that the site supports, or None if it must not be sent."""
+    def _complete(self, session: LiveSession, message: ServerMessage) -> ServerMessage:
         if not isinstance(message, Assignment):
             return message
         report_copy(self._fed, session, message.work.run)
-        if not session.hello.reads_round_files:
-            return await adapt_assignment(self._fed, message)
         return attach_model(self._fed, session, message)
 
     async def _read(self, session: LiveSession, who: Caller, requests: AsyncIterator[session_pb2.SiteMessage]) -> None:
@@ -126,9 +120,6 @@ class SessionService(session_pb2_grpc.SessionServicer):
                     return
                 await self._access.throttle(who)
                 decoded = site_message_from_pb(message)
-                if isinstance(decoded, Evaluation):
-                    sha256 = await translate_digest(self._fed, session.site, decoded.work, decoded.model_sha256)
-                    decoded = replace(decoded, model_sha256=sha256)
                 if isinstance(decoded, InlineUpdate) and not session.closing:
                     session.send(await receive_update(self._fed, self._intake, session.site, decoded))
                 elif not session.closing:
@@ -148,7 +139,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
             self._access.grant(who, 1)
 
 
-async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
+async def _receive_hello(fed: Federation, site: str, requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
     try:
         async with asyncio.timeout(SILENCE_SECONDS):
             first = await anext(requests, None)
@@ -156,24 +147,23 @@ async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> He
         first = None
     if first is None:
         raise ProtocolError("the site disconnected before sending its Hello message")
+    if first.HasField("hello"):  # before decoding, since another version may mean other things by its fields
+        _require_version(fed, site, first.hello.version)
     hello = site_message_from_pb(first)
     if not isinstance(hello, Hello):
         raise ProtocolError("a site's first message must be Hello")
-    if not is_compatible(__version__, hello.version):
-        raise VersionMismatch(
-            f"this server runs foedus {__version__} and the site {hello.version}, which it does not support",
-            hint="upgrade the older of the two",
-        )
     return hello
 
 
-def is_compatible(mine: str, theirs: str) -> bool:
-    """Return whether a server accepts a site: of the same major version, and at most one minor version newer."""
-    try:
-        (major, minor), (their_major, their_minor) = (map(int, v.split(".")[:2]) for v in (mine, theirs))
-    except ValueError:
-        return False
-    return major == their_major and their_minor <= minor + 1
+def _require_version(fed: Federation, site: str, version: str) -> None:
+    """Raise UpgradeRequired for another minor version, and remember it for the site list and for waiting runs."""
+    if is_compatible(version):
+        return
+    shown = printable(version[:MAX_VERSION_CHARACTERS])
+    if fed.sessions.refused_versions.get(site) != shown:  # the site keeps retrying
+        fed.sessions.refused_versions[site] = shown
+        fed.feed.publish("site_version_refused", site=site, detail=fed.sessions.describe_upgrade(site))
+    require_compatible("this site", version, "the server")
 
 
 def _to_error(reason: str) -> FoedusError:
@@ -193,7 +183,6 @@ def attach_model(fed: Federation, session: LiveSession, assignment: Assignment) 
         assignment.model_bytes > MAX_INLINE_BYTES
         or not needs_whole_model
         or assignment.model_sha256 == session.inline_sha256
-        or INLINE_MODELS not in session.hello.features
         or session.closing  # the site may have been revoked
     ):
         return assignment
@@ -232,7 +221,7 @@ async def _receive(fed: Federation, intake: UploadReceiver, site: str, update: I
 
 
 def encode_messages(messages: list[ServerMessage]) -> Iterator[session_pb2.ServerMessage]:
-    """Encode messages in order. Small ones are joined, so pass several only for a site that reads batches."""
+    """Encode messages in order, and join the small ones."""
     first, size = None, 0
     for encoded in map(server_message_to_pb, messages):
         size += encoded.ByteSize()

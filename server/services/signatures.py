@@ -15,7 +15,7 @@ _MAX_CHAIN_BYTES = MAX_BUNDLE_BYTES - MAX_SUBMITTER_ROSTER_BYTES
 
 
 def read_signature(fed: Federation, data: bytes, kind: str, run: Run | None = None) -> SignedStatement | None:
-    """Return the caller's statement about a new study, or about a change of ``run``. Older clients send none.
+    """Return the caller's statement about a new study, or about a change of ``run``. An unsigned request has none.
 
     Raises:
         ProtocolError: The statement is invalid, or is not the caller's.

@@ -11,9 +11,7 @@ from ...core.logs import log_event
 from ...errors import AccessDenied, InvalidUpdate, ProtocolError, StaleRound, StoreError
 from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.abort import AbortCode, Rejection
-from ...protos.levels import CURRENT
 from ...protos.messages import (
-    LEDGER_STATES,
     CodeReport,
     CommitteeKeys,
     Delivery,
@@ -85,22 +83,15 @@ class SessionHandler:
         session = LiveSession(site, hello, since=now, last_seen=now)
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
             session.send(PublishedRoster(roster.to_bytes()))  # before Welcome, so the site can verify its peers
-        keeps_states = LEDGER_STATES in hello.features
         session.send(
             Welcome(
                 __version__,
                 fed.config.federation,
                 now,
                 fed.config.heartbeat_seconds,
-                accepts_privacy_reports=True,
                 addresses=fed.config.announced_addresses,
                 instance=fed.instance,
-                accepts_inline_updates=True,
-                accepts_privacy_units=True,
-                accepts_code_reports=True,
-                level=CURRENT,
-                keeps_ledger_states=keeps_states,
-                ledger_state=load_ledger_state(fed.runs.store, site) if keeps_states else b"",
+                ledger_state=load_ledger_state(fed.runs.store, site),
             )
         )
         if self.rollbacks is not None:

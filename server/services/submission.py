@@ -7,7 +7,6 @@ import hashlib
 import secrets
 import shutil
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -27,13 +26,11 @@ from ...planning.notices.algorithm import check_site_features
 from ...planning.resolver import RunSpec, resolve
 from ...planning.validation import validate_initial_model
 from ...privacy.lineage import Lineage
-from ...privacy.submitters.statements import SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, receive_next
-from ...protos.levels import CURRENT, LEVELS, Parties, describe_fallback
 from ...protos.v1 import operations_pb2
-from ..compat.plans import find_submitter_level, require_approvable, require_private_coordinator
+from ...protos.versions import require_compatible
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
 from ..notices import record_notice
@@ -44,7 +41,6 @@ from ..storage.bases import require_no_model_as_tensor, scratch_files, split_mod
 from ..storage.blobs import WrittenFile
 from ..storage.records import Notice, Run
 from ..studies.proposals import validate_tabular
-from ..studies.review import list_levels
 from ..studies.verdict import states_no_size
 from .signatures import claim_id, read_signature, record_signature
 
@@ -73,6 +69,7 @@ async def receive_submission(
 
     Raises:
         ProtocolError: The stream lacks a header or stalls.
+        UpgradeRequired: The client runs another minor version.
         MessageTooLarge: The plan or the model exceeds the server's limit.
         ConfigError: The plan is invalid, or the model does not suit it.
         CorruptTransfer: The model does not match the size or digest in the header.
@@ -82,12 +79,13 @@ async def receive_submission(
     if first is None or first.WhichOneof("body") != "header":
         raise ProtocolError("a run submission must begin with its header")
     header = first.header
+    require_compatible("this client", header.version, "the server")
     submitted = read_plan(header.plan_json)
     signed = read_signature(fed, header.signature, "run")
     if submitted.mode.hides_model and not (signed and signed.statement.sealed_key):
         raise ConfigError(
             f"protection {submitted.protection!r} needs a key from the submitter",
-            hint="submit with 'foedus run submit' or foedus.connect, of release 0.3.0 or later",
+            hint="submit with 'foedus run submit' or foedus.connect",
         )
     validate_tabular(header.tabular_json)
     labels = parse_names(header.labels_json)
@@ -98,9 +96,9 @@ async def receive_submission(
         await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
         await asyncio.to_thread(validate_initial_model, submission.plan, scratch)
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
-        spec = await fit_to_model(fed, submission, layout, signed, header.level)
+        spec = await fit_to_model(submission, layout)
         plan = spec.plan
-        frozen = list(check_frozen_start(plan, base_state or layout.base_state))
+        frozen = list(check_frozen_start(plan, base_state))
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         require_no_model_as_tensor(fed.runs.store, split)
         lineage = trace_lineage(fed, split.model.sha256)
@@ -115,12 +113,10 @@ async def receive_submission(
                 lineage=stored,
                 submitter=submitter,
                 waits_for_all=states_no_size(submitted.cohort) and "cohort.minimum" not in submission.stated,
-                level=spec.level,
-                must_upgrade=spec.must_upgrade,
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
-            fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file
-            fed.studies.save_base_state(run.id, base_state or layout.base_state)
+            fed.studies.save_labels(run.id, labels)
+            fed.studies.save_base_state(run.id, base_state)
             record_signature(fed, run, signed)
     for notice in (*list_submission_notices(fed, spec, lineage), *frozen):
         record_notice(fed, run.id, notice)
@@ -146,40 +142,14 @@ async def check_submission(fed: Federation, submitted: Plan, stated_keys: Iterab
     if not plan.mode.hides_updates and plan.evaluation.is_pooled and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
-    if not plan.trains:
-        require_approvable(fed, plan)
     return Submission(submitted, stated, num_sites, plan)
 
 
-async def fit_to_model(
-    fed: Federation,
-    submission: Submission,
-    layout: Layout,
-    signed: SignedStatement | None = None,
-    client_level: int = 0,
-) -> RunSpec:
+async def fit_to_model(submission: Submission, layout: Layout) -> RunSpec:
     """Return what a run stores, or raise ConfigError. Only the notices and the schedule depend on the layout."""
-    require_private_coordinator(fed, submission.plan)
-    levels = list_levels(fed, submission.plan)
-    if signed is not None:
-        submitter = signed.statement.submitter
-        level = find_submitter_level(submission.plan, signed, client_level, Parties(levels).level)
-        levels[submitter] = min(level, levels.get(submitter, level))  # a site may have the same name
-    fit = partial(
-        resolve,
-        submission.submitted,
-        submission.num_sites,
-        layout,
-        stated=submission.stated,
-        calibrate=False,
-        all_connected=signed is not None or _are_connected(fed, submission.plan),  # a signed plan has settled this
+    spec = await asyncio.to_thread(
+        resolve, submission.submitted, submission.num_sites, layout, stated=submission.stated, calibrate=False
     )
-    spec = await asyncio.to_thread(fit, levels=levels)
-    if spec.level < CURRENT:
-        with suppress(ConfigError):  # an upgrade would not help such a plan
-            has_older_recipe = spec.plan.is_tuned and LEVELS[spec.level].recipe < LEVELS[CURRENT].recipe
-            if has_older_recipe or (await asyncio.to_thread(fit)).plan != spec.plan:
-                spec = replace(spec, must_upgrade=Parties(levels).outdated)
     if submission.plan.example_privacy is not None or layout.needs_scale:  # without central DP, nothing is calibrated
         return spec
     fitted = {"evaluation": spec.plan.evaluation, "training": spec.plan.training}
@@ -192,10 +162,7 @@ def list_submission_notices(fed: Federation, spec: RunSpec, lineage: Lineage) ->
     sites = filter(plan.cohort.admits, fed.available(plan.task, peers=plan.gossip is not None))
     sessions = filter(None, map(fed.sessions.get, sites))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
-    notices = [*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)]
-    if spec.must_upgrade:
-        notices.insert(0, Notice("level_fallback", describe_fallback(spec.level, spec.must_upgrade)))
-    return notices
+    return [*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)]
 
 
 def require_model_size(fed: Federation, size: int) -> None:
@@ -206,11 +173,6 @@ def require_model_size(fed: Federation, size: int) -> None:
             f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}",
             hint="raise the limit, or leave pretrained weights at the sites with 'foedus task init --without-base'",
         )
-
-
-def _are_connected(fed: Federation, plan: Plan) -> bool:
-    sites = list(filter(plan.cohort.admits, fed.registry.active_sites()))
-    return bool(sites) and all(map(fed.sessions.get, sites))
 
 
 async def _receive(

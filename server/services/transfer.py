@@ -8,7 +8,6 @@ from __future__ import annotations
 import io
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import aclosing
-from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
@@ -24,15 +23,14 @@ from ...protos.pace import ChunkSizer
 from ...protos.striping import TOKEN_KEY
 from ...protos.v1 import transfer_pb2
 from ...protos.wire import receipt_to_pb, upload_header_from_pb
-from ..compat.whole_models import find_stored_digest, may_need_whole_models, translate_digest
 from ..coordinators.gossip.relay import Relay
 from ..federation import Federation
 from ..flow_control.budget import TransferBudget
 from ..flow_control.transfers import UploadSource
-from ..rounds.assignments import find_broadcast, find_work_needing, find_work_with_patch, map_assigned_models
+from ..rounds.assignments import find_broadcast, find_work_needing, find_work_with_patch
 from ..rounds.uploads import UploadReceiver
 from ..run_files import fetch_file, fetch_layout
-from ..storage.bases import fetch_model, list_portable_parts
+from ..storage.bases import fetch_model
 from ..storage.blobs import FileSlice
 from ..storage.records import Run, RunState
 from .access import AccessControl, Context, caller
@@ -70,11 +68,11 @@ class TransferService:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
 
     async def Download(self, request: transfer_pb2.DownloadRequest, context: Context) -> AsyncIterator[bytes]:
-        """Stream a model or base that the site's work needs, shares, a peer message, uploads or a run's result."""
+        """Stream a model or base that the site's work needs, a peer message, uploads or a run's result."""
         sha256, who = require_digest(request.sha256, "sha256"), caller.get()
         site = who.name
         result = await open_result(self._fed, site, request.run, sha256) if request.run else None
-        source, work = result or await self._find_source(site, sha256)
+        source, work = result or self._find_source(site, sha256)
         if isinstance(source, Path | FileSlice):
             await fetch_file(self._fed, source if isinstance(source, Path) else source.path)
         for offset, data in read_chunks(self._fed.transfers.budget, source, request.offset):
@@ -101,7 +99,6 @@ class TransferService:
         if first.split_link:  # the update counts for the data site
             site = self._fed.open_split_relay().find_uploader(site, first.split_link, work)
         await fetch_layout(self._fed, site, work)
-        header = replace(header, model_sha256=await translate_digest(self._fed, site, work, header.model_sha256))
         upload = await self._intake.begin(site, header)
         if isinstance(upload, Receipt):
             yield transfer_pb2.UploadReply(receipt=receipt_to_pb(upload))
@@ -129,9 +126,9 @@ class TransferService:
             async for _ in steps:
                 yield transfer_pb2.StripeAdmitted()
 
-    async def _find_source(self, site: str, sha256: str) -> tuple[Source, Work]:
+    def _find_source(self, site: str, sha256: str) -> tuple[Source, Work]:
         fed = self._fed
-        if found := fed.secagg.locate_share(site, sha256) or fed.committee_relay.find_upload(site, sha256):
+        if found := fed.committee_relay.find_upload(site, sha256):
             return found
         if path := self._relay.find_file(site, sha256):
             return path, self._relay.get_work(sha256)
@@ -142,10 +139,6 @@ class TransferService:
                 return fed.blobs.locate(sha256), link.work
         if broadcast := find_broadcast(fed, site, sha256):
             return broadcast[0].broadcast, broadcast[1]
-        if may_need_whole_models(fed, site):
-            models = map_assigned_models(fed, site)
-            if stored := await find_stored_digest(fed, sha256, set(models)):
-                return list_portable_parts(fed.model_file(stored)), models[stored]
         raise AccessDenied(f"download refused: no open assignment of {site!r} uses model {sha256[:12]}…")
 
 

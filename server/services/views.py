@@ -10,16 +10,17 @@ from ...core.notice import Notice
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
-from ...protos.levels import CURRENT, LEVELS
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
+from ...protos.versions import describe_mismatch
 from ..api.verdict import has_model_metrics
 from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
 from ..monitoring.events import RunEvent
 from ..notices import list_notices
 from ..rounds.queued_sites import describe_queued
-from ..storage.members import Member
+from ..rounds.upgrades import add_upgrades
+from ..storage.members import Member, MemberState
 from ..storage.queries import AskedSite, StoredQuery
 from ..storage.records import Participation, Round, Run, RunState
 from ..storage.registry import SiteReputation
@@ -41,12 +42,13 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         number = fed.rounds.num_done(record.id)
         last = find_common_model(fed.gossip.models(record.id, number)) if number else record.initial_sha256
     outage = fed.blobs.files.describe_outage() if record.state is RunState.RUNNING else ""
+    reason = add_upgrades(fed, record, describe_queued(fed, record.id) or record.reason)
     return operations_pb2.Run(
         id=record.id,
         name=record.name,
         state=RunState.PAUSED if record.id in fed.held else record.state,
-        reason=fed.held.get(record.id, outage or describe_queued(fed, record.id) or record.reason),
-        plan_json=record.stated_plan.model_dump_json(),
+        reason=fed.held.get(record.id, outage or reason),
+        plan_json=record.plan_json if record.retired else record.stated_plan.model_dump_json(),
         created_unix_seconds=record.created,
         round=number,
         initial_sha256=record.initial_sha256,
@@ -118,7 +120,6 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
     """Convert a member, adding the details of its session if it is connected."""
     session = fed.sessions.get(record.name) if record.role == "site" else None
     reputation = fed.registry.get_reputation(record.name) if record.role == "site" else SiteReputation()
-    level = fed.sessions.get_level(record.name)
     message = operations_pb2.Site(
         name=record.name,
         role=record.role,
@@ -133,13 +134,10 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         rounds_judged=reputation.rounds_judged,
         signing_key=record.signing_key,
         renewal=fed.registry.renewals.get(record),
-        supports_agreement=LEVELS[level].rule_version > 0,
-        supports_short_rounds=LEVELS[level].short_rounds,
-        level=level,
     )
-    if level < CURRENT:
-        committee = fed.rosters.latest_committee()
-        message.is_outdated_candidate = committee is not None and record.name in committee.names
+    if record.role == "site" and record.state is MemberState.ACTIVE and fed.sessions.describe_upgrade(record.name):
+        message.version = fed.sessions.refused_versions[record.name]
+        message.must_upgrade = describe_mismatch(record.name, message.version, "the server")
     if record.role == "site" and fed.attestation is not None:
         result = fed.attestation.get_result(record.name)
         message.attestation, message.attestation_detail = result.status, result.detail
@@ -210,12 +208,12 @@ def _participation_to_pb(part: Participation, counted_in: int) -> operations_pb2
 
 
 def query_to_pb(
-    stored: StoredQuery, asked: Sequence[AskedSite], *, with_unmatched: bool = False, progress: str = ""
+    stored: StoredQuery, asked: Sequence[AskedSite], *, progress: str = ""
 ) -> Iterator[operations_pb2.Query]:
     """Yield a query with its results, followed by its participants in batches."""
     first = query_summary_to_pb(stored)
     first.query_json, first.progress = stored.query.model_dump_json(), progress
-    first.answer_json = stored.answers.to_json(with_unmatched=with_unmatched) if stored.answers else ""
+    first.answer_json = stored.answers.to_json() if stored.answers else ""
     yield first
     for start in range(0, len(asked), MAX_SITES):
         yield operations_pb2.Query(sites=map(_asked_site_to_pb, asked[start : start + MAX_SITES]))

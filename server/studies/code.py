@@ -43,24 +43,18 @@ def record_code_report(fed: Federation, session: LiveSession, report: CodeReport
 
 
 def record_opening_code(fed: Federation, run: Run, number: int, sites: Collection[str]) -> None:
-    """Record the code that an attempt requires, and that of the sites of older releases, which report none.
+    """Record the code that an attempt requires.
 
     Raises:
         PolicyRefused: The plan requires equal code, and the sites differ.
     """
-    store, offered, reviewed = fed.runs.store, {}, {}
+    store, reviewed = fed.runs.store, {}
     for session in filter(None, map(fed.sessions.get, sites)):
         asked = session.reviews.get(run.id)
         if asked is not None and asked.review is not None and asked.review.code is not None:
             reviewed[session.site] = asked.review
-        elif asked is None:
-            digests = (offer.code_sha256 for offer in session.hello.tasks if offer.name == run.plan.task)
-            offered[session.site] = TaskCode(next(digests, ""), (("foedus", session.hello.version),))
     if number == 1:
         forget_code(store, run.id, keep=sites)  # of sites that have reviewed the run, but do not start it
-    known = load_code(store, run.id)
-    new = {site: code for site, code in offered.items() if site not in known or known[site][-1].code != code}
-    save_code(store, run.id, number, {site: code for site, code in new.items() if code.sha256})
     if not run.plan.cohort.same_code:
         return
     # A latecomer with other code refuses its jobs, and does not hold up the run.

@@ -11,7 +11,6 @@ from .verdict import describe_objections
 
 EVENTS = ("study_approved", "study_declined", "study_withdrawn", "study_waiting", REVIEWED)
 AWAITED = "approval pending"
-TOO_OLD = "its foedus is too old for this run and must be upgraded"  # stored as the reason of a decision
 
 
 def list_missing(fed: Federation, id: str, sites: Collection[str] | None = None) -> dict[str, str]:
@@ -38,8 +37,6 @@ def list_unapproved(fed: Federation, id: str) -> dict[str, str]:
             missing[site] = f"study {decision.state}" + (f": {decision.reason}" if decision.reason else "")
         elif decision is not None and decision.state == "waiting" and (proposed or session is None):
             missing[site] = decision.reason or AWAITED
-        elif decision is not None and (decision.state, decision.reason) == ("waiting", TOO_OLD):
-            missing[site] = TOO_OLD
         elif proposed and (decision is None or decision.sha256 != proposed):
             missing[site] = AWAITED
     return missing

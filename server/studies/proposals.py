@@ -18,14 +18,12 @@ from ...errors import FoedusError
 from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.features import describe_missing_features
-from ...protos.messages import STUDIES, STUDY_APPROVAL, STUDY_REVIEW, StudyDecision, StudyEnd, StudyProposal
+from ...protos.messages import STUDY_APPROVAL, StudyDecision, StudyEnd, StudyProposal
 from ...protos.objections import find_best_numbering, hash_review, is_outranked
-from ..compat.plans import would_misread
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
 from ..storage.queries import QueryState, StoredQuery
 from ..storage.records import ALIVE, RoundState, Run, Verdict
-from .consent import TOO_OLD
 from .review import awaits_blocked_sites, list_invited, list_reviews
 from .verdict import is_blocked, list_possible, needs_new_review
 
@@ -36,8 +34,6 @@ RECENT_QUERIES = 200
 
 def greet_site(fed: Federation, session: LiveSession) -> None:
     """Bring a site up to date. Call this before sending it any work."""
-    if STUDIES not in session.hello.features:
-        return
     recent: list[Run | StoredQuery] = [*fed.runs.recent(RECENT_STUDIES), *fed.queries.recent(RECENT_STUDIES)]
     for study in recent:
         if study.state.terminal:
@@ -52,7 +48,7 @@ def greet_site(fed: Federation, session: LiveSession) -> None:
 
 def repeat_proposals(fed: Federation) -> None:
     """Send all open proposals again, because a new roster can change whose signatures the sites accept."""
-    for session in _list_sessions(fed):
+    for session in fed.sessions:
         if session.proposals:
             session.proposals.clear()
             greet_site(fed, session)
@@ -67,12 +63,12 @@ def validate_tabular(tabular_json: str) -> None:
 def propose_run(fed: Federation, id: str) -> None:
     """Send a run's current plan to the connected sites that lack it."""
     if not (run := fed.runs.find(id)).state.terminal:
-        _propose_run(fed, run, _list_sessions(fed))
+        _propose_run(fed, run, list(fed.sessions))
 
 
 def propose_amended_run(fed: Federation, id: str) -> None:
     """Like ``propose_run``, also if only the signed statements have changed. They may bring a site the run's key."""
-    for session in _list_sessions(fed):
+    for session in fed.sessions:
         if id in session.proposals:
             session.proposals[id] = ""
     propose_run(fed, id)
@@ -83,14 +79,14 @@ def update_review_sizes(fed: Federation, run: Run, *, is_starting: bool) -> None
 
     After the start, ask only objectors.
     """
-    asked = [session for session in _list_sessions(fed) if run.id in session.reviews]
+    asked = [session for session in fed.sessions if run.id in session.reviews]
     if not is_starting:
         objecting = {site for site, review in list_reviews(fed, run.id).items() if review.objections}
         asked = [session for session in asked if session.site in objecting]
     # Until all have answered, the number can change again.
     if not asked or any(session.reviews[run.id].is_pending for session in asked):
         return
-    stored = fed.runs.find(run.id)  # ``run`` may have its round's fallback mode
+    stored = fed.runs.find(run.id)
     possible = _list_possible(fed, stored)
     outdated, best = [], _find_best_numbering(fed, run)
     for session in asked:
@@ -111,12 +107,12 @@ def repeat_review(fed: Federation, id: str, sites: Iterable[str]) -> None:
 
 def propose_query(fed: Federation, stored: StoredQuery) -> None:
     """Send a query to the connected sites that lack it."""
-    _propose_query(fed, stored, _list_sessions(fed))
+    _propose_query(fed, stored, list(fed.sessions))
 
 
 def announce_end(fed: Federation, id: str, outcome: str) -> None:
     """Tell the connected sites that a run or query has ended."""
-    for session in _list_sessions(fed):
+    for session in fed.sessions:
         session.proposals.pop(id, None)
         session.reviews.pop(id, None)
         session.send(StudyEnd(id, outcome))
@@ -128,17 +124,10 @@ def record_decision(fed: Federation, session: LiveSession, decision: StudyDecisi
         return
     if decision.state == "waiting" and STUDY_APPROVAL not in session.hello.features:
         return
-    _save_decision(fed, session.site, decision)
-
-
-def _save_decision(fed: Federation, site: str, decision: StudyDecision) -> None:
+    site = session.site
     if fed.studies.list_decisions(decision.run).get(site) != decision:
         fed.studies.save_decision(site, decision)
         fed.feed.publish(f"study_{decision.state}", run=decision.run, site=site, detail=decision.reason)
-
-
-def _list_sessions(fed: Federation) -> list[LiveSession]:
-    return [session for session in fed.sessions if STUDIES in session.hello.features]
 
 
 def _is_invited(fed: Federation, run: Run, session: LiveSession) -> bool:
@@ -153,12 +142,11 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
     @cache
     def describe() -> StudyProposal:
         tabular, signatures = fed.studies.find_tabular(run.id), fed.signatures.bundle(run.id)
-        proposal = StudyProposal(run.id, text, False, 0, tabular, signatures, seats_server=_seats_server(fed))
-        return replace(proposal, level=run.level or 0, must_upgrade=run.must_upgrade)
+        return StudyProposal(run.id, text, False, 0, tabular, signatures, seats_server=_seats_server(fed))
 
     def build(session: LiveSession) -> StudyProposal:
         proposal = replace(describe(), num_sites=len(list_sites() | {session.site}))
-        if STUDY_REVIEW not in session.hello.features or describe_missing_features(run.plan, session.hello):
+        if describe_missing_features(run.plan, session.hello):
             return proposal
         earlier = session.reviews[run.id].review if run.id in session.reviews else None
         session.reviews[run.id] = AskedReview(hash_review(text, proposal.num_sites), proposal.num_sites, earlier)
@@ -182,12 +170,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             session.reviews.pop(run.id, None)
             if session.proposals.pop(run.id, None) is not None:
                 session.send(StudyEnd(run.id, "removed"))
-        elif not any(offer.name == run.plan.task for offer in session.hello.tasks):
-            continue
-        elif would_misread(run.plan, session) and session.site not in fed.run_sites.list_members(run.id):
-            # The site would misread the plan. Its own decision replaces this one after an upgrade.
-            _save_decision(fed, session.site, StudyDecision(run.id, sha256, "waiting", TOO_OLD))
-        else:
+        elif any(offer.name == run.plan.task for offer in session.hello.tasks):
             _send(fed, session, run.id, sha256, partial(build, session))
 
 

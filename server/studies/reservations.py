@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ...core.review_rules import POSTPONED
-from ...protos.levels import Level
 from ...protos.messages import StudyEnd
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
@@ -28,8 +27,7 @@ def postpone_runs(fed: Federation, run: str, later: Collection[str]) -> None:
         for other in [one for one in later if one in holders or _list_holders(session, one)]:
             # No digest matches, so an acceptance that is still on its way cannot let the run start.
             session.reviews[other] = AskedReview("", 0, postponed_for=run)
-            # In release 0.4.0, only a failed run continues without a new approval.
-            session.send(StudyEnd(other, POSTPONED if session.level >= Level.V0_5 else "failed"))
+            session.send(StudyEnd(other, POSTPONED))
 
 
 def restore_run(fed: Federation, run: str) -> None:

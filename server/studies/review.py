@@ -11,12 +11,9 @@ from ...core.notice import Notice
 from ...core.review_rules import TASK_CRASHED
 from ...plan import Plan
 from ...planning.ported_training import TrainingChanges, build_notices
-from ...planning.rule_choice import is_party_to
 from ...protos.features import describe_missing_features
-from ...protos.levels import Level
-from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW, ReviewRequest, StudyReview
+from ...protos.messages import STUDY_APPROVAL, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
-from ..compat.refusals import upgrade_objection
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..sessions import AskedReview, LiveSession
@@ -37,12 +34,9 @@ def list_invited(fed: Federation, plan: Plan, removed: Collection[str] = ()) -> 
     return set(filter(plan.cohort.admits, sites))
 
 
-def list_levels(fed: Federation, plan: Plan) -> dict[str, Level]:
-    """Return the levels of a plan's sites and committee candidates."""
-    committee = fed.rosters.latest_committee()
-    candidates = committee.names if committee else ()
-    parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site, is_candidate=site in candidates)]
-    return {site: fed.sessions.get_level(site) for site in parties}
+def describe_offline(fed: Federation, site: str) -> str:
+    """Return why a site without a session gives no review."""
+    return fed.sessions.describe_upgrade(site) or "not connected"
 
 
 def list_reviews(fed: Federation, run: str) -> dict[str, StudyReview]:
@@ -112,7 +106,6 @@ def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview
     if not fed.runs.find(review.run).waits_for_all or fed.run_sites.has_started(review.run):
         # The site refuses its jobs instead, and the plan's quorum decides.
         return replace(review, objections=tuple(one for one in review.objections if one.rule != TASK_CRASHED))
-    review = replace(review, objections=tuple(upgrade_objection(one, session.level) for one in review.objections))
     readiness = ""
     if is_blocked(review):
         readiness = "blocked"
@@ -153,19 +146,14 @@ async def _ask_each(
     fed: Federation, plan: Plan, model_sha256: str, sizes: dict[str, int], queries: tuple[str, ...] = ()
 ) -> dict[str, StudyReview | str]:
     id, text, sites = f"dry-run-{secrets.token_hex(6)}", plan.model_dump_json(), sorted(sizes)
-    small_sums = bool(queries) and fed.sessions.have_level(sites, Level.V0_6)
-    asked = [
-        _ask(fed, site, plan, ReviewRequest(id, text, sizes[site], model_sha256, queries, small_sums)) for site in sites
-    ]
+    asked = [_ask(fed, site, plan, ReviewRequest(id, text, sizes[site], model_sha256, queries)) for site in sites]
     return dict(zip(sites, await asyncio.gather(*asked), strict=True))
 
 
 async def _ask(fed: Federation, site: str, plan: Plan, request: ReviewRequest) -> StudyReview | str:
     session = fed.sessions.get(site)
     if session is None:
-        return "not connected"
-    if STUDY_REVIEW not in session.hello.features:
-        return "its version of foedus cannot review a plan"
+        return describe_offline(fed, site)
     if lacking := describe_missing_features(plan, session.hello):
         return lacking
     asked = session.reviews[request.id] = AskedReview(

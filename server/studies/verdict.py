@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from ...core.review_rules import BUDGET_RESERVED
+from ...core.review_rules import BUDGET_RESERVED, MODEL_REUSED
 from ...core.site_names import MAX_NAMED
 from ...errors import Objection
 from ...plan import Cohort, Plan
@@ -15,7 +15,6 @@ from ...protos.messages import StudyReview
 from ...protos.objections import LABELS_CONFLICT, list_lasting, list_refusing
 from ..monitoring.refusals import group_sites
 
-_REUSED = "policy/model-reused"
 _REPAIRABLE = ("review/", "labels/", "base/", BUDGET_RESERVED)  # prefixes of rules
 
 
@@ -50,7 +49,7 @@ def find_exposure(reviews: Mapping[str, StudyReview], earlier: Iterable[tuple[st
     Args:
         earlier: Each run that has securely aggregated updates of the model, with the sites in that aggregate.
     """
-    refusing = {site for site, review in reviews.items() if any(one.rule == _REUSED for one in review.objections)}
+    refusing = {site for site, review in reviews.items() if any(one.rule == MODEL_REUSED for one in review.objections)}
     willing = {site for site, review in reviews.items() if not refuses(review)}
     for run, sites in earlier:
         if not refusing.isdisjoint(sites) and not willing.isdisjoint(sites):

@@ -23,7 +23,8 @@ from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHANNEL_OPTIONS
 from foedus.protos.invitation import Invitation
-from foedus.protos.messages import Hello, TaskOffer, Work
+from foedus.protos.messages import Hello, StudyReview, TaskOffer, Work
+from foedus.protos.objections import hash_review
 from foedus.protos.status import from_rpc_error
 from foedus.protos.v1 import (
     common_pb2,
@@ -230,13 +231,20 @@ async def loopback(folder: Path, clock: Clock | None = None, **settings: object)
 
 @dataclass
 class RawSite:
-    """A site without manners: it says what a test wants said. Errors come typed."""
+    """A site without manners: it says what a test wants said. Errors come typed.
+
+    With ``reviews``, it accepts every run that is proposed, and ``hear`` never returns the messages about studies.
+    It answers no ``Ping``, so a new session under its name replaces its own after a delay.
+    """
 
     name: str
     channel: grpc.aio.Channel
     credentials: Credentials | None = None
     call: grpc.aio.StreamStreamCall | None = None
     outgoing: asyncio.Queue[session_pb2.SiteMessage | None] = field(default_factory=asyncio.Queue)
+    reviews: bool = field(default=True, kw_only=True)
+    _incoming: asyncio.Queue = field(default_factory=asyncio.Queue, init=False)
+    _readers: list[asyncio.Task] = field(default_factory=list, init=False)
 
     def say(self, message: session_pb2.SiteMessage | None) -> None:
         """Queue a message on the session; None closes our half."""
@@ -244,7 +252,7 @@ class RawSite:
 
     def dial(self) -> None:
         """Open the session stream without a word."""
-        self.outgoing = asyncio.Queue()
+        self.outgoing, self._incoming = asyncio.Queue(), asyncio.Queue()
         outgoing = self.outgoing
 
         async def messages() -> AsyncIterator[session_pb2.SiteMessage]:
@@ -252,12 +260,34 @@ class RawSite:
                 yield message
 
         self.call = session_pb2_grpc.SessionStub(self.channel).Open(messages())
+        self._readers.append(asyncio.create_task(self._read(self.call, self._incoming, outgoing)))
 
-    async def connect(self, *tasks: str, version: str = __version__) -> session_pb2.Welcome:
-        """Open a session in good order, offering the toy task unless others are named."""
+    async def _read(self, call, incoming: asyncio.Queue, outgoing: asyncio.Queue) -> None:
+        """Queue the kind and body of each message, and then the stream's error or None."""
+        ending = None
+        try:
+            while (first := await call.read()) is not grpc.aio.EOF:
+                for message in (first, *first.following):
+                    kind = message.WhichOneof("body")
+                    body = getattr(message, kind)
+                    if self.reviews and kind == "study_proposal" and body.asks_review:
+                        review = StudyReview(body.run, hash_review(body.request_json, body.num_sites))
+                        outgoing.put_nowait(site_message_to_pb(review))
+                    if kind != "ping" and not (self.reviews and kind in ("study_proposal", "study_end")):
+                        incoming.put_nowait((kind, body))
+            if (status := await call.code()) is not grpc.StatusCode.OK:
+                metadata = await call.initial_metadata(), await call.trailing_metadata()
+                raise grpc.aio.AioRpcError(status, *metadata, await call.details())
+        except grpc.aio.AioRpcError as error:
+            ending = from_rpc_error(error)
+        finally:
+            incoming.put_nowait(ending)
+
+    async def connect(self, *tasks: str, version: str = __version__, **fields: object) -> session_pb2.Welcome:
+        """Open a session in good order, offering the toy task unless others are named. ``fields`` go into Hello."""
         self.dial()
         offers = tuple(TaskOffer(task, CODE) for task in tasks or (TASK,))
-        self.say(site_message_to_pb(Hello(version, offers, time.time())))
+        self.say(site_message_to_pb(Hello(version, offers, time.time(), **fields)))
         try:
             return await self.hear("welcome")
         except FoedusError as error:
@@ -269,25 +299,18 @@ class RawSite:
 
     async def hear(self, kind: str | None = None):
         """The next message from the server of a kind (others are skipped); an error comes typed."""
-        assert self.call is not None
-        try:
-            while True:
-                message = await self.call.read()
-                if message is grpc.aio.EOF:
-                    status = await self.call.code()
-                    if status is not grpc.StatusCode.OK:
-                        raise grpc.aio.AioRpcError(
-                            status,
-                            await self.call.initial_metadata(),
-                            await self.call.trailing_metadata(),
-                            await self.call.details(),
-                        )
-                    return None
-                body = message.WhichOneof("body")
-                if kind in (None, body):
-                    return getattr(message, body)
-        except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error) from None
+        return (await self.hear_any(kind) if kind else await self.hear_any())[1]
+
+    async def hear_any(self, *kinds: str):
+        """The kind and body of the next message of one of these kinds, or of any. Both are None at the end."""
+        incoming = self._incoming
+        while isinstance(item := await incoming.get(), tuple):
+            if not kinds or item[0] in kinds:
+                return item
+        incoming.put_nowait(item)
+        if item is not None:
+            raise item
+        return None, None
 
     def header(self, order: session_pb2.Assignment, data: bytes, **changes: object) -> transfer_pb2.UploadHeader:
         """An honest header for ``data``, but for the changes."""

@@ -171,7 +171,7 @@ class Relay:
         if len(others) >= limit:
             raise RateLimited(
                 f"the server's gossip relay already holds {limit} messages from {site}",
-                hint="wait until some have been fetched, or raise limits.relayed_parcels",
+                hint="wait until some have been fetched",
             )
         free = shutil.disk_usage(self._fed.inbox.folder).free
         if free < header.num_sealed_bytes + DISK_RESERVE_BYTES:

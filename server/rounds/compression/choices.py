@@ -18,9 +18,7 @@ from ....algorithms.compression.auto import (
     fit_to_ladder,
 )
 from ....algorithms.extras import build_update_layout
-from ....core.notice import Notice
 from ....plan import Compression
-from ....protos.features import AUTO_COMPRESSION
 from ...federation import Federation
 from ...flow_control.links import Direction
 from ...monitoring.codec_changes import DOWNLOADS, UPLOADS, WORDS, find_codec, save_change
@@ -36,8 +34,7 @@ def adapt_uploads(fed: Federation, run: Run, number: int, model_sha256: str, sit
     if not run.plan.adapts_uploads:
         return
     ladder = build_upload_ladder(run.plan, build_update_layout(run.plan.algorithm, fed.layout(model_sha256)))
-    older = _list_older(fed, run, number, sites)
-    for site in sorted({*sites} - older):
+    for site in sorted(sites):
         _adapt(fed, run, number, UPLOADS, ladder, [site])
 
 
@@ -53,8 +50,6 @@ def adapt_words(fed: Federation, run: Run, number: int, sizes: Mapping[str, int]
 def adapt_downloads(fed: Federation, run: Run, round: Round) -> Compression | None:
     """Return the codec for the patch to a round's model, which suits the slowest site, or None for the exact model."""
     ladder, sites = build_download_ladder(run.plan, fed.layout(round.base_sha256)), fed.available_to(run)
-    if _list_older(fed, run, round.number, sites):
-        ladder.pop("int4", None)
     codec = _adapt(fed, run, round.number, DOWNLOADS, ladder, sites)
     return None if codec == FULL else Compression(name=codec)
 
@@ -90,13 +85,3 @@ def _describe_choice(kind: str, site: str, codec: str) -> str:
     if codec == FULL:
         return f"{subject} return to full precision"
     return f"{subject} use {_WORDS[codec] if kind == WORDS else codec}"
-
-
-def _list_older(fed: Federation, run: Run, number: int, sites: Collection[str]) -> set[str]:
-    """Return the connected sites that do not support automatic compression, and warn of them once."""
-    sessions = filter(None, map(fed.sessions.get, sites))
-    older = {session.site for session in sessions if AUTO_COMPRESSION not in session.hello.features}
-    if older and not fed.runs.has_notice(run.id, "compression_older_sites"):
-        text = f"compression does not adapt to the links of {', '.join(sorted(older))}: upgrade foedus there"
-        record_notice(fed, run.id, Notice("compression_older_sites", text), number)
-    return older

@@ -107,7 +107,7 @@ def choose_layout(evaluation: Evaluation, texts: Mapping[str, str]) -> tuple[Cou
                 layouts[site] = layout
     chosen = next((layout for layout, _ in Counter(layouts.values()).most_common(1)), None)
     lacking = {site for site in texts if chosen is not None and layouts.get(site) != chosen}
-    if lacking and chosen and chosen.kind == "regression":  # sites of earlier releases send none, and means need none
+    if lacking and chosen and chosen.kind == "regression":  # the means need no counts
         return None, set()
     return chosen, lacking
 
