@@ -13,39 +13,37 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from ...errors import ConfigError
 from ..decision import Decision, GroupedSum
 from ..geometry import GroupGeometry
 from ..protocols import Reference, require_count, require_sites
 
 Floats = npt.NDArray[np.float64]
 
-# These constants are part of the committee's protocol. A change needs a new version.
+# These constants are part of the committee's protocol. A change needs a new ``descriptor.RULE_VERSION``.
 MAX_RADIUS = 2.0  # in median norms
 MIN_WEIGHT = 0.02  # relative to a full weight
 USUAL_STRENGTH = 1.5  # larger cosines of either sign, relative to the other sites', suggest poison in place of noise
 
-# Version 1
+SHORTEST_RUN = 10  # a shorter run has too few rounds to add up evidence
+
+# The scores of a short run
 SUSPECT_STRENGTH = 2.0
 DECAY = 0.7  # of a score, per round in which its site takes part
-MARGIN, RAMP = 0.5, 1.5  # a weight starts to fall at this excess score, and falls over this further range
+SHORT_MARGIN, SHORT_RAMP = 0.5, 1.5  # a weight starts to fall at this excess score, and falls over this further range
 MIN_TYPICAL_COSINE = 1e-6  # smaller cosines are rounding error
 
-# Version 2
+# The scores of any other run
 MEMORIES_PER_RUN = 3  # a score remembers about a third of the run
-SHORTEST_RUN = 10  # a shorter run has too few rounds to add up evidence, and is scored as in version 1
 LONGEST_RUN = 60  # the memory grows no further
 STRENGTH_SLOPE, MAX_PENALTY = 1.5, 3.0
 ALLOWANCE = 0.8  # the excess opposition per round that adds nothing to a score
 MAX_ALLOWED_COSINE = 0.05  # bounds that allowance, which would otherwise excuse a reversed update with little noise
 MAX_RELIEF = 0.1  # per round, or one round of agreement would clear an attacker's score
 MIN_TRUST = 0.5  # the factor for a cosine with a site that has lost its weight
-MARGIN_V2, RAMP_V2 = 0.25, 1.0
-
-# Version 3 allows larger cosines in a small model, where chance and honest differences cause them.
-ALLOWED_PRODUCT = 20.0  # the allowed cosine times the number of values; from 625 values on, version 2 allows as much
+MARGIN, RAMP = 0.25, 1.0
+# A small model may have larger cosines, because chance and honest differences cause them.
+ALLOWED_PRODUCT = 20.0  # the allowed cosine times the number of values; from 625 values on, ALLOWANCE is as large
 MAX_SMALL_MODEL_COSINE = 0.4  # a reversed update must lose its weight in the smallest model too
-LATEST_VERSION = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,30 +59,19 @@ class Agreement:
 
     Attributes:
         f: Number of Byzantine sites to tolerate.
-        version: From 1 to 3. Version 2 adds a memory that follows the length of the run. Version 3 needs more evidence
-            in a small model, and a committee rounds its weights down.
-        rounds: The run's planned number of rounds. Versions 2 and 3 require it.
+        rounds: The run's planned number of rounds, about a third of which a score remembers. With None or fewer than
+            ten, scores react faster and have a fixed decay.
     """
 
     f: int
-    version: int = 1
     rounds: int | None = None
     weighable: ClassVar[bool] = False
     reference: ClassVar[Reference] = "none"
 
     def __post_init__(self) -> None:
         require_count("f", self.f)
-        require_count("version", self.version, at_least=1)
-        if self.version > LATEST_VERSION:
-            raise ConfigError(f"the rule agreement has no version {self.version}", hint="use 1 to 3, or upgrade foedus")
         if self.rounds is not None:
             require_count("rounds", self.rounds)
-            if self.version == 1:
-                raise ConfigError("version 1 of the rule agreement does not take rounds", hint="set version = 3")
-        elif self.version > 1:
-            raise ConfigError(
-                f"version {self.version} of the rule agreement needs rounds", hint="set it to the run's rounds"
-            )
 
     def require(self, n: int) -> None:
         """Raise ``TooFewUpdates`` unless n > 2f."""
@@ -101,13 +88,8 @@ class Agreement:
         return Decision(GroupedSum(weights_N / weights_N.sum(), factors_GN, geometry.sizes), tuple(range(n)), scores_N)
 
     @property
-    def rounds_weights_down(self) -> bool:
-        """Whether a committee rounds down. Rounding up can double the tiny weight that clips a huge update."""
-        return self.version >= 3
-
-    @property
     def _horizon(self) -> int | None:
-        """The number of rounds that the memory follows, or None for the scores of version 1."""
+        """The number of rounds that the memory follows, or None in a short run."""
         if self.rounds is None or self.rounds < SHORTEST_RUN:
             return None
         return min(self.rounds, LONGEST_RUN)
@@ -117,14 +99,11 @@ class Agreement:
             return DECAY * scores_N + _measure_opposition(cosines_NN, self.f)
         decay = 1 - MEMORIES_PER_RUN / self._horizon
         trust_N = np.maximum(self._compute_weights(scores_N), MIN_TRUST)
-        allowed_cosine = 0.0
-        if self.version >= 3:
-            allowed_cosine = min(ALLOWED_PRODUCT / max(num_values, 1), MAX_SMALL_MODEL_COSINE)
-        evidence_N = _measure_evidence(cosines_NN, trust_N, self.f, num_values, allowed_cosine)
+        evidence_N = _measure_evidence(cosines_NN, trust_N, self.f, num_values)
         return np.asarray(np.maximum(decay * scores_N + evidence_N, 0))
 
     def _compute_weights(self, scores_N: Floats) -> Floats:
-        margin, ramp = (MARGIN, RAMP) if self._horizon is None else (MARGIN_V2, RAMP_V2)
+        margin, ramp = (SHORT_MARGIN, SHORT_RAMP) if self._horizon is None else (MARGIN, RAMP)
         excess_N = scores_N - np.sort(scores_N)[-1 - self.f]
         return np.asarray(np.clip(1 - (excess_N - margin) / ramp, MIN_WEIGHT, 1))
 
@@ -146,8 +125,8 @@ def _sort_others(cosines_NN: Floats) -> Floats:
     return np.sort(cosines_NN[~np.eye(n, dtype=bool)].reshape(n, n - 1))
 
 
-def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: int, allowed_cosine: float) -> Floats:
-    """Return the change of each score from version 2 on. It is negative unless a site clearly opposes the others."""
+def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: int) -> Floats:
+    """Return the change of each score. It is negative unless a site clearly opposes the others."""
     n = len(cosines_NN)
     # A site's f - 1 largest cosines may be those with its colluders, so they count as strength but not as agreement.
     # Of the rest, the f strongest may be the work of attackers that frame it.
@@ -158,13 +137,14 @@ def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: i
     typical = max(np.sort(strength_N)[-1 - f], noise)
     penalty_N = np.clip(STRENGTH_SLOPE * (strength_N / typical - USUAL_STRENGTH), 0, MAX_PENALTY)
     opposition_N = penalty_N - _sort_others(cosines_NN * trust_N)[:, : n - f].mean(axis=1) / typical
+    allowed_cosine = min(ALLOWED_PRODUCT / max(num_values, 1), MAX_SMALL_MODEL_COSINE)
     allowance = max(min(ALLOWANCE, MAX_ALLOWED_COSINE / typical), allowed_cosine / typical)
     tolerated = max(0.0, np.sort(opposition_N)[-1 - f]) + allowance
     return np.asarray(np.maximum(opposition_N - tolerated, -MAX_RELIEF))
 
 
 def _measure_opposition(cosines_NN: Floats, f: int) -> Floats:
-    """Return by how much each of the f most opposed sites exceeds the next one, and zero for the rest (version 1)."""
+    """Return by how much each of the f most opposed sites exceeds the next one, and zero for the rest."""
     n = len(cosines_NN)
     cosines_NO = _sort_others(cosines_NN)
     # More noise shrinks the cosines and makes an attack more harmful, so they count relative to a typical one.

@@ -10,15 +10,18 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import lru_cache
+from typing import Final
 
 from ...core.clock import Clock
 from ...errors import InvalidUpdate, NotFound
-from ...privacy.committee.protocol.descriptor import RoundDescriptor, Stage
+from ...privacy.committee.protocol.descriptor import RULE_VERSION, RoundDescriptor, Stage
 from ...privacy.committee.protocol.header import ContributionHeader
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
 from .database import Connection, Store
 from .participations import mark_absent, mark_rejected
+
+_STAGE_FORMAT: Final = 2  # in the column "version". The members did not check the limits of a stage that has 1.
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,20 +40,18 @@ class CommitteeStage:
     Attributes:
         attempt: The attempt at the round for which the descriptor was chosen.
         uploads: The header of each upload that the committee computes on, by site, or None while they are collected.
-        num_rejected: Number of further uploads that were invalid when ``uploads`` was fixed.
         ranged: The sites whose updates determined the quantisation ranges, once these are known.
-        version: The lowest ``CommitteeJob.version`` of the stage's jobs.
         range_attempt: How often the first stage has been repeated.
+        is_retired: Whether it was stored under a protocol or a version of its rule that the members refuse.
     """
 
     descriptor: RoundDescriptor
     roster_version: int
     attempt: int
     uploads: Mapping[str, ContributionHeader] | None
-    num_rejected: int
     ranged: frozenset[str]
-    version: int
     range_attempt: int
+    is_retired: bool
 
     def list_in_range(self, sites: Collection[str]) -> Collection[str]:
         """Return those of the contributing sites whose updates the ranges allow for."""
@@ -68,8 +69,13 @@ class CommitteeRecords:
 
     def find(self, run: str, number: int) -> CommitteeStage | None:
         """Return the current stage of a round, or None if it has none or is over."""
-        rows = self.store.query("SELECT * FROM committee_stages WHERE run = ? AND round = ?", run, number)
-        return _parse_stage(*tuple(rows[0])[2:]) if rows else None
+        rows = self.store.query(
+            "SELECT descriptor, roster_version, attempt, uploads, ranged, version, range_attempt "
+            "FROM committee_stages WHERE run = ? AND round = ?",
+            run,
+            number,
+        )
+        return _parse_stage(*tuple(rows[0])) if rows else None
 
     def current(self, run: str, number: int) -> CommitteeStage:
         """Return the current stage of a round, or raise NotFound."""
@@ -88,9 +94,9 @@ class CommitteeRecords:
         return bool(self.store.query("SELECT 1 FROM rounds WHERE protection = 'committee' LIMIT 1"))
 
     def open(
-        self, descriptor: RoundDescriptor, roster_version: int, attempt: int, version: int, range_attempt: int
+        self, descriptor: RoundDescriptor, roster_version: int, attempt: int, range_attempt: int
     ) -> CommitteeStage:
-        """Record an attempt's descriptor. Contributions to a different descriptor or version are requested again."""
+        """Record an attempt's descriptor. Contributions to another one or a retired stage are requested again."""
         run, number = descriptor.run, descriptor.round
         before = self.find(run, number)
         with self.store.transaction(f"opening a committee stage in round {number} of run {run}") as db:
@@ -98,15 +104,15 @@ class CommitteeRecords:
                 "INSERT INTO committee_stages VALUES (?, ?, ?, ?, ?, NULL, 0, '[]', ?, ?) ON CONFLICT (run, round) "
                 "DO UPDATE SET descriptor = excluded.descriptor, roster_version = excluded.roster_version, "
                 "attempt = excluded.attempt, version = excluded.version, range_attempt = excluded.range_attempt",
-                (run, number, descriptor.to_bytes(), roster_version, attempt, version, range_attempt),
+                (run, number, descriptor.to_bytes(), roster_version, attempt, _STAGE_FORMAT, range_attempt),
             )
-            if before is not None and before.version < version:  # strict sites refuse the earlier version
+            if before is not None and before.is_retired:  # sites that refused it may accept this one
                 sql = "UPDATE participations SET verdict = 'asked', code = '', reason = '' WHERE run = ? AND round = ? "
                 db.execute(sql + "AND phase = 'train' AND verdict = 'refused'", (run, number))
             if before is not None and before.descriptor.has_public_ranges:  # other ranges may fit those updates
                 sql = "UPDATE participations SET verdict = 'asked', code = '', reason = '' WHERE run = ? AND round = ? "
                 db.execute(sql + "AND phase = 'train' AND code = ?", (run, number, InvalidUpdate.__name__))
-            if before is None or (before.descriptor.digest, before.version) != (descriptor.digest, version):
+            if before is None or before.is_retired or before.descriptor.digest != descriptor.digest:
                 self._request_contributions(db, descriptor)
         return self.current(run, number)
 
@@ -124,7 +130,6 @@ class CommitteeRecords:
         self,
         work: Work,
         uploads: Mapping[str, ContributionHeader],
-        num_rejected: int,
         absent: Mapping[str, str],
     ) -> CommitteeStage:
         """Fix the uploads of the current stage. Members refuse any other set once they have computed on this one.
@@ -135,12 +140,12 @@ class CommitteeRecords:
         encoded = json.dumps({site: header.to_bytes().hex() for site, header in uploads.items()}, sort_keys=True)
         with self.store.transaction(f"fixing the committee's uploads in round {work.round} of run {work.run}") as db:
             db.execute(
-                "UPDATE committee_stages SET uploads = ?, num_rejected = ? WHERE run = ? AND round = ?",
-                (encoded, num_rejected, work.run, work.round),
+                "UPDATE committee_stages SET uploads = ? WHERE run = ? AND round = ?",
+                (encoded, work.run, work.round),
             )
             _ask_again(db, work, absent)
             mark_absent(db, work, absent)
-            fields = {"run": work.run, "round": work.round, "sites": sorted(uploads), "rejected": num_rejected}
+            fields = {"run": work.run, "round": work.round, "sites": sorted(uploads)}
             append_event(db, self.clock.now(), "round_uploads_fixed", fields)
         return self.current(work.run, work.round)
 
@@ -156,8 +161,7 @@ class CommitteeRecords:
         work = Work(descriptor.run, descriptor.round, Phase.TRAIN)
         with self.store.transaction(f"recording the ranges of round {work.round} of run {work.run}") as db:
             db.execute(
-                "UPDATE committee_stages SET descriptor = ?, uploads = NULL, num_rejected = 0, ranged = ? "
-                "WHERE run = ? AND round = ?",
+                "UPDATE committee_stages SET descriptor = ?, uploads = NULL, ranged = ? WHERE run = ? AND round = ?",
                 (descriptor.to_bytes(), json.dumps(sorted(ranged)), work.run, work.round),
             )
             self._request_contributions(db, descriptor)
@@ -168,7 +172,7 @@ class CommitteeRecords:
         """Fail the attempt and reopen its stage, after the members declined to compute on the fixed uploads."""
         key = (descriptor.run, descriptor.round)
         with self.store.transaction(f"reopening round {descriptor.round} of run {descriptor.run}") as db:
-            db.execute("UPDATE committee_stages SET uploads = NULL, num_rejected = 0 WHERE run = ? AND round = ?", key)
+            db.execute("UPDATE committee_stages SET uploads = NULL WHERE run = ? AND round = ?", key)
             sql = "UPDATE rounds SET state = 'collecting', reason = ? WHERE run = ? AND number = ?"
             db.execute(sql, (reason, *key))
             self._request_contributions(db, descriptor)
@@ -238,7 +242,6 @@ def _parse_stage(
     roster_version: int,
     attempt: int,
     uploads: str | None,
-    num_rejected: int,
     ranged: str,
     version: int,
     range_attempt: int,
@@ -249,4 +252,5 @@ def _parse_stage(
         headers = {site: ContributionHeader.from_bytes(bytes.fromhex(raw)) for site, raw in json.loads(uploads).items()}
     sites = frozenset(json.loads(ranged))
     decoded = RoundDescriptor.from_bytes(descriptor)
-    return CommitteeStage(decoded, roster_version, attempt, headers, num_rejected, sites, version, range_attempt)
+    is_retired = version < _STAGE_FORMAT or decoded.rule_version != RULE_VERSION
+    return CommitteeStage(decoded, roster_version, attempt, headers, sites, range_attempt, is_retired)

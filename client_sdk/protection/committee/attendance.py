@@ -30,21 +30,15 @@ class Attendance:
     """The member's state in one job, which ``run`` sends to the server, and sends again on each new stream.
 
     Attributes:
-        resumes: Whether the job goes on after the stream breaks.
         channel: The member's channel once it exists, to read its progress and to pass on the server's events.
-        started: Set once all members are prepared.
         reported: Whether the report is on its way. The server may then end the stream during any write.
     """
 
-    def __init__(self, connect: Connect, job_sha256: str, *, resumes: bool) -> None:
-        self.resumes = resumes
+    def __init__(self, connect: Connect, job_sha256: str) -> None:
         self.channel: MemberChannel | None = None
-        self.started = asyncio.Event()
         self.reported = False
         self._connect = connect
-        self._first = MemberMessage(job_sha256=job_sha256)
-        if resumes:
-            self._first.instance = secrets.randbits(64)
+        self._first = MemberMessage(job_sha256=job_sha256, instance=secrets.randbits(64))
         self._changed = asyncio.Event()
         self._downloaded = 0
         self._is_prepared = False
@@ -84,7 +78,7 @@ class Attendance:
             try:
                 return await self._exchange()
             except FoedusError as error:
-                if not self.resumes or isinstance(error, PERMANENT_ERRORS):
+                if isinstance(error, PERMANENT_ERRORS):
                     raise
                 if self._broken_at is None:
                     self._broken_at = time.monotonic()
@@ -111,7 +105,6 @@ class Attendance:
                 self._broken_at = None
             case "start" if self.channel is not None:
                 self.channel.start()
-                self.started.set()
                 self._may_deliver = True
                 self._changed.set()
             case "lost" if self.channel is not None:

@@ -11,14 +11,10 @@ from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import SiteVeto
 from ....models.layout import Layout
 from ....planning.noise_step import find_noise_step
-from ....privacy.committee.limits import (
-    count_fewest_sites,
-    count_tolerated,
-    find_exposure,
-)
-from ....privacy.committee.protocol.descriptor import MIN_UPLOADS, RoundDescriptor
+from ....privacy.committee.limits import count_fewest_sites
+from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.roster import MAX_CANDIDATES, NUM_MEMBERS, Candidate
-from ....privacy.committee.upload_limits import Inputs, RoundShape, UploadLimits
+from ....privacy.committee.upload_limits import RoundShape, UploadLimits
 from ....protos.config_digest import training_sha256
 from ....protos.messages import Assignment
 from ...policy import Policy, check_round
@@ -26,8 +22,6 @@ from ...policy.checks import to_refusal
 
 # Largest share of the result's variance that staleness weights may give one update. The default weights stay below it.
 MAX_VARIANCE_SHARE = 0.9
-_UNCHECKED = "the server or the committee runs foedus 0.2.0, which checks neither the ranges nor the number of uploads"
-_UPGRADE = "upgrade them, or trust the server with committee.allow_unchecked_rounds = true in the site's policy.toml"
 
 
 def require_same_work(descriptor: RoundDescriptor, assignment: Assignment, layout: Layout) -> None:
@@ -75,7 +69,7 @@ def choose_limits(
 
 
 def require_round(policy: Policy, descriptor: RoundDescriptor, cohort_size: int) -> None:
-    """Check what holds in every round, whatever the members check, or raise ``SiteVeto``."""
+    """Check the round against the policy and the rule, or raise ``SiteVeto``."""
     if refusal := check_round(policy, cohort_size, "committee", prepares=bool(descriptor.staleness)):
         raise refusal.error
     if refusal := to_refusal(policy.derive_requirements().check_enforceable("committee")):
@@ -85,57 +79,6 @@ def require_round(policy: Policy, descriptor: RoundDescriptor, cohort_size: int)
             f"the committee may aggregate as few as {descriptor.min_updates} updates, but the aggregation rule "
             f"requires {fewest}: raise cohort.quorum in the plan"
         )
-
-
-def require_unchecked_round(
-    policy: Policy,
-    task: str,
-    descriptor: RoundDescriptor,
-    site: bytes,
-    roster_size: int,
-    forecast_epsilon: Callable[[], float | None],
-) -> None:
-    """Check a round of protocol 1, in which the server chooses the ranges and can remove f uploads of the quorum.
-
-    Only the server says which protocol runs. A strict site therefore assumes the worst, unless its policy trusts the
-    server. DP-SGD does not replace that consent. See ``choose_limits`` for the arguments.
-
-    Raises:
-        SiteVeto: the policy forbids the round.
-    """
-    require_limits(policy, descriptor, max(descriptor.min_updates, policy.smallest_cohort), task, roster_size)
-    site_limits = policy.derive_requirements(task)
-    if not site_limits.needs_dp_sgd:
-        return
-    if not policy.committee.allow_unchecked_rounds:
-        raise SiteVeto(f"{_UNCHECKED}, so the server could isolate this site's update: {_UPGRADE}")
-    epsilon = forecast_epsilon()
-    if site_limits.dp_sgd_replaces_consent(epsilon):
-        return
-    if exposure := find_site_exposure(descriptor, site, roster_size):
-        objection = site_limits.object_to_exposure("committee/limits", exposure, epsilon)
-        raise SiteVeto(str(objection), objections=[objection])
-
-
-def require_limits(
-    policy: Policy, descriptor: RoundDescriptor, cohort_size: int, task: str = "", roster_size: int = 0
-) -> None:
-    """Check the stated limits against the quorum, for a round of protocol 1, or raise ``SiteVeto``."""
-    require_round(policy, descriptor, cohort_size)
-    quorum, rule = descriptor.min_updates, descriptor.aggregator
-    worst = max(MIN_UPLOADS, quorum - count_tolerated(rule, quorum))
-    trusts = policy.committee.allow_unchecked_rounds or not policy.needs_roster_key
-    for count, fix in ((quorum, "raise cohort.quorum in the plan"), (quorum if trusts else worst, _UPGRADE)):
-        inputs = Inputs(aggregator=rule, roster_size=roster_size, num_admitted=count)
-        for source, limits in policy.derive_requirements(task).list_stated_limits(roster_size).items():
-            if violation := limits.find_violation(inputs):
-                raise SiteVeto(f"{_UNCHECKED}, and in the worst case {violation} ({source}): {fix}")
-
-
-def find_site_exposure(descriptor: RoundDescriptor, site: bytes, num_sites: int) -> str | None:
-    """Return how a result on the quorum can expose this site's update, or None if it cannot."""
-    exposure = find_exposure(descriptor.aggregator, descriptor.min_updates, num_sites)
-    return exposure.reason if exposure else find_dominance(descriptor, site)
 
 
 def find_dominance(descriptor: RoundDescriptor, site: bytes) -> str | None:

@@ -33,7 +33,7 @@ from ....models.layout import Layout
 from ....privacy.committee.protocol.contribution import Contribution, contribute, contribution_bytes
 from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import CHECKED_VERSION
+from ....privacy.committee.protocol.job import PROTOCOL_VERSION
 from ....privacy.committee.roster import Candidate, CommitteeRoster
 from ....privacy.committee.upload_limits import RoundShape, UploadLimits
 from ....privacy.secagg.client.join import require_safe_reuse
@@ -65,7 +65,7 @@ class VerifiedOffer:
 
     Attributes:
         base_sha256: the model that the update starts from, which in an asynchronous run may precede the round's.
-        limits: what the members must check, or None in a round of protocol 1.
+        limits: what the members must check.
     """
 
     assignment: Assignment
@@ -74,7 +74,7 @@ class VerifiedOffer:
     policy: Policy
     signer: Ed25519PrivateKey
     base_sha256: str
-    limits: UploadLimits | None
+    limits: UploadLimits
 
     @property
     def candidates(self) -> list[Candidate]:
@@ -200,19 +200,17 @@ class Contributor:
             raise Refused(error.code, str(error)) from None
         if prepared is not None:
             checks.require_own_staleness(descriptor, site, prepared.staleness)
-        task, roster_size, limits = assignment.task, len(roster.public_keys), None
+        task = assignment.task
 
         def forecast_epsilon() -> float | None:
             if assignment.privacy is None:
                 return None
             return self.budgets.forecast_run_epsilon(task, assignment.work.run, assignment.rounds, planned, assignment)
 
-        if assignment.committee is not None and assignment.committee.version >= CHECKED_VERSION:
-            shape = RoundShape(descriptor.aggregator, descriptor.min_updates, assignment.cohort_size, roster_size)
-            dominance = checks.find_dominance(descriptor, site)
-            limits = checks.choose_limits(policy, task, shape, dominance, forecast_epsilon)
-        else:
-            checks.require_unchecked_round(policy, task, descriptor, site, roster_size, forecast_epsilon)
+        shape = RoundShape(
+            descriptor.aggregator, descriptor.min_updates, assignment.cohort_size, len(roster.public_keys)
+        )
+        limits = checks.choose_limits(policy, task, shape, checks.find_dominance(descriptor, site), forecast_epsilon)
         base_sha256 = update.header.model_sha256 if update else assignment.model_sha256
         return VerifiedOffer(assignment, descriptor, roster, policy, signer, base_sha256, limits)
 
@@ -221,6 +219,8 @@ class Contributor:
         encoded = assignment.committee
         if encoded is None:
             raise ProtocolError("the server's assignment has protection committee, but names no committee")
+        if encoded.version != PROTOCOL_VERSION:
+            raise SiteVeto(f"the server offers committee protocol {encoded.version}, expected {PROTOCOL_VERSION}")
         try:
             roster, committee = Roster.from_bytes(encoded.roster), CommitteeRoster.from_bytes(encoded.committee_roster)
             verify_rosters(self.home, self.secagg.store, policy, roster, committee)
@@ -258,7 +258,7 @@ class Contributor:
     ) -> tuple[Path, ContributionHeader]:
         """Return the file and header of the contribution, which is created once for each descriptor."""
         descriptor = offer.descriptor
-        choices = bytes(allowed) + (b"" if offer.limits is None else repr(offer.limits).encode())
+        choices = bytes(allowed) + repr(offer.limits).encode()
         key = hashlib.sha256(descriptor.digest + bytes.fromhex(update.header.sha256) + choices).hexdigest()
         folder = self._files.locate(job.work.run, job.work.round, key)
         if (header := await asyncio.to_thread(self._files.find, folder)) is not None:
@@ -295,7 +295,7 @@ def share_update(
     signer: Ed25519PrivateKey,
     allowed: tuple[int, ...],
     output: Path,
-    limits: UploadLimits | None = None,
+    limits: UploadLimits,
     on_block: Callable[[int], None] = lambda _: None,
 ) -> Contribution:
     """Stream the plain update file ``update`` into the contribution ``output``. ``on_block`` gets the bytes read.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
+from ....errors import NotFound
 from ....privacy.committee.member.exchange_keys import ExchangeKeys
 from ....privacy.secrets import Secret
 from ....protos.bounds import MAX_EXCHANGE_KEYS
@@ -15,7 +16,7 @@ class CandidateIdentity:
     """The keys that the site announces, and their erasure. Methods raise ``StoreError``.
 
     Attributes:
-        peer: The signing key and address. Rounds that release 0.2.0 opened name its exchange keys.
+        peer: The signing key and address.
     """
 
     def __init__(self, peer: PeerIdentity) -> None:
@@ -28,12 +29,15 @@ class CandidateIdentity:
     def announce(self) -> CommitteeKeys:
         """Return the signed record for new rounds, and the public keys that the site still has."""
         key = self._keys.current()
-        held = (*self._keys.list_public(), *self.peer.list_public_keys())
+        held = tuple(self._keys.list_public())
         return CommitteeKeys(self.peer.sign_record(key.number, key.public).to_bytes(), held[:MAX_EXCHANGE_KEYS])
 
     def private_key(self, exchange_key: bytes) -> Secret:
         """Return the private key for a public one, or raise NotFound if it has been erased."""
-        return self._keys.find(exchange_key) or self.peer.private_key(exchange_key)
+        private = self._keys.find(exchange_key)
+        if private is None:
+            raise NotFound("the uploads are encrypted with a key that this site no longer has")
+        return private
 
     def retire(self, notice: KeysInUse) -> CommitteeKeys | None:
         """Erase the keys that no open round names. Return the next announcement, if the server asks for a new key."""

@@ -65,18 +65,16 @@ def open_stream(channel: grpc.aio.Channel, method: str, decode: Callable[[bytes]
 
 
 class RpcLink:
-    """The calling end of ``Committee.Link``, or of a like ``method``. ``on_break`` is called if receiving fails."""
+    """The calling end of ``Committee.Link``, or of a like ``method``."""
 
     def __init__(
         self,
         channel: grpc.aio.Channel,
-        on_break: Callable[[], None] = lambda: None,
         *,
         method: str = LINK,
         decode: Callable[[bytes], object] = decode_link_message,
     ) -> None:
         self._call = open_stream(channel, method, decode)
-        self._on_break = on_break
 
     async def open(self, job_sha256: str, peer: int) -> RpcLink:
         """Send the header that names the job and the other end."""
@@ -94,15 +92,11 @@ class RpcLink:
             await self._call.write(encode_upload_chunk(0, frame))
 
     async def receive(self) -> Frame:
-        try:
-            with translate_stream_errors():
-                message = await self._call.read()
-                if message is grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the type stubs
-                    raise ConnectionFailed("the link was closed")
-            return read_frame(message)
-        except FoedusError:
-            self._on_break()
-            raise
+        with translate_stream_errors():
+            message = await self._call.read()
+            if message is grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the type stubs
+                raise ConnectionFailed("the link was closed")
+        return read_frame(message)
 
     def close(self) -> None:
         self._call.cancel()
@@ -202,7 +196,6 @@ class JobLinks:
     Attributes:
         records: The members' verified records, by position.
         relay: Returns the current channel to the server.
-        resumes: Whether the job goes on after a connection breaks.
     """
 
     job_sha256: str
@@ -210,7 +203,6 @@ class JobLinks:
     position: int
     relay: Connect
     direct: DirectChannels
-    resumes: bool
     _channels: dict[int, DirectChannel] = field(default_factory=dict)
     _inbound: dict[str, _InboundRoutes] = field(default_factory=dict)
     _dials_left: Counter[int] = field(default_factory=Counter)
@@ -260,14 +252,11 @@ class JobLinks:
         return await RpcLink(self.relay()).open(self.job_sha256, peer)
 
     async def _dial(self, peer: int) -> Link:
-        def note_break() -> None:
-            if not self.resumes:  # the break costs the job
-                self.direct.avoid(self.records[peer])
 
         self._channels[peer] = await self.direct.take(self.records[peer])
         try:
             async with asyncio.timeout(DIAL_SECONDS):
-                link = await RpcLink(self._channels[peer].channel, note_break).open(self.job_sha256, peer)
+                link = await RpcLink(self._channels[peer].channel).open(self.job_sha256, peer)
                 await link.receive()
         except TimeoutError:
             raise ConnectionFailed(f"no answer within {DIAL_SECONDS:g} s") from None

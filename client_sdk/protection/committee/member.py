@@ -143,7 +143,7 @@ class CommitteeMember:
 
     async def _attend(self, sha256: str, request: CommitteeRequest) -> None:
         """Serve until the server ends the job or stays unreachable. No failure of a job stops the site."""
-        attendance = Attendance(self.connect, sha256, resumes=_resumes_links(request))
+        attendance = Attendance(self.connect, sha256)
         attending = asyncio.create_task(attendance.run(request.silence_seconds))
         tasks = [attending, asyncio.create_task(self._serve(sha256, request, attendance))]
         try:
@@ -156,7 +156,7 @@ class CommitteeMember:
                 log_event(log, "committee_job_failed", logging.WARNING, error)
         finally:
             try:
-                if attendance.resumes and not attending.done():
+                if not attending.done():
                     attendance.refuse(ConnectionFailed("the site has stopped serving"))
                     await asyncio.wait({attending}, timeout=LEAVE_SECONDS)
             finally:
@@ -211,28 +211,19 @@ class CommitteeMember:
         uploads = {header.sha256.hex(): folder / header.sha256.hex() for header in job.headers}
         locks = StageLocks(self.home.committee_locks)
         member = Membership(job, position, self.identity.peer.signer(), private_key, locks, uploads, folder / "output")
-        channel = attendance.channel = MemberChannel(position, silence_seconds, large_frames=job.is_checked)
+        channel = attendance.channel = MemberChannel(position, silence_seconds)
         channel.awaits_start = True
-        links = JobLinks(sha256, job.records, position, self.connect, self._direct, job.resumes_links)
+        links = JobLinks(sha256, job.records, position, self.connect, self._direct)
         self._links[sha256] = links
         self._links_added.set()
-
-        async def wait_for_start() -> None:
-            if not job.resumes_links:
-                await attendance.started.wait()
-
-        async def connect(peer: int) -> Link:
-            await wait_for_start()
-            return await links.connect(peer)
 
         async def prepare() -> None:
             reuse_own_upload(job, ContributionFiles(self.home.contributions), folder)
             await fetch_uploads(job, folder, self.connect, attendance.count_download)
             attendance.mark_prepared()
-            await wait_for_start()
 
         try:
-            async with compute(member, channel, connect, prepare) as report:
+            async with compute(member, channel, links.connect, prepare) as report:
                 log_event(
                     log,
                     "committee_job_computed",
@@ -249,13 +240,6 @@ class CommitteeMember:
             del self._links[sha256]
             member.output.unlink(missing_ok=True)
             await links.close()
-
-
-def _resumes_links(request: CommitteeRequest) -> bool:
-    try:
-        return CommitteeJob.from_bytes(request.job).resumes_links
-    except FoedusError:  # the job will be refused
-        return False
 
 
 async def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:

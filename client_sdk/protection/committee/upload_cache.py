@@ -80,8 +80,8 @@ def reuse_own_upload(job: CommitteeJob, contributions: ContributionFiles, folder
 async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved: ProgressCallback) -> dict[str, Path]:
     """Download a job's uploads in parallel, resuming partial ones, and return them by hex SHA-256.
 
-    ``moved`` counts every byte once, including those that were already on the disk. If the job resumes links, a
-    broken connection is retried until the caller cancels.
+    ``moved`` counts every byte once, including those that were already on the disk. A broken connection is
+    retried until the caller cancels.
 
     Raises:
         FoedusError: the disk, the connection or the server failed. The next job resumes the downloads.
@@ -100,7 +100,7 @@ async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved
 
         await asyncio.sleep(max(0, index - _BURST_CALLS) / _CALLS_PER_SECOND)
         async with slots:
-            path = await _download(connect, folder, sha256, num_bytes, count, resumes=job.resumes_links)
+            path = await _download(connect, folder, sha256, num_bytes, count)
         moved(max(0, num_bytes - counted))
         return path
 
@@ -115,9 +115,7 @@ async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _download(
-    connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: ProgressCallback, *, resumes: bool
-) -> Path:
+async def _download(connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: ProgressCallback) -> Path:
     backoff, attempts_left = Backoff(), _MAX_ATTEMPTS
     while True:
         try:
@@ -128,7 +126,7 @@ async def _download(
             if not attempts_left:
                 raise
         except FoedusError as error:
-            if not resumes or isinstance(error, PERMANENT_ERRORS):
+            if isinstance(error, PERMANENT_ERRORS):
                 raise
             backoff.reset()  # gRPC spaces out the attempts to connect
         await asyncio.sleep(backoff.next_seconds())

@@ -103,7 +103,7 @@ def _find_mixing_rule(assignment: Assignment, settings: Gossip) -> AggregatorPla
     if algorithm is None or not has_units(algorithm) or settings.mixing != "clipped":
         return None
     rounds = algorithm.options.get("rounds", assignment.rounds)
-    return AggregatorPlan(name=AGREEMENT, f=settings.liars, parameters={"version": 2, "rounds": rounds})
+    return AggregatorPlan(name=AGREEMENT, f=settings.liars, parameters={"rounds": rounds})
 
 
 # Cached because the inputs repeat in every phase of a round, and for every site of a simulation.

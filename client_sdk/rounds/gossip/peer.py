@@ -28,7 +28,8 @@ from ....algorithms.tuning.algorithm import SETTINGS
 from ....algorithms.tuning.initial_head import has_untrained_head
 from ....core.logs import log_event
 from ....core.metrics import CONSENSUS_DISTANCE
-from ....errors import ConfigError, FoedusError, NotFound, StaleRound
+from ....core.review_rules import ROUND_FINISHED
+from ....errors import ConfigError, FoedusError, NotFound, Objection, StaleRound
 from ....models.layout import Layout
 from ....models.modelfile import Model
 from ....privacy.peers.envelopes import ExchangeId
@@ -153,7 +154,8 @@ class Peer:
         if local is not None and local.report.work.round >= view.work.round and local.report.work != view.work:
             # A restored server repeats the round. Its masks must not hide a second model.
             reason = f"this site has finished with round {view.work.round} of the gossip run"
-            self.send(Refusal(view.work, StaleRound.__name__, reason))
+            objection = Objection(ROUND_FINISHED, reason, code=StaleRound.__name__)
+            self.send(Refusal(view.work, StaleRound.__name__, reason, (objection,)))
             return
         trained = local is not None and local.report.work.round == view.work.round
         current = local if trained or not view.joins else None  # a rejoining site has already handed over its old model

@@ -4,8 +4,7 @@ The event loop always reads every link, whether or not the program is receiving,
 cannot deadlock. Memory is bounded by stopping the job if a peer runs further ahead than an honest member can.
 
 A frame's plaintext is its kind (1 byte), its lane (1 byte) and a part of one message. A small job's cost is in the
-number of frames, so a frame may instead hold a batch of whole messages, each after its lane and its length. A member
-announces that it reads batches with an empty message on a lane that no program uses, which older members ignore.
+number of frames, so a frame may instead hold a batch of whole messages, each after its lane and its length.
 """
 
 from __future__ import annotations
@@ -29,8 +28,7 @@ from .allowance import WaitAllowance
 from .cipher import FrameCipher, Handshake
 from .links import FRAME_DATA_BYTES, LARGE_FRAME_DATA_BYTES, Link
 
-NUM_LANES: Final = 255
-ANNOUNCEMENT_LANE: Final = NUM_LANES
+NUM_LANES: Final = 256
 MAX_BUFFERED_MESSAGES: Final = 1024  # per peer
 # Progress is counted by whole frames, so they grow only after more bytes than any buffers hold have passed this fast.
 FAST_AFTER_BYTES: Final = 16 << 20
@@ -53,7 +51,6 @@ class _Kind(IntEnum):
 class _Peer:
     outgoing: deque[tuple[int, bytes]] = field(default_factory=deque)
     flushed: asyncio.Event = field(default_factory=asyncio.Event)
-    reads_batches: bool = False
     unsent_bytes: int = 0
     incoming: defaultdict[int, deque[bytes]] = field(default_factory=lambda: defaultdict(deque))
     buffered_bytes: int = 0
@@ -65,18 +62,15 @@ class _Peer:
 class MemberChannel:
     """A member's ``Channel`` for one job. Create it on the event loop, and run ``carry`` there for each peer.
 
-    Args:
-        large_frames: Whether the peers and the relay accept ``LARGE_FRAME_DATA_BYTES``. Those of protocol 1 do not.
-
     Attributes:
         progress: Bytes sent and received so far.
         awaits_start: Set while peers may still be downloading. The server times that, so waiting costs nothing.
     """
 
-    def __init__(self, position: int, silence_seconds: float, *, large_frames: bool = False) -> None:
+    def __init__(self, position: int, silence_seconds: float) -> None:
         self.progress = 0
         self.awaits_start = False
-        self._large_frames, self._started = large_frames, time.monotonic()
+        self._started = time.monotonic()
         self._loop = asyncio.get_running_loop()
         self._peers = {peer: _Peer() for peer in range(NUM_MEMBERS) if peer != position}
         self._allowance = WaitAllowance(silence_seconds)
@@ -201,7 +195,6 @@ class MemberChannel:
 
     async def _write(self, link: Link, cipher: FrameCipher, peer: _Peer) -> None:
         with suppress(FoedusError):  # the reader reports a broken link, after the frames that preceded the break
-            await link.send(cipher.encrypt(bytes((_Kind.LAST, ANNOUNCEMENT_LANE))))
             while not self._has_ended or peer.outgoing:
                 if peer.outgoing:
                     await self._write_next(link, cipher, peer)
@@ -257,8 +250,6 @@ class MemberChannel:
             return
         if kind is _Kind.END:
             peer.ended = True
-        elif lane == ANNOUNCEMENT_LANE and not peer.reads_batches:
-            peer.reads_batches = True
         else:
             peer.incoming[lane].append(b"".join(parts))
             peer.buffered_messages += 1
@@ -268,7 +259,7 @@ class MemberChannel:
 
     def _choose_frame_size(self) -> int:
         needed = max(FAST_AFTER_BYTES, FAST_BYTES_PER_SECOND * (time.monotonic() - self._started))
-        return LARGE_FRAME_DATA_BYTES if self._large_frames and self.progress >= needed else FRAME_DATA_BYTES
+        return LARGE_FRAME_DATA_BYTES if self.progress >= needed else FRAME_DATA_BYTES
 
     def _count_progress(self, num_bytes: int) -> None:
         self.progress += num_bytes
@@ -276,10 +267,10 @@ class MemberChannel:
 
 
 def _take_batch(peer: _Peer) -> list[tuple[int, bytes]]:
-    """Remove and return as many queued messages as fit in one frame, if the peer reads batches."""
+    """Remove and return as many queued messages as fit in one frame."""
     batch = []
     room = FRAME_DATA_BYTES
-    while peer.reads_batches and peer.outgoing:
+    while peer.outgoing:
         room -= _BATCH_ENTRY.size + len(peer.outgoing[0][1])
         if room < 0:
             break

@@ -63,7 +63,7 @@ async def compute(
     this member's last messages. Cancellation stops the program at its next message or file read, and waits for that.
 
     Args:
-        connect: Opens a connection to the peer at a position, and again after each break if the job resumes links.
+        connect: Opens a connection to the peer at a position, and again after each break.
         prepare: Awaited before the program starts, while the links open.
 
     Raises:
@@ -72,9 +72,7 @@ async def compute(
     job = member.job
 
     async def open_link(peer: int) -> Link:
-        if job.resumes_links:
-            return ResumableLink(lambda: connect(peer))
-        return await connect(peer)
+        return ResumableLink(lambda: connect(peer))
 
     async def carry(peer: int) -> None:
         handshake = Handshake(job.digest, member.position, peer)

@@ -2,7 +2,7 @@
 
 Values become two halves of 48 bits, which determine their squared differences modulo 2^49. That suffices for the sum
 over a chunk of values, so only the chunks' sums are extended to 64 bits. They stay shared until they have been added.
-From protocol 3 on, narrower values have narrower halves. They use the same arrays, whose higher bits are then ignored.
+Narrower values have narrower halves. They use the same arrays, whose higher bits are then ignored.
 
 A *packed* array holds four 48-bit integers in three words, as N x 48 x G. Value i < 48 of a group is in the low bits
 of word i. Value 48 + k is in the top 16 bits of the words k, 16 + k and 32 + k.
@@ -75,10 +75,8 @@ def list_chunks(sizes: Sequence[int], shifts: Sequence[int], num_rows: int) -> l
     return chunks
 
 
-def count_half_bits(width: int, num_rows: int, *, adapts: bool) -> int:
+def count_half_bits(width: int, num_rows: int) -> int:
     """Return the width of the halves, which must hold a chunk's squared differences and a weighted sum."""
-    if not adapts:
-        return HALF_BITS
     return max(HALF_BITS - 2 * (MAX_WIDTH - width), WEIGHT_BITS + sum_width(width, num_rows))
 
 
@@ -95,10 +93,8 @@ def count_chunked_bits(chunks: Sequence[Chunk], steps: Sequence[int], num_rows: 
     return num_values * sum(steps) + len(chunks) * num_rows * (num_rows - 1) // 2 * _EXTENSION_BITS
 
 
-def list_blocks(chunks: Sequence[Chunk], num_rows: int, num_in_flight: int, *, adapts: bool) -> list[list[Chunk]]:
-    """Split the chunks into blocks. With ``adapts``, their number is a multiple of ``num_in_flight`` if it can be."""
-    if not adapts:
-        return list(_batch(chunks, num_rows, BLOCK_GROUPS))
+def list_blocks(chunks: Sequence[Chunk], num_rows: int, num_in_flight: int) -> list[list[Chunk]]:
+    """Split the chunks into blocks. Their number is a multiple of ``num_in_flight`` if it can be."""
     sizes = [_measure(chunk, num_rows) for chunk in chunks]
     total, start = sum(sizes), 0
     max_groups = BLOCK_GROUPS * 4 // 3  # in all blocks in flight, which leaves memory for unacknowledged messages
@@ -133,7 +129,7 @@ class ChunkedDistances:
     Args:
         read: Returns the member's shares of a range of groups, as S x N x B x G.
         keep: Receives this member's halves.
-        has_origin: Whether the last row is a public zero in offset binary, which protocol 3 does not convert.
+        has_origin: Whether the last row is a public zero in offset binary, which needs no conversion.
     """
 
     def __init__(
@@ -147,17 +143,17 @@ class ChunkedDistances:
         has_origin: bool = False,
     ) -> None:
         self._party, self._num_rows, self._read, self._keep = party, num_rows, read, keep
-        self._half_bits = count_half_bits(width, num_rows, adapts=party.adapts)
-        self._skips_origin = has_origin and party.adapts
+        self._half_bits = count_half_bits(width, num_rows)
+        self._skips_origin = has_origin
         self._total_SP = np.zeros((len(party.shares), num_rows * (num_rows - 1) // 2), WORD)
         # For each chunk whose sums await their extension, its shift and this member's terms of the sums.
         self._pending: list[tuple[int, dict[frozenset[int], Words]]] = []
 
     def reveal(self, chunks: Sequence[Chunk], num_in_flight: int = BLOCKS_IN_FLIGHT) -> Steps[Words]:
         """Open the N x N squared distances, modulo 2^64, to all members."""
-        adapts, step_groups = self._party.adapts, STEP_GROUPS * BLOCKS_IN_FLIGHT // num_in_flight
-        blocks = enumerate(list_blocks(chunks, self._num_rows, num_in_flight, adapts=adapts))
-        yield from interleave((self._add_block(block, step_groups, k * adapts) for k, block in blocks), num_in_flight)
+        step_groups = STEP_GROUPS * BLOCKS_IN_FLIGHT // num_in_flight
+        blocks = enumerate(list_blocks(chunks, self._num_rows, num_in_flight))
+        yield from interleave((self._add_block(block, step_groups, k) for k, block in blocks), num_in_flight)
         if self._pending:
             yield from self._extend()
         distances_NN = np.zeros((self._num_rows, self._num_rows), WORD)

@@ -64,18 +64,16 @@ class Circuits:
     Attributes:
         multiply: Bitwise AND of two shared arrays, with broadcasting.
         one_S: This member's shares of a word whose bits are all set.
-        protocol_1: See ``Party``.
     """
 
     multiply: Multiply
     one_S: Words
     shape: Shape
-    protocol_1: bool = False
 
     @staticmethod
-    def of(party: Party, shape: Shape, *, protocol_1: bool = False) -> Circuits:
+    def of(party: Party, shape: Shape) -> Circuits:
         """Return a member's circuits."""
-        return Circuits(party.multiply, party.share_public(~np.zeros((), WORD)), shape, protocol_1)
+        return Circuits(party.multiply, party.share_public(~np.zeros((), WORD)), shape)
 
     def sum_kept(self, rows_SNBG: Words, statistic: Middle | Closest) -> Steps[Words]:
         """Return the sum of the values that ``statistic`` keeps, as S x B x G with ``sum_width`` bits."""
@@ -83,7 +81,7 @@ class Circuits:
         count = count_kept(statistic, num_rows)
         if isinstance(statistic, Middle) or count == num_rows or (count == 1 and num_rows % 2):
             drop = (num_rows - count) // 2
-            layers = plan_trim(num_rows, drop, self.protocol_1)
+            layers = plan_trim(num_rows, drop)
             kept_SKBG = yield from self._keep_ranks(rows_SNBG, slice(drop, num_rows - drop), layers)
         else:
             kept_SKBG = yield from self._keep_closest(rows_SNBG, count)

@@ -15,7 +15,7 @@ from .circuits import Circuits
 from .halves import MIXED_PAIRS
 from .party import BITS, INTEGERS, PAIRS, JointInput, Party
 from .planes import GROUP, WORD, Words, to_values
-from .steps import Steps, gather, saves_steps
+from .steps import Steps, gather
 
 
 def to_integers(party: Party, circuits: Circuits, rows_SNBG: Words) -> Steps[Words]:
@@ -59,12 +59,8 @@ def to_integers(party: Party, circuits: Circuits, rows_SNBG: Words) -> Steps[Wor
         if opened_NBG is not None:
             total_ND += _to_row_values(opened_NBG)
 
-    if saves_steps(party.pace):  # the factors do not depend on c, nor the cross terms on the summands
-        steps: Steps[object] = gather([add_opened(summand_ND), party.add_inputs(factor_inputs, INTEGERS)])
-    else:
-        yield from add_opened(summand_ND)
-        steps = party.add_inputs(summand_inputs + factor_inputs, INTEGERS)
-        summand_inputs.clear()
+    # The factors do not depend on c, nor the cross terms on the summands.
+    steps: Steps[object] = gather([add_opened(summand_ND), party.add_inputs(factor_inputs, INTEGERS)])
     del factor_inputs, summand_ND, factor_ND
     yield from steps
 

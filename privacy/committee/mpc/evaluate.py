@@ -25,16 +25,13 @@ from .halves import split_integers
 from .party import Party
 from .planes import GROUP, WORD, Buffer, Words, as_words
 from .schedule import Schedule, Scheduler
-from .steps import Steps, finish, interleave, saves_steps
+from .steps import Steps, finish, interleave
 from .stored_halves import StoredHalves
 from .weighted import WEIGHT_BITS, add_weighted
 
 __all__ = [
     "Section",
     "count_kept",
-    "estimate_distance_bytes",
-    "estimate_sum_bytes",
-    "estimate_weighted_bytes",
     "find_ranges",
     "reveal_distances",
     "sum_kept",
@@ -54,8 +51,8 @@ class Section:
     Attributes:
         width: Bits per value.
         read: Given a row, a byte offset and a size, returns that range of the member's three shares.
-        halves: ``reveal_distances`` fills it (before protocol 4, only if the rows are large), and ``sum_weighted``
-            then needs fewer bytes and steps. Either all members have one, or none.
+        halves: ``reveal_distances`` fills it, and ``sum_weighted`` then needs fewer bytes and steps.
+            Either all members have one, or none.
     """
 
     num_values: int
@@ -79,7 +76,7 @@ def start_sum(
 ) -> Steps[None]:
     """Compute ``sum_kept``."""
     schedule = _create_scheduler(party, section, len(rows)).schedule_sum(statistic)
-    circuits = Circuits.of(party, schedule.shape, protocol_1=party.protocol_1)
+    circuits = Circuits.of(party, schedule.shape)
     return _write_blocks(schedule, lambda block: circuits.sum_kept(_read_block(section, rows, block), statistic), write)
 
 
@@ -151,15 +148,14 @@ def start_distances(
     # A site can put anything in the padding of the last group, so the padding is a tensor of weight 0.
     bounds_T = np.cumsum([0, *sizes, -section.num_values % GROUP])
     scales_T = np.array([*((1 << int(shift)) % 2**64 for shift in shifts), 0], WORD)
-    skips_origin = has_origin and saves_steps(party.pace)
-    secret_rows = rows[:-1] if skips_origin else rows
+    secret_rows = rows[:-1] if has_origin else rows
 
     def add_block(block: range) -> Steps[None]:
         rows_SND = yield from to_integers(party, circuits, _read_block(section, secret_rows, block))
-        if keep is not None and saves_steps(party.pace):
+        if keep is not None:
             half_NWG = split_integers(party, rows_SND, WEIGHT_BITS + sum_width(section.width, len(secret_rows)))
             keep.add(block.start * GROUP, min(block.stop * GROUP, section.num_values), half_NWG)
-        if skips_origin:
+        if has_origin:
             origin_ND = np.full((1, len(block) * GROUP), 1 << section.width - 1, WORD)
             rows_SND = np.concatenate([rows_SND, party.share_public(origin_ND)], axis=1)
         rows_SND *= scales_T.repeat(np.diff(bounds_T.clip(block.start * GROUP, block.stop * GROUP)))
@@ -169,27 +165,8 @@ def start_distances(
     return (yield from sums.reveal())
 
 
-def estimate_sum_bytes(num_values: int, width: int, num_rows: int, statistic: Middle | Closest) -> int:
-    """Return the bytes that each member sends in ``sum_kept`` in protocol 2, without tags and headers."""
-    return Scheduler(num_values, width, num_rows).schedule_sum(statistic).cost.sent
-
-
-def estimate_weighted_bytes(
-    num_values: int, width: int, weights: Sequence[int], *, after_distances: bool = False
-) -> int:
-    """Return the same for ``sum_weighted``."""
-    scheduler = Scheduler(num_values, width, len(weights))
-    distances = scheduler.schedule_distances(list_chunks([num_values], [0], len(weights)))
-    return scheduler.schedule_weighted(weights, has_halves=after_distances and distances.uses_halves).cost.sent
-
-
-def estimate_distance_bytes(num_values: int, width: int, num_rows: int) -> int:
-    """Return the same for the busiest member in ``reveal_distances``."""
-    return Scheduler(num_values, width, num_rows).schedule_distances(list_chunks([num_values], [0], num_rows)).cost.sent
-
-
 def _create_scheduler(party: Party, section: Section, num_rows: int) -> Scheduler:
-    return Scheduler(section.num_values, section.width, num_rows, party.pace, party.protocol_1)
+    return Scheduler(section.num_values, section.width, num_rows, party.pace)
 
 
 def _read_block(section: Section, rows: Sequence[int], block: range) -> Words:

@@ -23,12 +23,12 @@ def plan_sort(num_lines: int) -> Layers:
 
 
 @lru_cache(maxsize=64)
-def plan_trim(num_lines: int, drop: int, protocol_1: bool = False) -> Layers:
+def plan_trim(num_lines: int, drop: int) -> Layers:
     """Plan a network that moves the ``drop`` smallest and largest values to the outer lines, in any order."""
     classes = [(line >= drop) + (line >= num_lines - drop) for line in range(num_lines)]
-    candidates = _prune(merge_exchange(num_lines), classes), _peel_extremes(num_lines, drop, protocol_1)
+    candidates = _prune(merge_exchange(num_lines), classes), _peel_extremes(num_lines, drop)
     plans = (_to_layers(comparators, num_lines) for comparators in candidates)
-    return min(plans, key=lambda layers: (sum(map(len, layers)), 0 if protocol_1 else len(layers)))
+    return min(plans, key=lambda layers: (sum(map(len, layers)), len(layers)))
 
 
 @lru_cache(maxsize=64)
@@ -50,7 +50,7 @@ def _prune(comparators: Sequence[Comparator], classes: Sequence[Hashable]) -> li
     return kept[::-1]
 
 
-def _peel_extremes(num_lines: int, drop: int, protocol_1: bool) -> list[Comparator]:
+def _peel_extremes(num_lines: int, drop: int) -> list[Comparator]:
     """Find the minimum and the maximum ``drop`` times, by tournaments of about 3n/2 comparators."""
     comparators = []
     for first in range(drop):
@@ -60,7 +60,7 @@ def _peel_extremes(num_lines: int, drop: int, protocol_1: bool) -> list[Comparat
         size = (len(lines) + 1) // 2
         tournament = _plan_tournament(size)
         comparators += [(lines[i], lines[j]) for i, j in tournament]
-        if len(lines) % 2 and size > 1 and not protocol_1:
+        if len(lines) % 2 and size > 1:
             # The maximum's tournament does not wait for the middle line, which enters it last.
             tournament = [*_plan_tournament(size - 1), (0, size - 1)]
         comparators += [(lines[-1 - j], lines[-1 - i]) for i, j in tournament]

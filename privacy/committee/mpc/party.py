@@ -38,7 +38,7 @@ INTEGERS: Final = Ring(np.add, np.subtract)
 
 # The six pairs of shares, each as (receiver, outsider) of its cross term.
 PAIRS: Final = ((0, 1), (1, 2), (2, 3), (3, 0), (0, 2), (1, 3))
-# With those, members 0 and 1 receive twice as much as the others. From protocol 3 on, every other step uses these.
+# With those, members 0 and 1 receive twice as much as the others. Every other step uses these.
 _MIRRORED_PAIRS: Final = (*PAIRS[:4], (2, 0), (3, 1))
 
 
@@ -65,8 +65,7 @@ class Party:
     Args:
         keys: For each other position g, a 32-byte key that is fresh for this job and known to all members but g. The
             caller must have confirmed that the three holders have the same key.
-        protocol_1: Whether to send the same messages as release 0.2.0, which are more and smaller.
-        pace: None selects the fixed circuits of protocols 1 and 2.
+        pace: Selects among circuits with the same result. All members must have the same.
         on_step: Called before each step. It may raise ``Stopped`` to cancel the computation.
 
     Attributes:
@@ -78,23 +77,17 @@ class Party:
         position: int,
         keys: Mapping[int, bytes],
         channel: Channel,
+        pace: Pace,
         *,
-        protocol_1: bool = False,
-        pace: Pace | None = None,
         lane: int = 1,
         on_step: Callable[[], None] = lambda: None,
     ) -> None:
-        self.position, self.protocol_1, self.pace = position, protocol_1, pace
+        self.position, self.pace = position, pace
         self.shares = tuple(share for share in range(NUM_MEMBERS) if share != position)
         if sorted(keys) != list(self.shares):
             raise ValueError(f"member {position} was given the keys {sorted(keys)}, expected {list(self.shares)}")
         self._pads = {share: Keystream(derive_key(key, b"pads")) for share, key in keys.items()}
         self._messenger = Messenger(position, keys, channel, lane, on_step)
-
-    @property
-    def adapts(self) -> bool:
-        """Whether the messages depend on ``pace``, as they do from protocol 3 on."""
-        return self.pace is not None
 
     @property
     def bytes_sent(self) -> int:
@@ -142,7 +135,7 @@ class Party:
         Args:
             pairs: The cross terms to include. The others must be zero for every input.
         """
-        if self.adapts and pairs == PAIRS:
+        if pairs == PAIRS:
             pairs = (PAIRS, _MIRRORED_PAIRS)[self.num_steps % 2]
         shape, slots = np.broadcast_shapes(x_S.shape, y_S.shape)[1:], self.by_share(range(len(self.shares)))
         known = [(g, h) for g, h in pairs if g != self.position]

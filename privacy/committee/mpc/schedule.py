@@ -19,19 +19,14 @@ from .chunked_distances import MAX_WIDTH, Chunk, count_chunked_bits, count_half_
 from .circuits import DEEP, SHALLOW, WHOLE, Circuits, Shape
 from .party import PAIRS
 from .planes import WORD, Words, count_groups, packed_bytes
-from .steps import BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT, Pace, Steps, finish, saves_steps
+from .steps import BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT, Pace, Steps, finish
 from .stored_halves import count_stored_bits, count_total_bits, count_zero_bits
 from .weighted import add_weighted, count_terms
 
 # Size of one share of all rows of a block, as bit planes and as 64-bit integers, with two blocks in flight.
 BLOCK_BYTES: Final = 32 << 20
-PROTOCOL_1_BLOCK_BYTES: Final = 10 << 20
 INTEGER_BLOCK_BYTES: Final = 4 << 20
-# Smaller inputs are not split, because their cost is in the number of messages.
-MIN_BLOCK_BYTES: Final = 2 << 20
-# Before protocol 3, inputs up to the first size use shallow circuits, and those from the second on use halves.
-SHALLOW_BYTES: Final = 64 << 10
-MIN_HALVES_BYTES: Final = 1 << 20
+RANGE_BLOCK_BYTES: Final = 2 << 20
 # A section with at most this many values in all rows is one block, and runs beside the others.
 SMALL_VALUES: Final = 1 << 17
 # A shallower circuit may send this much in one step of all its blocks. That bounds its memory, whatever the job says.
@@ -79,16 +74,15 @@ class Schedule:
 
 
 def is_small(num_values: int, num_rows: int) -> bool:
-    """Return whether a section runs beside the others from protocol 3 on."""
+    """Return whether a section runs beside the others."""
     return num_values * num_rows <= SMALL_VALUES
 
 
-def list_batches(sizes: Sequence[int], num_rows: int, pace: Pace | None) -> list[list[int]]:
+def list_batches(sizes: Sequence[int], num_rows: int) -> list[list[int]]:
     """Return the indices of the sections that run together. Only the first of a batch can be large."""
     batches: list[list[int]] = []
     for index, num_values in enumerate(sizes):
-        can_join = pace is not None and is_small(num_values, num_rows)
-        if batches and can_join:
+        if batches and is_small(num_values, num_rows):
             batches[-1].append(index)
         else:
             batches.append([index])
@@ -102,61 +96,51 @@ class Scheduler:
     num_values: int
     width: int
     num_rows: int
-    pace: Pace | None = None
-    protocol_1: bool = False
+    pace: Pace
 
     def schedule_sum(self, statistic: Middle | Closest) -> Schedule:
         """Schedule ``Circuits.sum_kept``."""
-        max_bytes, num_copies = BLOCK_BYTES, 3
-        if self.protocol_1:
-            max_bytes, num_copies = PROTOCOL_1_BLOCK_BYTES, 2
+        max_bytes = BLOCK_BYTES
         if not isinstance(statistic, Middle):  # the comparisons with the median need copies of the rows
-            max_bytes = -(-max_bytes // num_copies)
+            max_bytes = -(-max_bytes // 3)
         shapes = self._list_sorting_shapes()
         if statistic == Middle(0):
             shapes = _ADDING_SHAPES
         list_steps = partial(_list_sum_steps, self.num_rows, self.width, statistic)
-        return self._choose(list_steps, shapes, self._choose_by_size(self.num_rows), self._row_bits, max_bytes)
+        return self._choose(list_steps, shapes, self._row_bits, max_bytes)
 
     def schedule_range(self, rank: int, headroom: int) -> Schedule:
         """Schedule ``Circuits.find_range``."""
         list_steps = partial(_list_range_steps, self.num_rows, self.width, rank, headroom)
         bits = self._row_bits + headroom * self.width
-        return self._choose(list_steps, self._list_sorting_shapes(), SHALLOW, bits, MIN_BLOCK_BYTES)
+        return self._choose(list_steps, self._list_sorting_shapes(), bits, RANGE_BLOCK_BYTES)
 
     def schedule_weighted(self, weights: Sequence[int], *, has_halves: bool) -> Schedule:
         """Schedule a weighted sum, from stored halves if they send less than a gate per bit of each term."""
-        num_terms, num_skipped = count_terms(weights), 0
-        if self.pace is not None:
-            num_skipped = count_zero_bits(weights)
+        num_terms, num_skipped = count_terms(weights), count_zero_bits(weights)
         adder_bits = (num_terms - 1) * self.width * len(PAIRS)
         if has_halves and count_stored_bits(self.width, weights, num_skipped) < adder_bits:
             width = count_total_bits(self.width, weights) - num_skipped
             bits = 2 * (width + num_skipped)
-            found = self._choose(partial(_list_stored_steps, width), _ADDING_SHAPES, DEEP, bits, BLOCK_BYTES // 2)
+            found = self._choose(partial(_list_stored_steps, width), _ADDING_SHAPES, bits, BLOCK_BYTES // 2)
             return Schedule(found.shape, found.blocks, found.num_in_flight, found.cost, uses_halves=True)
         used = tuple(weight for weight in weights if weight)
         list_steps, bits = (
             partial(_list_weighted_steps, self.width, used),
             (len(used) + num_terms + 1) * self._block_width,
         )
-        return self._choose(list_steps, _ADDING_SHAPES, self._choose_by_size(num_terms + 1), bits, BLOCK_BYTES)
+        return self._choose(list_steps, _ADDING_SHAPES, bits, BLOCK_BYTES)
 
     def schedule_distances(self, chunks: Sequence[Chunk], *, has_origin: bool = False) -> Schedule:
         """Schedule the conversion to integers or to halves, and the opening of the distances."""
-        overlaps = saves_steps(self.pace)
-        num_converted = self.num_rows - (has_origin and overlaps)
-        list_steps = partial(_list_conversion_steps, num_converted, self.width, overlaps)
-        fixed = self._choose_by_size(self.num_rows)
-        found = self._choose(list_steps, [SHALLOW], fixed, self.num_rows * 64, INTEGER_BLOCK_BYTES)
+        list_steps = partial(_list_conversion_steps, self.num_rows - has_origin, self.width)
+        found = self._choose(list_steps, [SHALLOW], self.num_rows * 64, INTEGER_BLOCK_BYTES)
         opened = self.num_rows * (self.num_rows - 1) // 2 * (len(PAIRS) + NUM_MEMBERS) * WORD.itemsize // NUM_MEMBERS
         cost = Cost(found.cost.sent + opened, found.cost.time + 2 * self._time_step(opened // 2, 1))
         direct = Schedule(found.shape, found.blocks, found.num_in_flight, cost)
         if not self._allows_halves():
             return direct
         options = [direct, *(self._schedule_chunks(chunks, count, has_origin) for count in self._list_in_flight())]
-        if self.pace is None:
-            return min(options, key=lambda option: option.cost.sent)
         return min(options, key=lambda option: option.cost.time)
 
     @property
@@ -165,23 +149,16 @@ class Scheduler:
 
     @property
     def _block_width(self) -> int:
-        if self.pace is None:
-            return self.width
         return max(self.width, MIN_BLOCK_WIDTH)
 
     def _allows_halves(self) -> bool:
-        if self.protocol_1 or self.width > MAX_WIDTH or self.num_rows < 2:
-            return False
-        if self.pace is None:
-            return packed_bytes(self.num_values, self._row_bits) >= MIN_HALVES_BYTES
-        return not is_small(self.num_values, self.num_rows)
+        return self.width <= MAX_WIDTH and self.num_rows >= 2 and not is_small(self.num_values, self.num_rows)
 
     def _schedule_chunks(self, chunks: Sequence[Chunk], num_in_flight: int, has_origin: bool) -> Schedule:
-        adapts = self.pace is not None
-        half_bits = count_half_bits(self.width, self.num_rows, adapts=adapts)
-        steps = list_chunked_steps(self.width, half_bits, self.num_rows, has_origin=adapts and has_origin)
+        half_bits = count_half_bits(self.width, self.num_rows)
+        steps = list_chunked_steps(self.width, half_bits, self.num_rows, has_origin=has_origin)
         sent = count_chunked_bits(chunks, steps, self.num_rows) // 8 // NUM_MEMBERS
-        num_blocks = len(list_blocks(chunks, self.num_rows, num_in_flight, adapts=adapts))
+        num_blocks = len(list_blocks(chunks, self.num_rows, num_in_flight))
         converted = self._estimate(steps, num_blocks, num_in_flight)
         extended = _EXTENSION_STEPS * self._time_step((sent - converted.sent) // _EXTENSION_STEPS, 1)
         return Schedule(DEEP, (), num_in_flight, Cost(sent, converted.time + extended), uses_halves=True)
@@ -191,34 +168,20 @@ class Scheduler:
             return _RANKED_SHAPES + _SORTING_SHAPES
         return SHALLOW, Shape(1, WHOLE)  # tracing many large networks would take longer than it can save
 
-    def _choose_by_size(self, num_rows: int) -> Shape:
-        """Return the shape before protocol 3."""
-        if num_rows * packed_bytes(self.num_values, self.width) <= SHALLOW_BYTES:
-            return SHALLOW
-        if self.protocol_1:
-            return Shape(1, 4)
-        return DEEP
-
     def _list_in_flight(self) -> tuple[int, ...]:
-        if self.pace is None:
-            return (BLOCKS_IN_FLIGHT,)
         if is_small(self.num_values, self.num_rows):
             return (1,)
         if self.pace.is_distant:
             return BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT
         return (BLOCKS_IN_FLIGHT,)
 
-    def _choose(
-        self, list_steps: _ListSteps, shapes: Iterable[Shape], fixed: Shape, bits: int, max_bytes: int
-    ) -> Schedule:
-        """Return the fastest of ``shapes`` and DEEP, or ``fixed`` before protocol 3. A value takes ``bits``."""
+    def _choose(self, list_steps: _ListSteps, shapes: Iterable[Shape], bits: int, max_bytes: int) -> Schedule:
+        """Return the fastest of ``shapes`` and DEEP. A value takes ``bits``."""
         splits = {count: self._split(bits, max_bytes, count) for count in self._list_in_flight()}
 
         def schedule(shape: Shape, count: int) -> Schedule:
             return Schedule(shape, splits[count], count, self._estimate(list_steps(shape), len(splits[count]), count))
 
-        if self.pace is None:
-            return schedule(fixed, BLOCKS_IN_FLIGHT)
         options = []
         for shape in (*shapes, DEEP):
             for count, blocks in splits.items():
@@ -233,8 +196,6 @@ class Scheduler:
         """Split the groups into blocks of equal size. Those in flight have at most twice ``max_bytes`` together."""
         num_groups, size = count_groups(self.num_values), packed_bytes(self.num_values, bits)
         num_blocks = min(-(-size // (max_bytes * BLOCKS_IN_FLIGHT)) * num_in_flight, num_groups)
-        if self.pace is None:
-            num_blocks = min(num_blocks, -(-size // min(MIN_BLOCK_BYTES, max_bytes)))
         return [range(num_groups * k // num_blocks, num_groups * (k + 1) // num_blocks) for k in range(num_blocks)]
 
     def _estimate(self, steps: Sequence[int], num_blocks: int, num_in_flight: int) -> Cost:
@@ -250,7 +211,7 @@ class Scheduler:
     def _time_step(self, num_bytes: int, num_blocks: int) -> int:
         """Return the time for one step of all blocks in flight. Either the link is full, or each waits for its own."""
         # The relay forwards a message only once it has all of it.
-        waiting = (self.pace or Pace()).step_bytes + 2 * num_bytes // num_blocks
+        waiting = self.pace.step_bytes + 2 * num_bytes // num_blocks
         if num_blocks > 1:
             waiting = max(waiting, num_bytes)
         return waiting + num_blocks * MESSAGE_COST_BYTES
@@ -276,11 +237,10 @@ def _list_stored_steps(width: int, shape: Shape) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=64)
-def _list_conversion_steps(num_rows: int, width: int, overlaps: bool, shape: Shape) -> tuple[int, ...]:
+def _list_conversion_steps(num_rows: int, width: int, shape: Shape) -> tuple[int, ...]:
     """Follow ``to_integers``. Only two members open the sum, which takes as long as if all four did."""
     added = _trace(lambda circuits, rows: circuits.add(rows, rows, width + 1), num_rows, width, shape)
-    sent = (width + 32, 96) if overlaps else (width, 64, 64)
-    return *added, *(NUM_MEMBERS * num_rows * bits for bits in sent)
+    return *added, *(NUM_MEMBERS * num_rows * bits for bits in (width + 32, 96))
 
 
 def _trace(

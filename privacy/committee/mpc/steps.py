@@ -25,17 +25,10 @@ class Pace(NamedTuple):
     Attributes:
         step_bytes: The bytes that a member can send while one message is under way.
         is_distant: Whether that delay is long enough to pay for the messages of more than two blocks in flight.
-        protocol_3: Whether to send the same messages as release 0.4.0, which take more steps.
     """
 
     step_bytes: int = 0
     is_distant: bool = True
-    protocol_3: bool = False
-
-
-def saves_steps(pace: Pace | None) -> bool:
-    """Return whether the messages are those of protocol 4."""
-    return pace is not None and not pace.protocol_3
 
 
 def interleave(

@@ -70,7 +70,7 @@ class StoredHalves:
         constant = ((units * UNIT_WEIGHT - sum(weights)) << bits - 1) + UNIT_WEIGHT // 2
         # Members 2 and 3 know r of x = s - r.
         factors, constant = (weights, constant) if party.position < 2 else ([-weight for weight in weights], 0)
-        num_skipped = count_zero_bits(weights) * party.adapts
+        num_skipped = count_zero_bits(weights)
         own_BG = self._sum_locally(groups, factors, constant, width)[num_skipped:]
         width -= num_skipped
         terms_SNBG = np.zeros((len(party.shares), len(HALVES), width, len(groups)), WORD)

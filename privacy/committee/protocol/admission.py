@@ -238,11 +238,11 @@ def settle(job: CommitteeJob, locked: Mapping[int, MemberReport]) -> CommitteeJo
     """
     witnesses: dict[bytes, list[tuple[int, bytes]]] = {}
     for candidate, report in locked.items():
-        if report.locked and (not job.is_checked or job.is_witness(candidate, report.locked, report.lock_signature)):
+        if report.locked and job.is_witness(candidate, report.locked, report.lock_signature):
             found = witnesses.setdefault(report.locked, [])
             found.append((candidate, report.lock_signature))
             if len(found) == NUM_WITNESSES:
-                return replace(job, admission=report.locked, witnesses=tuple(found) if job.is_checked else ())
+                return replace(job, admission=report.locked, witnesses=tuple(found))
     return job
 
 

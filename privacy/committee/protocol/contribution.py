@@ -50,7 +50,7 @@ def contribute(
     signer: Ed25519PrivateKey,
     allowed: Collection[int] | None,
     out: BinaryIO,
-    limits: UploadLimits | None = None,
+    limits: UploadLimits,
 ) -> Contribution:
     """Write a site's masked exponents or quantised update, block by block. The caller has verified the descriptor.
 

@@ -47,6 +47,9 @@ from .quantise import (
 
 VERSION: Final = 1
 NOISY_VERSION: Final = 2  # of a descriptor with ``noise_step``
+# Encoded with the rule "agreement", so that a lock also fixes how the members weight the uploads. Raise it whenever
+# the rule's weights change: two different sums of the same uploads could reveal one of them.
+RULE_VERSION: Final = 3
 MIN_UPLOADS: Final = 2
 MAX_GROUPS: Final = 4
 MAX_SCORE: Final = 1e12
@@ -72,7 +75,7 @@ class RoundDescriptor:
         roster_digest: ``CommitteeRoster.digest``, which also covers the roster of sites.
         trainable_sizes: Number of values in each trainable tensor (see ``tensor_sizes``).
         buffer_sizes: Number of values in each of an algorithm's extras, then in each aggregated floating-point buffer.
-        min_updates: Minimum number of updates in a job, including rejected uploads and public defaults.
+        min_updates: Minimum number of updates in a job, including public defaults.
         candidates: Signed records of 4 to 6 candidates, in roster order. Candidate indices refer to this tuple.
         exponents: None in stage RANGES. Otherwise E for each tensor, trainable ones first; its range is ±2^E.
         staleness: (site id, weight in 1024ths), sorted by id. If not empty, only these sites may contribute.
@@ -81,6 +84,8 @@ class RoundDescriptor:
             can verify them, so no privacy claim depends on them.
         noise_step: If set, DP-SGD's noise makes steps below 2^noise_step useless, so trainable values get fewer bits.
         has_public_ranges: Whether the exponents follow from ``noise_step``, so that the round has no stage RANGES.
+        rule_version: For the rule "agreement", the version in the encoding, or 0 if it names none. A stored descriptor
+            may have another than ``RULE_VERSION``, and ``verify`` then rejects it.
 
     Raises:
         ConfigError: A field is out of range, or the committee cannot evaluate the aggregator.
@@ -105,6 +110,7 @@ class RoundDescriptor:
     scores: tuple[tuple[bytes, float], ...] = ()
     noise_step: int | None = None
     has_public_ranges: bool = False
+    rule_version: int = RULE_VERSION
 
     def __post_init__(self) -> None:
         digests = (self.model_digest, self.layout_digest, self.training_digest, self.roster_digest)
@@ -214,7 +220,7 @@ class RoundDescriptor:
 
     @property
     def is_weighted(self) -> bool:
-        """Whether the result is a sum with public weights that can differ. Release 0.2.0 has no such rule."""
+        """Whether the result is a sum with public weights that can differ."""
         return is_weighted(self.aggregator)
 
     @cached_property
@@ -234,7 +240,7 @@ class RoundDescriptor:
         digests = self.model_digest + self.layout_digest + self.training_digest
         parts = (self.trainable_sizes, self.buffer_sizes)
         sizes = b"".join(encode_list(encode_uint(size, 8) for size in part) for part in parts)
-        rule = encode_blob(_encode_aggregator(self.aggregator)) + self._encode_noise()
+        rule = encode_blob(self._encode_aggregator()) + self._encode_noise()
         return hashlib.sha256(LABEL + b"work\0" + names + digests + sizes + rule).digest()
 
     def discount(self, site: bytes) -> float | None:
@@ -255,8 +261,11 @@ class RoundDescriptor:
         """Check the candidates against the rosters. The caller verifies the operator's signatures on both.
 
         Raises:
-            AccessDenied: The rosters are not the descriptor's, or a record is unlisted, repeated or not signed.
+            AccessDenied: The rule has another version, the rosters are not the descriptor's, or a record is unlisted,
+                repeated or not signed.
         """
+        if self.rule_version != RULE_VERSION:
+            raise AccessDenied(f"the round descriptor is not for version {RULE_VERSION} of the rule {AGREEMENT}")
         committee.require_bound_to(roster)
         if (self.federation, self.roster_digest) != (committee.federation, committee.digest):
             raise AccessDenied("the round descriptor refers to another committee roster than the one presented")
@@ -281,7 +290,7 @@ class RoundDescriptor:
                 self.model_digest + self.layout_digest + self.training_digest + self.roster_digest,
                 encode_list(encode_uint(size, 8) for size in self.trainable_sizes),
                 encode_list(encode_uint(size, 8) for size in self.buffer_sizes),
-                encode_blob(_encode_aggregator(self.aggregator)) + encode_uint(self.min_updates, 2),
+                encode_blob(self._encode_aggregator()) + encode_uint(self.min_updates, 2),
                 encode_list(record.to_bytes() for record in self.candidates),
                 encode_list(struct.pack(">h", exponent) for exponent in exponents),
                 encode_list(site + encode_uint(weight, 2) for site, weight in self.staleness),
@@ -289,13 +298,19 @@ class RoundDescriptor:
             )
         )
 
+    def _encode_aggregator(self) -> bytes:
+        table = self.aggregator.model_dump(exclude_defaults=True)
+        if self.aggregator.name == AGREEMENT and self.rule_version:
+            table["parameters"] = {**self.aggregator.parameters, "version": self.rule_version}
+        return json.dumps(table, sort_keys=True, separators=(",", ":")).encode()
+
     def _encode_noise(self) -> bytes:
         if self.noise_step is None:
             return b""
         return struct.pack(">h?", self.noise_step, self.has_public_ranges)
 
     def _encode_agreement(self) -> bytes:
-        """Other rules omit these fields, so that earlier releases can read their descriptors."""
+        """Other rules omit these fields."""
         if not self.groups:
             return b""
         scores = encode_list(site + struct.pack(">d", score) for site, score in self.scores)
@@ -323,7 +338,7 @@ class RoundDescriptor:
                 roster_digest=reader.take(DIGEST_BYTES),
                 trainable_sizes=tuple(reader.number(8) for _ in range(read_count(reader, MAX_TENSORS))),
                 buffer_sizes=tuple(reader.number(8) for _ in range(read_count(reader, MAX_TENSORS))),
-                aggregator=AggregatorPlan.model_validate_json(read_blob(reader, _MAX_AGGREGATOR_BYTES)),
+                **_read_aggregator(reader),
                 min_updates=reader.number(2),
                 candidates=tuple(PeerRecord.read(reader) for _ in range(read_count(reader, MAX_CANDIDATES))),
                 exponents=tuple(struct.unpack(">h", reader.take(2))[0] for _ in range(read_count(reader, MAX_TENSORS)))
@@ -358,5 +373,12 @@ def _read_agreement(reader: Reader) -> dict[str, Any]:
     return {"groups": groups, "scores": scores}
 
 
-def _encode_aggregator(plan: AggregatorPlan) -> bytes:
-    return json.dumps(plan.model_dump(exclude_defaults=True), sort_keys=True, separators=(",", ":")).encode()
+def _read_aggregator(reader: Reader) -> dict[str, Any]:
+    plan = AggregatorPlan.model_validate_json(read_blob(reader, _MAX_AGGREGATOR_BYTES))
+    if plan.name != AGREEMENT:
+        return {"aggregator": plan}
+    parameters = dict(plan.parameters)
+    version = parameters.pop("version", 0)
+    if type(version) is not int:
+        raise ValueError("the version of its rule is not an integer")
+    return {"aggregator": plan.model_copy(update={"parameters": parameters}), "rule_version": version}

@@ -47,8 +47,8 @@ class ContributionHeader:
         allowed: Indices of the candidates that the site accepts as members, in ascending order.
         boxes: For each allowed candidate i, all seeds except seed i, encrypted to its exchange key.
         signature: Ed25519 over "foedus/committee/v1/contribution" ‖ 0 ‖ the other fields.
-        limits: What the members must check before the upload enters a result, or None in protocol 1. Members of that
-            protocol cannot decode a header with limits, and removing them breaks the signature.
+        limits: What the members must check before the upload enters a result. Only a header in a stored stage
+            can lack them, since removing them breaks the signature.
     """
 
     descriptor_digest: bytes
@@ -137,7 +137,7 @@ def create_header(
     sha256: bytes,
     seeds: Sequence[Secret],
     allowed: Collection[int],
-    limits: UploadLimits | None = None,
+    limits: UploadLimits,
 ) -> ContributionHeader:
     """Commit to the seeds, encrypt them to the allowed candidates, and sign the result."""
     site, digest = site_id(signer.public_key().public_bytes_raw()), descriptor.digest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
@@ -25,16 +25,12 @@ from .descriptor import MAX_DESCRIPTOR_BYTES, MAX_UPLOADS, MIN_UPLOADS, RoundDes
 from .encoding import LABEL, decoding, encode_blob, encode_indices, read_blob, read_count, read_indices
 from .header import MAX_HEADER_BYTES, ContributionHeader
 
-# From this version of the protocol on, members check the sites' limits, the ranges and the evidence for rejections.
-CHECKED_VERSION: Final = 2
-# From this version on, members resume broken links and fit their circuits to the network. Uploads and locks are those
-# of the version before, so the server chooses between the two for each job.
-WIDE_AREA_VERSION: Final = 3
-# This version computes the same distances and weighted sums in fewer steps. The server also chooses it for each job.
-LATEST_VERSION: Final = 4
+# Members and contributors refuse every other version, so the server cannot choose one with fewer checks.
+PROTOCOL_VERSION: Final = 4
 MAX_RANGE_ATTEMPTS: Final = 3
 NUM_WITNESSES: Final = 2  # one of whom is honest
 NONCE_BYTES: Final = 16
+_RESERVED: Final = bytes(2)  # follows the headers, and is part of the digest in every stored lock
 _MAX_ROSTER_BYTES: Final = 1 << 20
 MAX_JOB_BYTES: Final = MAX_DESCRIPTOR_BYTES + _MAX_ROSTER_BYTES + MAX_UPLOADS * MAX_HEADER_BYTES + (4 << 10)
 
@@ -47,12 +43,10 @@ class CommitteeJob:
         members: Four indices into ``descriptor.candidates``, ascending. A member's position is its index in this tuple.
         nonce: 16 random bytes that distinguish repeated attempts.
         headers: Headers of the uploads, one per site. Their order breaks ties, and is part of ``inputs_digest``.
-        num_rejected: In protocol 1, the number of further uploads that the server calls invalid. Each lowers f by one.
         admission: The admission to use in place of the vote, or b"". See ``admission.settle``.
-        version: The version of the protocol. Release 0.2.0 knows only 1, which lacks the remaining fields.
         range_attempt: How often the round's first stage has been repeated.
         witnesses: For ``admission``, two pairs of a candidate's index and its ``MemberReport.lock_signature``.
-        pace: From protocol 3 on, it selects among circuits with the same result.
+        pace: Selects among circuits with the same result.
     """
 
     descriptor: RoundDescriptor
@@ -61,42 +55,20 @@ class CommitteeJob:
     members: tuple[int, ...]
     nonce: bytes
     headers: tuple[ContributionHeader, ...]
-    num_rejected: int = 0
     admission: bytes = b""
-    version: int = CHECKED_VERSION
     range_attempt: int = 0
     witnesses: tuple[tuple[int, bytes], ...] = ()
     pace: Pace = field(default_factory=Pace)
 
     @property
-    def resumes_links(self) -> bool:
-        """Whether the job goes on after a member's connection has dropped."""
-        return self.version >= WIDE_AREA_VERSION
-
-    @property
-    def circuit_pace(self) -> Pace | None:
-        """The ``pace`` of a ``Party`` that sends the messages of this version."""
-        if self.version < WIDE_AREA_VERSION:
-            return None
-        return self.pace._replace(protocol_3=self.version == WIDE_AREA_VERSION)
-
-    @property
-    def is_checked(self) -> bool:
-        """Whether the members check limits, ranges and evidence."""
-        return self.version >= CHECKED_VERSION
-
-    @property
     def needs_ranges(self) -> bool:
         """Whether the members must confirm the descriptor's ranges. Each site checks public ones itself."""
-        if self.descriptor.has_public_ranges:
-            return False
-        return self.is_checked and self.descriptor.stage is Stage.UPDATE
+        return self.descriptor.stage is Stage.UPDATE and not self.descriptor.has_public_ranges
 
     @property
     def lock_slot(self) -> int:
-        """The number under which a member locks the stage. Stage UPDATE has one per round, whatever the version."""
-        is_repeatable = self.is_checked and self.descriptor.stage is Stage.RANGES
-        return self.ranges_slot - 1 if is_repeatable else self.descriptor.stage
+        """The number under which a member locks the stage. Stage UPDATE has one per round."""
+        return self.ranges_slot - 1 if self.descriptor.stage is Stage.RANGES else self.descriptor.stage
 
     @property
     def ranges_slot(self) -> int:
@@ -111,7 +83,7 @@ class CommitteeJob:
     @property
     def num_missing(self) -> int:
         """Number of updates that the quorum lacks. Public defaults replace them; see ``selection.select``."""
-        return max(0, self.descriptor.min_updates - len(self.headers) - self.num_rejected)
+        return max(0, self.descriptor.min_updates - len(self.headers))
 
     @cached_property
     def digest(self) -> bytes:
@@ -124,7 +96,7 @@ class CommitteeJob:
         return hashlib.sha256(LABEL + b"inputs\0" + self.descriptor.digest + self._encode_uploads()).digest()
 
     def adjust_rule(self, num_dropped: int = 0) -> Aggregator:
-        """Return the rule with f lowered by the rejected uploads and by those that the members dropped.
+        """Return the rule with f lowered by the uploads that the members dropped.
 
         Missing updates leave f unchanged, since their sites may be honest. At most f may be missing or invalid.
 
@@ -132,16 +104,15 @@ class CommitteeJob:
             InvalidUpdate: More uploads are invalid than the rule tolerates.
             TooFewUpdates: Too few uploads remain.
         """
-        total, remaining = len(self.headers) + self.num_rejected, len(self.headers) - num_dropped
-        num_invalid, quorum = self.num_rejected + num_dropped, self.descriptor.min_updates
-        plan = self.descriptor.aggregator
-        replaceable = min(count_defaults_allowed(plan, quorum), count_tolerated(plan, quorum) - num_invalid)
+        total, remaining = len(self.headers), len(self.headers) - num_dropped
+        plan, quorum = self.descriptor.aggregator, self.descriptor.min_updates
+        replaceable = min(count_defaults_allowed(plan, quorum), count_tolerated(plan, quorum) - num_dropped)
         if self.num_missing > max(0, replaceable) or remaining < MIN_UPLOADS:
             raise TooFewUpdates(
                 f"the committee got {total} uploads, {remaining} of them valid, but needs "
                 f"{quorum}, at least {MIN_UPLOADS} of them valid"
             )
-        rule = self.descriptor.rule.without(num_invalid, total + self.num_missing)
+        rule = self.descriptor.rule.without(num_dropped, total + self.num_missing)
         rule.require(remaining + self.num_missing)
         return rule
 
@@ -166,9 +137,7 @@ class CommitteeJob:
         """Check the limits of every admitted upload, or raise ``TooFewUpdates``. See ``count_inputs``."""
         inputs = self.count_inputs(dropped, unranged)
         for index, header in enumerate(self.headers):
-            if index in dropped:
-                continue
-            if header.limits is None:
+            if index in dropped or header.limits is None:
                 continue
             violation = header.limits.find_violation(inputs)
             if violation:
@@ -191,9 +160,9 @@ class CommitteeJob:
         """Check the job against the rosters in it. The caller verifies the operator's signatures on both.
 
         Raises:
-            AccessDenied: The candidates or members are invalid, a site occurs twice or does not allow a member or the
-                version, or a rejection has no evidence.
-            InvalidUpdate: A header is invalid, or too many uploads were rejected.
+            AccessDenied: The candidates or members are invalid, a site occurs twice or does not allow a member, or an
+                admission has no evidence.
+            InvalidUpdate: A header is invalid.
             TooFewUpdates: There are too few uploads.
         """
         self.descriptor.verify(self.roster, self.committee)
@@ -208,65 +177,50 @@ class CommitteeJob:
             header.verify(self.descriptor, self.roster)
             if not set(self.members) <= set(header.allowed):
                 raise AccessDenied(f"site {header.site.hex()} does not allow all members of this committee")
-        self._verify_version()
-        self.adjust_rule()
-
-    def _verify_version(self) -> None:
-        if not self.is_checked:
-            if self.descriptor.is_weighted:
-                raise AccessDenied("a job of protocol 1 cannot compute a weighted sum")
-            if any(header.limits is not None for header in self.headers):
-                raise AccessDenied("a job of protocol 1 cannot use an upload with limits, since it does not check them")
-            return
         if not 0 <= self.range_attempt < MAX_RANGE_ATTEMPTS:
             raise AccessDenied(f"a round may compute its ranges at most {MAX_RANGE_ATTEMPTS} times")
-        if self.num_rejected:
-            raise AccessDenied("the job counts rejected uploads without evidence; only the members' votes can lower f")
         signers = {index for index, signature in self.witnesses if self.is_witness(index, self.admission, signature)}
         if self.admission and len(signers) < NUM_WITNESSES:
             raise AccessDenied(f"the job names an admission without evidence that {NUM_WITNESSES} members locked it")
+        self.adjust_rule()
 
     def _encode_uploads(self) -> bytes:
         headers = encode_list(encode_blob(header.to_bytes()) for header in self.headers)
-        return headers + encode_uint(self.num_rejected, 2)
+        return headers + _RESERVED
 
     def to_bytes(self) -> bytes:
         """Encode the fields in order. Nested messages have a four-byte length, and ``members`` is a one-byte mask."""
         nested = b"".join(encode_blob(part.to_bytes()) for part in (self.descriptor, self.roster, self.committee))
         data = nested + encode_indices(self.members) + self.nonce + self._encode_uploads() + encode_blob(self.admission)
-        if not self.is_checked:
-            return data
         witnesses = encode_list(encode_uint(index, 1) + signature for index, signature in self.witnesses)
-        data += encode_uint(self.version, 1) + encode_uint(self.range_attempt, 1) + witnesses
-        if self.version >= WIDE_AREA_VERSION:
-            data += encode_uint(self.pace.step_bytes, 4) + encode_uint(self.pace.is_distant, 1)
-        return data
+        data += encode_uint(PROTOCOL_VERSION, 1) + encode_uint(self.range_attempt, 1) + witnesses
+        return data + encode_uint(self.pace.step_bytes, 4) + encode_uint(self.pace.is_distant, 1)
 
     @staticmethod
     def from_bytes(data: bytes) -> CommitteeJob:
         """Decode a job without verifying it, or raise ``ProtocolError``."""
         with decoding(data, "a committee job", MAX_JOB_BYTES) as reader:
-            job = CommitteeJob(
-                descriptor=RoundDescriptor.from_bytes(read_blob(reader, MAX_DESCRIPTOR_BYTES)),
-                roster=Roster.from_bytes(read_blob(reader, _MAX_ROSTER_BYTES)),
-                committee=CommitteeRoster.from_bytes(read_blob(reader, MAX_COMMITTEE_ROSTER_BYTES)),
-                members=read_indices(reader, MAX_CANDIDATES),
-                nonce=reader.take(NONCE_BYTES),
-                headers=tuple(
-                    ContributionHeader.from_bytes(read_blob(reader, MAX_HEADER_BYTES))
-                    for _ in range(read_count(reader, MAX_UPLOADS))
-                ),
-                num_rejected=reader.number(2),
-                admission=read_blob(reader, MAX_UPLOADS),
-                version=1,
-            )
-            if reader.at_end:
-                return job
-            version = reader.number(1)
-            if not CHECKED_VERSION <= version <= LATEST_VERSION:
-                raise ValueError(f"it has version {version}, expected at most {LATEST_VERSION}; upgrade foedus")
+            descriptor = RoundDescriptor.from_bytes(read_blob(reader, MAX_DESCRIPTOR_BYTES))
+            roster = Roster.from_bytes(read_blob(reader, _MAX_ROSTER_BYTES))
+            committee = CommitteeRoster.from_bytes(read_blob(reader, MAX_COMMITTEE_ROSTER_BYTES))
+            members, nonce = read_indices(reader, MAX_CANDIDATES), reader.take(NONCE_BYTES)
+            count = read_count(reader, MAX_UPLOADS)
+            headers = tuple(ContributionHeader.from_bytes(read_blob(reader, MAX_HEADER_BYTES)) for _ in range(count))
+            if reader.take(len(_RESERVED)) != _RESERVED:
+                raise ValueError("its reserved bytes are not zero")
+            admission = read_blob(reader, MAX_UPLOADS)
+            if reader.at_end or reader.number(1) != PROTOCOL_VERSION:
+                raise ValueError(f"it is not for version {PROTOCOL_VERSION} of the committee's protocol")
             range_attempt, count = reader.number(1), read_count(reader, NUM_WITNESSES)
-            witnesses = tuple((reader.number(1), reader.take(SIGNATURE_BYTES)) for _ in range(count))
-            if version >= WIDE_AREA_VERSION:
-                job = replace(job, pace=Pace(reader.number(4), bool(reader.number(1))))
-            return replace(job, version=version, range_attempt=range_attempt, witnesses=witnesses)
+            return CommitteeJob(
+                descriptor=descriptor,
+                roster=roster,
+                committee=committee,
+                members=members,
+                nonce=nonce,
+                headers=headers,
+                admission=admission,
+                range_attempt=range_attempt,
+                witnesses=tuple((reader.number(1), reader.take(SIGNATURE_BYTES)) for _ in range(count)),
+                pace=Pace(reader.number(4), bool(reader.number(1))),
+            )

@@ -22,7 +22,7 @@ from ..mpc.evaluate import Section, Write, find_ranges, start_distances, start_s
 from ..mpc.party import BITS, Party
 from ..mpc.planes import as_words, unpack
 from ..mpc.schedule import list_batches
-from ..mpc.steps import Steps, finish, gather, saves_steps
+from ..mpc.steps import Steps, finish, gather
 from ..mpc.stored_halves import StoredHalves
 from ..roster import NUM_MEMBERS
 from .admission import Admission, Disagreement, StageLock
@@ -164,18 +164,14 @@ class _Member:
             return self.report(Outcome.ABORTED if is_needed else Outcome.REFUSED, reason)
         admission.lock(agreement)
         self._locked = agreement.admission
-        if job.is_checked:
-            self._lock_signature = keys.signer.sign(job.describe_lock(self._locked))
+        self._lock_signature = keys.signer.sign(job.describe_lock(self._locked))
         uploads = [self._share(index, files[index], seeds) for index, seeds in admission.repair(agreement).items()]
         job_keys = {g: key.reveal_bytes() for g, key in agreement.keys.items()}
-        pace = job.circuit_pace
-        self._party = Party(self._position, job_keys, self.channel, protocol_1=not job.is_checked, pace=pace)
+        self._party = Party(self._position, job_keys, self.channel, job.pace)
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
         if job.descriptor.is_weighted:
-            sizes = [section.num_values for section in sections[: len(job.descriptor.group_slices)]]
-            stored = range(len(sizes)) if saves_steps(pace) else [sizes.index(max(sizes))]
-            for index in stored:
+            for index in range(len(job.descriptor.group_slices)):
                 sections[index] = replace(sections[index], halves=StoredHalves(self._scratch))
         distances: tuple[int, ...] = ()
         weights: tuple[int, ...] = ()
@@ -205,8 +201,7 @@ class _Member:
         find_ranges(party, codes, range(count), rank, MAX_HEADROOM, blocks.append)
         shares = [memoryview(b"".join(parts)) for parts in zip(*blocks, strict=True)]
         output.write(shares)
-        if job.is_checked:
-            lock.bind(self._open_ranges(party, shares))
+        lock.bind(self._open_ranges(party, shares))
 
     def _reveal_distances(self, party: Party, groups: Sequence[Section], count: int) -> tuple[int, ...]:
         """Return ``MemberReport.distances``."""
@@ -220,7 +215,7 @@ class _Member:
             shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
             computations.append(start_distances(party, section, rows, sizes, shifts, has_origin=descriptor.uses_norms))
         distances = []
-        for batch in list_batches([section.num_values for section in groups], len(rows), party.pace):
+        for batch in list_batches([section.num_values for section in groups], len(rows)):
             for squared_NN in finish(gather([computations[index] for index in batch])):
                 distances += squared_NN[np.triu_indices(len(rows), 1)].tolist()
         return tuple(distances)
@@ -239,7 +234,7 @@ def _combine(
     party: Party, sections: Sequence[Section], selection: Selection, num_rows: int, output: _OutputShares
 ) -> None:
     circuits = (*selection.trainable, selection.buffers)
-    for first, *small in list_batches([section.num_values for section in sections], num_rows, party.pace):
+    for first, *small in list_batches([section.num_values for section in sections], num_rows):
         # The output has the order of the sections, so the small ones hold theirs back.
         held: dict[int, list[list[memoryview]]] = {index: [] for index in small}
         others = [_evaluate(party, sections[index], circuits[index], held[index].append) for index in small]

@@ -45,7 +45,7 @@ class MemberReport:
             With clipping, the origin follows the last upload. Groups of tensors follow each other.
         share_digests: SHA-256 of the member's three output shares, in ascending order of their indices.
         locked: The admission to which the member locked the stage in this job, or b"".
-        lock_signature: In protocol 2, the member's signature on ``CommitteeJob.describe_lock`` of that admission.
+        lock_signature: The member's signature on ``CommitteeJob.describe_lock`` of that admission.
         weights: For a weighted rule, the integer weight of each admitted upload, group by group.
     """
 

@@ -148,7 +148,8 @@ def _weigh_groups(job: CommitteeJob, dropped: Collection[int], geometries: Seque
     combination = decision.combination
     assert isinstance(combination, GroupedSum)  # noqa: S101  (see ``GroupRule``)
     weights_GK = combination.weights_N * combination.factors_GN
-    circuits = tuple(round_weights(weights_K, down=rule.rounds_weights_down) for weights_K in weights_GK)
+    # Rounding up could double the tiny weight that clips a huge update.
+    circuits = tuple(round_weights(weights_K, down=True) for weights_K in weights_GK)
     return Selection(decision, circuits, Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
 
 

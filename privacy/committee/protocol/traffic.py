@@ -86,7 +86,7 @@ def estimate_traffic(
         for size in groups:
             chunks = list_chunks([size], [0], num_rows)
             converted.append(Scheduler(size, bits, num_rows, pace).schedule_distances(chunks, has_origin=has_origin))
-        costs += _join(converted, list_batches(groups, num_rows, pace))
+        costs += _join(converted, list_batches(groups, num_rows))
     trainable, buffers = _choose_circuits(aggregator, num_sites)
     sums = []
     parts = [*((size, bits, trainable) for size in groups), (num_buffers, BUFFER_BITS, buffers)]
@@ -96,7 +96,7 @@ def estimate_traffic(
         sums.append(schedule)
         upload += packed_bytes(size, width)
         output += packed_bytes(size, sum_width(width, num_added))
-    costs += _join(sums, list_batches([*groups, num_buffers], num_sites, pace))
+    costs += _join(sums, list_batches([*groups, num_buffers], num_sites))
     # Opening the ranges and comparing the weights take one more step each.
     num_steps = num_stages * _CONTROL_STEPS + (num_stages - 1) + is_weighted(aggregator)
     time = sum(cost.time for cost in costs) + num_steps * (pace.step_bytes + MESSAGE_COST_BYTES)

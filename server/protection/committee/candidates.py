@@ -6,12 +6,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 from ....errors import AccessDenied, ProtocolError
-from ....plan import AggregatorPlan
 from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate, CommitteeRoster
 from ....privacy.peers.records import PeerRecord
-from ...compat.committee import is_outdated
 from ...federation import Federation
 from ...rounds.shortfall import describe_silence, format_reasons
 from ...storage.members import MemberState
@@ -64,31 +62,23 @@ def list_allowed(descriptor: RoundDescriptor, headers: Collection[ContributionHe
     ]
 
 
-def explain_absence(
-    fed: Federation, candidates: Iterable[Candidate], rule: AggregatorPlan | None = None
-) -> dict[str, str]:
+def explain_absence(fed: Federation, candidates: Iterable[Candidate]) -> dict[str, str]:
     """Return the reason for each of these candidates that cannot serve now."""
-    missing = [
-        candidate.name
-        for candidate in candidates
-        if find_record(fed, candidate) is None or is_outdated(fed, candidate.name, rule)
-    ]
+    missing = [candidate.name for candidate in candidates if find_record(fed, candidate) is None]
     reasons = dict.fromkeys(missing, "its key differs from the one in the committee roster")
     reasons |= describe_silence(fed, [name for name in missing if fed.sessions.get(name) is None])
     for name in missing:
-        if is_outdated(fed, name, rule):
-            reasons[name] = "runs an older foedus and must upgrade"
-        elif fed.sessions.get(name) is not None and not fed.sessions.find_committee_record(name):
+        if fed.sessions.get(name) is not None and not fed.sessions.find_committee_record(name):
             reasons[name] = "declines to serve; see [committee] in its policy.toml"
     return reasons
 
 
-def describe_missing_committee(fed: Federation, rule: AggregatorPlan) -> str:
+def describe_missing_committee(fed: Federation) -> str:
     """Return why no committee can be formed now and what to do, or "" if one can."""
     committee = fed.rosters.latest_committee()
     if committee is None:
         return "the roster names no committee: the federation administrator signs one with 'foedus roster sign'"
-    absent = explain_absence(fed, committee.candidates, rule)
+    absent = explain_absence(fed, committee.candidates)
     if (count := len(committee.candidates) - len(absent)) >= NUM_MEMBERS:
         return ""
     return f"{INCOMPLETE}, and {count} can serve: start {format_reasons(absent)}{describe_replacement(fed)}"

@@ -20,11 +20,9 @@ from ....errors import InvalidUpdate, TooFewUpdates
 from ....privacy.committee.limits import count_replaceable, count_tolerated
 from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import CHECKED_VERSION
 from ....privacy.committee.protocol.output import combine_ranges
 from ....protos.messages import Phase, Work
 from ...collection import CollectionDecision, CollectionState
-from ...compat.committee import describe_outdated
 from ...federation import Federation
 from ...monitoring.notice_sources.ranges import check_ranges
 from ...notices import record_notice
@@ -76,15 +74,12 @@ async def collect_contributions(fed: Federation, run: Run, round: Round, on_fail
         QuorumNotMet: This attempt or the committee failed, and no retry is left.
         RoundFailed: Continuing could expose an update; see ``repeated_starts``.
     """
-    rule = run.plan.aggregator
-    if outdated := describe_outdated(fed, fed.available_to(run), rule):
-        record_notice(fed, run.id, Notice("committee_outdated_sites", f"Some sites are {outdated}."), round.number)
     stage = fed.committee.find(run.id, round.number)
-    if stage is None or (stage.version < CHECKED_VERSION and stage.uploads is None):  # they may have upgraded
-        await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed, rule))
+    if stage is None or (stage.is_retired and stage.uploads is None):
+        await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed))
     stage = open_stage(fed, run, round)
     if stage is None:
-        return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed, rule)}")
+        return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed)}")
     while True:
         while stage.uploads is None:
             collected = await _collect_stage(fed, run, round, stage, on_failure)
@@ -114,15 +109,10 @@ async def _collect_stage(
     parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     collection = send_assignments(fed, run, round, work, parts, target=round.target, quorum=round.quorum)
     replaceable = count_replaceable(run.plan, round.target, round.quorum)
-
-    def lower_quorum() -> None:  # an invalid upload identifies a Byzantine site, so the rule needs one update fewer
-        collection.quorum = round.quorum - min(
-            _count_rejected(fed, round, stage) + replaceable, count_tolerated(run.plan.aggregator, round.quorum)
-        )
-        for limit in collection.limits:
-            limit.count = collection.quorum
-
-    decision = await fed.collector.collect(work, collection, turn=lower_quorum)
+    collection.quorum = round.quorum - min(replaceable, count_tolerated(run.plan.aggregator, round.quorum))
+    for limit in collection.limits:
+        limit.count = collection.quorum
+    decision = await fed.collector.collect(work, collection)
     reopened = leave_public_ranges(fed, stage)
     if reopened is not None:
         return reopened
@@ -136,20 +126,15 @@ async def _collect_stage(
             return renewed
     # No await until the uploads are fixed.
     require_no_repeat_refused(fed, round)
-    lower_quorum()
     contributions = fed.committee.list_contributions(run.id, round.number)
-    num_rejected = _count_rejected(fed, round, stage)
-    wanted = max(collection.quorum, round.quorum - num_rejected)
-    uploads, excluded = _choose_uploads(fed, round, descriptor, contributions, wanted, collection.quorum)
+    uploads, excluded = _choose_uploads(fed, round, descriptor, contributions, round.quorum, collection.quorum)
     unmet = find_unmet_limits(fed, stage, uploads, stage.list_in_range(uploads))
     if len(uploads) - len(unmet) < collection.quorum:
         is_cure = len(uploads) - len(find_unmet_limits(fed, stage, uploads, uploads)) >= collection.quorum
         if is_cure and (restarted := restart_ranges(fed, stage)):  # so that the sites that joined late count
             return restarted
     uploads, excluded = {site: header for site, header in uploads.items() if site not in unmet}, excluded | unmet
-    tolerated = count_tolerated(run.plan.aggregator, max(round.quorum, len(uploads) + num_rejected))
-    num_rejected = num_rejected if tolerated else 0  # as in plain runs, a rule with f = 0 drops invalid updates
-    if is_complete and len(uploads) >= collection.quorum and num_rejected <= tolerated:
+    if is_complete and len(uploads) >= collection.quorum:
         if descriptor.stage is Stage.UPDATE:
             require_no_strict_site_exposed(fed, round, frozenset(uploads))
             warn_of_changed_cohort(fed, round, uploads)
@@ -157,10 +142,8 @@ async def _collect_stage(
             text = f"Left out of the round: {format_reasons(excluded)}."
             record_notice(fed, run.id, Notice("committee_not_allowed", text), round.number)
         absent = {site: reason for site, reason in absent.items() if site not in uploads}
-        return fed.committee.fix_uploads(work, uploads, num_rejected, absent | excluded)
+        return fed.committee.fix_uploads(work, uploads, absent | excluded)
     reason = describe_shortfall(fed, round, collection, decision)
-    if num_rejected > tolerated:
-        reason += f"; {num_rejected} updates are invalid, but {run.plan.aggregator.name} tolerates {tolerated}"
     if decision.state is CollectionState.MET and excluded:
         reason += f"; {describe_unavailable(fed, descriptor) or format_reasons(excluded)}"
     shortfall = _diagnose(fed, round, decision, replaceable)
@@ -173,7 +156,7 @@ def _describe_awaited(fed: Federation, stage: CommitteeStage) -> str:
     text = describe_unavailable(fed, stage.descriptor)
     latest = fed.rosters.latest_committee()
     if text and latest is not None and latest.roster_version > stage.roster_version:
-        return describe_missing_committee(fed, stage.descriptor.aggregator)
+        return describe_missing_committee(fed)
     return text
 
 
@@ -199,14 +182,6 @@ def _choose_uploads(
     return uploads, dict.fromkeys(offered.keys() - uploads.keys(), NOT_ALLOWED) | dict.fromkeys(
         newcomers, NEW_IN_REPEAT
     )
-
-
-def _count_rejected(fed: Federation, round: Round, stage: CommitteeStage) -> int:
-    """Return how many invalid uploads lower f. From protocol 2 on they count as missing, for lack of evidence."""
-    if stage.version >= CHECKED_VERSION:
-        return 0
-    parts = fed.participations.in_phase(round.run, round.number, Phase.TRAIN)
-    return sum((part.verdict, part.code) == (Verdict.REJECTED, InvalidUpdate.__name__) for part in parts)
 
 
 def _diagnose(fed: Federation, round: Round, decision: CollectionDecision, replaceable: int) -> Shortfall:

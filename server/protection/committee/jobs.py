@@ -119,8 +119,8 @@ async def _supervise(
         if own is not None and own.done():
             own.result()  # raises an unexpected error of the server's own member
         now = fed.clock.monotonic()
-        if running.job.resumes_links:  # name the missing member before its peers time out on each other
-            drop_disconnected(fed, running, last_seen, min(RECONNECT_SECONDS, silence_seconds / 2))
+        # Name the missing member before its peers time out on each other.
+        drop_disconnected(fed, running, last_seen, min(RECONNECT_SECONDS, silence_seconds / 2))
         for member in watchdog.list_overdue(now - before):
             running.mark_absent(member, f"was silent or too slow for {silence_seconds:g} s")
         if now >= ends:
@@ -139,16 +139,12 @@ def _call_members(fed: Federation, running: RunningJob, request: CommitteeReques
     for member in running.members:
         if member.name == SERVER_NAME or member.has_left:
             continue
-        if member.attending and not running.job.resumes_links:
-            continue
         session = fed.sessions.get(member.name)
         if session is None or session.closing:
-            if not running.job.resumes_links or member.name in fed.registry.barred_sites():
+            if member.name in fed.registry.barred_sites():
                 running.mark_absent(member, "is not connected")
-        elif not session.hello.committee_version:
+        elif not session.hello.committee_record:
             running.mark_absent(member, "is not connected")
-        elif running.job.resumes_links and session.hello.committee_version < running.job.version:
-            running.mark_absent(member, "reconnected with an older foedus")
         elif session not in asked:
             sessions.append(session)
     if running.started or not any(member.ended for member in running.members):
@@ -231,7 +227,7 @@ def _summarise(members: tuple[MemberState, ...]) -> JobOutcome:
 async def serve_as_member(fed: Federation, running: RunningJob, state: MemberState, silence_seconds: float) -> None:
     """Serve in a job until cancelled. A failure is recorded in the job."""
     job, identity = running.job, fed.identity
-    channel = MemberChannel(state.position, silence_seconds, large_frames=running.job.is_checked)
+    channel = MemberChannel(state.position, silence_seconds)
     channel.awaits_start = True
     started = asyncio.Event()
 
@@ -258,8 +254,6 @@ async def serve_as_member(fed: Federation, running: RunningJob, state: MemberSta
         member = Membership(job, state.position, identity.signer, private_key, locks, running.uploads, state.output)
         running.mark_prepared(state)
         helpers += map(asyncio.create_task, (follow_events(), report_progress()))
-        if not job.resumes_links:
-            await started.wait()
         async with compute(member, channel, connect) as report:
             await started.wait()
             running.accept_report(state, report)

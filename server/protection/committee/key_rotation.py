@@ -77,6 +77,6 @@ def _map_keys_in_use(fed: Federation) -> dict[str, set[bytes]]:
 
 
 def _send_keys_in_use(session: LiveSession, keys: set[bytes], *, rotate: bool) -> None:
-    held = session.hello.committee_keys  # empty for a site of release 0.2.0, which rotates its keys weekly
+    held = session.hello.committee_keys  # empty if the site no longer serves
     if held and len(keys) <= MAX_EXCHANGE_KEYS:
         session.send(KeysInUse(held[0], tuple(sorted(keys)), rotate))

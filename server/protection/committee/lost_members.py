@@ -45,7 +45,7 @@ def report_absence(fed: Federation, site: str) -> None:
             continue
         if run.reason and not run.reason.startswith(INCOMPLETE):
             continue
-        if text := describe_missing_committee(fed, run.plan.aggregator):
+        if text := describe_missing_committee(fed):
             announce_wait(fed, run, last.number, text)
         elif run.reason:
             fed.runs.set_reason(run.id, "")

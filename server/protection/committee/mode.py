@@ -12,14 +12,13 @@ from ....errors import FoedusError, InvalidUpdate, ProtocolError, StaleRound, To
 from ....models.layout import Layout
 from ....plan import Cohort, Plan
 from ....planning.sampling import SampledCohort
-from ....privacy.committee.limits import count_replaceable, is_weighted, resolve_quorum
+from ....privacy.committee.limits import count_replaceable, resolve_quorum
 from ....privacy.committee.protocol.contribution import contribution_bytes
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import CHECKED_VERSION
+from ....privacy.committee.protocol.job import PROTOCOL_VERSION
 from ....privacy.secagg.crypto.signing import site_id
 from ....protos.messages import Assignment, CommitteeOffer, Phase, Receipt, UploadHeader
-from ...compat.committee import describe_outdated, is_outdated
 from ...federation import Federation
 from ...model_update.aggregate import Aggregate
 from ...monitoring.notice_sources.ranges import check_missing, check_ranged
@@ -45,9 +44,7 @@ class CommitteeProtection(ServerProtection):
         eligible = self.filter_eligible(run, attempt.number, available)
         is_first = attempt.number == 1 and attempt.failed is None
         fallbacks = [] if is_first else _shrink_cohort(run.plan, len(eligible))
-        return CohortRequest(
-            eligible, fallbacks, MAX_UPLOADS, describe_missing_committee(self.fed, run.plan.aggregator)
-        )
+        return CohortRequest(eligible, fallbacks, MAX_UPLOADS, describe_missing_committee(self.fed))
 
     def fit_quorum(self, plan: Plan, cohort: Cohort, selection: SampledCohort, required: int) -> SampledCohort:
         needed = plan.cohort.sites_needed  # including offline sites
@@ -64,28 +61,23 @@ class CommitteeProtection(ServerProtection):
         return eligible
 
     def describe_replacement(self, run: Run) -> str:
-        text = describe_missing_committee(self.fed, run.plan.aggregator)
+        text = describe_missing_committee(self.fed)
         return text[:1].upper() + text[1:]
 
-    def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
-        return {site for site in sites if not is_outdated(self.fed, site)}
-
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:
-        listed = {*list_roster_sites(self.fed)}
-        too_old = f"its foedus is too old for the committee{' with this rule' * is_weighted(run.plan.aggregator)}"
-        return {site: too_old if site in listed else NOT_IN_ROSTER for site in sites}
+        return dict.fromkeys(sites, NOT_IN_ROSTER)
 
     def describe_shortage(self, run: Run, number: int, connected: Collection[str]) -> Iterator[str]:
         yield from describe_roster_gaps(self.fed, connected)
-        if outdated := describe_outdated(self.fed, connected, run.plan.aggregator):
-            yield outdated
 
     def complete_assignment(self, round: Round, assignment: Assignment) -> Assignment:
         stage = self.fed.committee.find(round.run, round.number) if assignment.work.phase is Phase.TRAIN else None
-        if stage is None or (committee := self.fed.rosters.committee(stage.roster_version)) is None:
+        if stage is None or stage.is_retired:
+            return assignment
+        if (committee := self.fed.rosters.committee(stage.roster_version)) is None:
             return assignment
         roster = self.fed.rosters.roster(stage.roster_version)
-        offer = CommitteeOffer(stage.descriptor.to_bytes(), roster.to_bytes(), committee.to_bytes(), stage.version)
+        offer = CommitteeOffer(stage.descriptor.to_bytes(), roster.to_bytes(), committee.to_bytes(), PROTOCOL_VERSION)
         return replace(assignment, committee=offer)
 
     def is_sendable(self, assignment: Assignment) -> bool:
@@ -105,7 +97,7 @@ class CommitteeProtection(ServerProtection):
         stage = self.fed.committee.current(round.run.id, round.record.number)
         aggregate = await aggregate_by_committee(self.fed, round)
         uploads = stage.uploads or {}
-        num_missing = stage.descriptor.min_updates - len(uploads) - stage.num_rejected
+        num_missing = stage.descriptor.min_updates - len(uploads)
         notices = (
             *check_ranged(uploads, stage.list_in_range(uploads)),
             *check_missing(round.run.plan, uploads, num_missing),
@@ -136,8 +128,7 @@ class CommitteeProtection(ServerProtection):
         return stage is not None and stage.uploads is not None
 
     def filter_eligible(self, run: Run, number: int, sites: Collection[str]) -> list[str]:
-        listed = {*sites} & {*list_roster_sites(self.fed)}
-        return sorted(site for site in listed if not is_outdated(self.fed, site, run.plan.aggregator))
+        return sorted({*sites} & {*list_roster_sites(self.fed)})
 
 
 def _shrink_cohort(plan: Plan, num_available: int) -> list[Cohort]:
@@ -173,11 +164,10 @@ def find_contribution_receipt(fed: Federation, part: Participation, header: Uplo
     """
     stage = fed.committee.find(header.run, header.round)
     try:
-        signed = ContributionHeader.from_bytes(header.masked)
-        digest, version = signed.descriptor_digest, 1 if signed.limits is None else CHECKED_VERSION
+        digest = ContributionHeader.from_bytes(header.masked).descriptor_digest
     except ProtocolError:  # ``require_valid_contribution`` rejects it
-        digest, version = None, 1
-    if stage is None or digest not in (None, stage.descriptor.digest) or version > stage.version:
+        digest = None
+    if stage is None or digest not in (None, stage.descriptor.digest):
         raise StaleRound("the contribution is for another stage of this round, or for another attempt")
     if part.verdict is Verdict.ACCEPTED and digest is not None:
         return Receipt(True)

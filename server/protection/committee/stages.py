@@ -2,32 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import InvalidUpdate
-from ....plan import AggregatorPlan
 from ....planning.noise_step import averages_rounding, find_noise_step, fits_public_ranges
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS, RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import (
-    CHECKED_VERSION,
-    LATEST_VERSION,
-    MAX_RANGE_ATTEMPTS,
-    NUM_WITNESSES,
-    WIDE_AREA_VERSION,
-)
+from ....privacy.committee.protocol.job import MAX_RANGE_ATTEMPTS, NUM_WITNESSES
 from ....privacy.committee.protocol.suspects import choose_uploads
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate
 from ....privacy.committee.upload_limits import Inputs
-from ....privacy.peers.records import SERVER_NAME, PeerRecord
 from ....privacy.secagg.crypto.signing import site_id
 from ....protos.config_digest import training_sha256
 from ....protos.messages import Assignment, Phase
-from ...compat.committee import find_lowest_version, is_outdated
 from ...federation import Federation
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment, find_algorithm_state
@@ -37,7 +28,6 @@ from ...storage.committee import CommitteeStage
 from ...storage.records import Notice, Round, Run
 from .candidates import find_record, list_records
 from .key_rotation import holds_key
-from .network import support_wide_area
 from .substitution import list_connected
 
 _LATE = "it had no part in the ranges, which other sites require for a weighted rule"
@@ -47,26 +37,24 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     """Return the stage of the round's current attempt, opening it if needed. Return None without four candidates.
 
     A retry keeps the revealed ranges if the members can confirm them, and the accepted contributions unless the
-    descriptor changes. A stage of protocol 1 is also reopened within an attempt once four candidates have upgraded.
+    descriptor changes. A retired stage is also reopened within an attempt.
     """
     stage = fed.committee.find(run.id, round.number)
     if stage is not None and stage.uploads is not None:
         return stage
-    if stage is not None and stage.attempt == round.attempt and not _can_upgrade(fed, stage):
+    if stage is not None and stage.attempt == round.attempt and not stage.is_retired:
         return stage
     committee = fed.rosters.latest_committee()
     records = list_records(fed, committee, stage.descriptor.candidates if stage else ()) if committee else ()
-    version = max(_choose_version(fed, records, stage), find_lowest_version(run.plan.aggregator))
-    if committee is None or len(usable := _list_usable(fed, records, version, run.plan.aggregator)) < NUM_MEMBERS:
+    if committee is None or len(records) < NUM_MEMBERS:
         return None
-    if version < CHECKED_VERSION:
-        record_notice(fed, run.id, Notice("committee_unchecked", _describe_unchecked(fed, records)), round.number)
     layout, keys = fed.layout(round.base_sha256), fed.registry.signing_keys()
     sent = shrink_layout(build_update_layout(run.plan.algorithm, layout), run.plan.upload_compression)
     trainable_sizes, buffer_sizes = tensor_sizes(sent, run.plan.aggregator)
     weights = weigh_by_staleness(fed, run, round)
     assignment, noise_step = build_assignment(fed, run, round, Phase.TRAIN), None
-    if _allows_noise_step(fed, run, round, stage, usable):
+    is_allowed = stage is None or stage.descriptor.noise_step is not None  # a new step would void the stage's ranges
+    if is_allowed and averages_rounding(run.plan.aggregator, round.quorum):
         noise_step = find_noise_step(assignment)
     descriptor = RoundDescriptor(
         federation=fed.config.federation,
@@ -81,7 +69,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
         buffer_sizes=buffer_sizes,
         aggregator=run.plan.aggregator,
         min_updates=round.quorum,
-        candidates=usable,
+        candidates=records,
         noise_step=noise_step,
         staleness=tuple(sorted((site_id(keys[site]), weight) for site, weight in weights.items() if site in keys)),
         groups=group_tensors(bind_structure(layout, run.plan.algorithm), run.plan.aggregator),
@@ -94,19 +82,9 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     text = f"Roster {committee.roster_version} names these committee candidates: {', '.join(committee.names)}."
     record_notice(fed, run.id, Notice(f"committee_roster_{committee.roster_version}", text, "info"))
     range_attempt = stage.range_attempt if stage else 0
-    if stage and version == CHECKED_VERSION and _can_restart(stage) and not _can_confirm(stage, descriptor):
+    if stage and _can_restart(stage) and not _can_confirm(stage, descriptor):
         descriptor, range_attempt = replace(descriptor, stage=Stage.RANGES, exponents=None), range_attempt + 1
-    return fed.committee.open(descriptor, committee.roster_version, round.attempt, version, range_attempt)
-
-
-def _allows_noise_step(
-    fed: Federation, run: Run, round: Round, stage: CommitteeStage | None, candidates: Sequence[PeerRecord]
-) -> bool:
-    if stage is not None and stage.descriptor.noise_step is None:  # an older candidate may just be offline
-        return False
-    if not averages_rounding(run.plan.aggregator, round.quorum):
-        return False
-    return support_wide_area(fed, [*round.available, *(record.site for record in candidates)])
+    return fed.committee.open(descriptor, committee.roster_version, round.attempt, range_attempt)
 
 
 def leave_public_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage | None:
@@ -118,7 +96,7 @@ def leave_public_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStag
     if all(part.code != InvalidUpdate.__name__ for part in parts):
         return None
     descriptor = replace(descriptor, stage=Stage.RANGES, exponents=None, has_public_ranges=False)
-    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.version, stage.range_attempt)
+    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.range_attempt)
 
 
 def _skip_ranges(
@@ -144,7 +122,7 @@ def restart_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage | N
     if not _can_restart(stage):
         return None
     descriptor = replace(stage.descriptor, stage=Stage.RANGES, exponents=None)
-    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.version, stage.range_attempt + 1)
+    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.range_attempt + 1)
 
 
 def _can_restart(stage: CommitteeStage) -> bool:
@@ -160,52 +138,10 @@ def _can_confirm(stage: CommitteeStage, descriptor: RoundDescriptor) -> bool:
     # Any four of the earlier candidates may have computed the ranges, and two of those must remain.
     num_gone = sum(record.signing_key not in ids for record in before.candidates)
     return (
-        stage.version == CHECKED_VERSION
+        not stage.is_retired
         and before.work_digest == descriptor.work_digest
         and all(weights.get(site, weight) == weight for site, weight in before.staleness)
         and num_gone <= NUM_MEMBERS - NUM_WITNESSES
-    )
-
-
-def _get_version(fed: Federation, record: PeerRecord) -> int | None:
-    """Return the highest version of the protocol that a candidate runs, or None if it is offline."""
-    if record.site == SERVER_NAME:
-        return LATEST_VERSION
-    session = fed.sessions.get(record.site)
-    return None if session is None else session.hello.committee_version
-
-
-def _can_upgrade(fed: Federation, stage: CommitteeStage) -> bool:
-    return stage.version < _choose_version(fed, stage.descriptor.candidates, stage)
-
-
-def _choose_version(fed: Federation, records: Sequence[PeerRecord], stage: CommitteeStage | None) -> int:
-    """Return protocol 2 if four candidates run it. Protocol 1 cannot repeat the first stage."""
-    earlier = stage.version if stage else 1
-    count = sum((_get_version(fed, record) or earlier) >= CHECKED_VERSION for record in records)
-    return CHECKED_VERSION if count >= NUM_MEMBERS or (stage and stage.range_attempt) else 1
-
-
-def _list_usable(
-    fed: Federation, records: Sequence[PeerRecord], version: int, rule: AggregatorPlan | None = None
-) -> tuple[PeerRecord, ...]:
-    current = (record for record in records if not is_outdated(fed, record.site, rule))
-    return tuple(record for record in current if (_get_version(fed, record) or version) >= version)
-
-
-def _list_readers(fed: Federation, records: Sequence[PeerRecord], stage: CommitteeStage) -> tuple[PeerRecord, ...]:
-    """Return the candidates that can serve in an open stage."""
-    version = stage.version
-    if stage.descriptor.noise_step is not None:
-        version = WIDE_AREA_VERSION
-    return _list_usable(fed, records, version, stage.descriptor.aggregator)
-
-
-def _describe_unchecked(fed: Federation, records: Sequence[PeerRecord]) -> str:
-    old = ", ".join(record.site for record in records if record not in _list_usable(fed, records, CHECKED_VERSION))
-    return (
-        "The members cannot check the sites' limits or the ranges, so sites that require secure aggregation refuse "
-        f"unless they consent. Four connected candidates must run this release: upgrade {old or 'the offline ones'}."
     )
 
 
@@ -221,15 +157,15 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
     committee = fed.rosters.committee(stage.roster_version)
     if committee is None or not sum(same) < NUM_MEMBERS <= len(same):
         return None
-    records = _list_readers(fed, list_records(fed, committee, earlier), stage)
+    records = list_records(fed, committee, earlier)
     descriptor = replace(stage.descriptor, candidates=records)
-    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.version, stage.range_attempt)
+    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.range_attempt)
 
 
 def build_update_descriptor(fed: Federation, stage: CommitteeStage, exponents: tuple[int, ...]) -> RoundDescriptor:
     """Return the descriptor that follows a range stage. It adds the candidates that have connected since."""
     committee, earlier = fed.rosters.committee(stage.roster_version), stage.descriptor.candidates
-    records = _list_readers(fed, list_records(fed, committee, earlier), stage) if committee else ()
+    records = list_records(fed, committee, earlier) if committee else ()
     candidates = records if len(records) >= NUM_MEMBERS else earlier
     return replace(stage.descriptor, stage=Stage.UPDATE, exponents=exponents, candidates=candidates)
 

@@ -54,6 +54,8 @@ async def compute_stage(
         Corrupt: The server lost an upload.
     """
     descriptor, headers = stage.descriptor, list((stage.uploads or {}).values())
+    if stage.is_retired:  # the members may have summed these uploads already, and with other weights
+        raise CommitteeLost(f"round {round.number}'s uploads were shared under an earlier protocol or rule")
     rotate_used_keys(fed)
     inherited = fed.committee.list_failures(run.id)
     failures: list[FailedJob] = []
@@ -151,8 +153,6 @@ async def _run_committee(
         members=members,
         nonce=secrets.token_bytes(NONCE_BYTES),
         headers=tuple(stage.uploads.values()),
-        num_rejected=stage.num_rejected,
-        version=stage.version,
         range_attempt=stage.range_attempt,
     )
     job = settle(fit_to_network(fed, job), locked)
