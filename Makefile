@@ -36,7 +36,7 @@ NEED_DATA := fine_tuning joining layer_choice modes private_language_model priva
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
-.PHONY: help demo test test-middle test-changed test-slow test-tiers test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel wheels clean
+.PHONY: help demo test test-middle test-changed test-slow test-tiers test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos bench wheel wheels clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -151,10 +151,6 @@ docs-serve: docs
 protos:
 	PYTHON='$(PYTHON)' protos/generate.sh
 
-# Run only at a release: records the wire format that later versions must stay compatible with.
-baseline: $(VENV)/.installed-dev
-	$(BIN)/python -m foedus.protos.compatibility --update
-
 # ByzFL's aggregation rules need none of its other dependencies.
 bench: .venv-flower/.installed
 	.venv-flower/bin/pip install --quiet --disable-pip-version-check -c benchmarks/constraints.txt --no-deps byzfl
@@ -210,7 +206,7 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(BIN)/python -m venv --clear .venv-flower
 	$(BIN)/python -c 'import sysconfig; print("import site; site.addsitedir(%r)" % sysconfig.get_path("purelib"))' \
 	    > "$$(.venv-flower/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/main.pth"
-	.venv-flower/bin/pip install --quiet --disable-pip-version-check -c benchmarks/constraints.txt flwr grpcio-reflection
+	.venv-flower/bin/pip install --quiet --disable-pip-version-check -c benchmarks/constraints.txt flwr
 	@touch $@
 
 .venv-floors/.installed: $(BUILT_FROM) tests/floors.txt

@@ -6,14 +6,11 @@ This package exports the main API. The rest is in subpackages such as ``foedus.s
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from .core.aliases import MODULES, AliasFinder
 from .core.extras import explain_imports, require_supported_platform
 
 require_supported_platform()
-sys.meta_path.insert(0, AliasFinder())
 
 __version__ = "0.8.0"
 
@@ -128,8 +125,6 @@ _HOMES = {
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that ``import foedus`` stays instant and torch optional."""
-    if f"{__name__}.{name}" in MODULES:
-        return importlib.import_module(f"{__name__}.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'foedus' has no attribute {name!r}")
     with explain_imports():

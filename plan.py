@@ -38,9 +38,9 @@ Decay = Annotated[float, Field(ge=0, lt=1)]
 MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # outside this range, float32 clipping can give twice the bound, or zero
 ClipNorm = Annotated[float, Field(ge=MIN_CLIP_NORM, le=MAX_CLIP_NORM)]
 
-Protection = Literal["none", "masks", "groups", "sketch", "shares", "committee", "homomorphic"]  # see Plan
+Protection = Literal["none", "masks", "committee", "homomorphic"]  # see Plan
 # The modes that a site allows unless its policy lists others.
-PROTECTIONS: tuple[Protection, ...] = ("none", "masks", "groups", "sketch", "shares", "committee")
+PROTECTIONS: tuple[Protection, ...] = ("none", "masks", "committee")
 
 
 STORED = object()  # the validation context of ``read_stored_plan``
@@ -70,7 +70,6 @@ UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · ro
 DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
 MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
-MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
 AUTO_ROUNDS = 31  # of a plan that leaves them out; submission lowers them for a large model
 AUTO_SCHEDULE = "auto-schedule"  # the algorithm of a plan without DP that leaves out its rounds
@@ -218,7 +217,7 @@ class Buffer(Settings):
     exponent: ClassVar[float] = 0.5  # of "polynomial" (Xie et al. 2019)
     slope: ClassVar[float] = 10.0  # of "hinge"
     grace: ClassVar[int] = 4  # of "hinge"
-    retired_keys = {
+    retired_keys: ClassVar = {
         "exponent": Retired.constant(exponent),
         "slope": Retired.constant(slope),
         "grace": Retired.constant(grace),
@@ -551,6 +550,10 @@ class AggregatorPlan(Settings):
         return self
 
 
+_KEYS_OF_RETIRED_MODES = ("group_size", "regroup", "wrong_holders", "dropouts", "strict", "packing", "fallback")
+NUMBER_FORMAT_KEYS = ("scale", "max_word_bits", "examples_per_weight")  # retired: the format is chosen automatically
+
+
 class SecureAggregation(_AdaptiveSettings):
     """Secure aggregation settings. ``Plan.protection`` selects the mode; a site's policy may require stricter limits.
 
@@ -566,25 +569,7 @@ class SecureAggregation(_AdaptiveSettings):
     """
 
     adaptive_keys = ("clip_norm", "min_sites", "min_honest")
-    retired_keys = dict.fromkeys(
-        ("group_size", "regroup", "wrong_holders", "dropouts", "strict", "packing", "fallback")  # of retired modes
-        + ("scale", "max_word_bits", "examples_per_weight"),  # now chosen automatically
-        Retired(),
-    )
-
-    # TRANSITION
-    scale: ClassVar[float | None] = None
-    max_word_bits: ClassVar[int | None] = None
-    examples_per_weight: ClassVar[int] = 1
-    exact_weights: ClassVar[bool] = True
-    group_size: ClassVar[int] = 5
-    regroup: ClassVar[str] = "run"
-    wrong_holders: ClassVar[int | None] = None
-    dropouts: ClassVar[int | None] = None
-    strict: ClassVar[bool] = False
-    packing: ClassVar[int | None] = None
-    fallback: ClassVar[str | None] = None
-    # END
+    retired_keys: ClassVar = dict.fromkeys((*_KEYS_OF_RETIRED_MODES, *NUMBER_FORMAT_KEYS), Retired())
 
     clip_norm: Positive = DEFAULT_CLIP_NORM
     min_sites: Annotated[int, Field(ge=2)] = DEFAULT_MIN_SITES
@@ -641,7 +626,7 @@ class _Privacy(Settings):
 
     quantile: ClassVar[float] = 0.5  # of the norms, which the bound tracks
     clip_learning_rate: ClassVar[float] = 0.2  # of the bound's logarithm
-    retired_keys = {
+    retired_keys: ClassVar = {
         "quantile": Retired.constant(quantile),
         "clip_learning_rate": Retired.constant(clip_learning_rate),
         "clipper": Retired(),

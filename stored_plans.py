@@ -8,10 +8,9 @@ from typing import Any
 from .core.configuration import validate_json
 from .core.protections import RETIRED_MODES
 from .errors import ConfigError
-from .plan import AGREEMENT, STORED, Buffer, ExamplePrivacy, Plan, SecureAggregation
+from .plan import AGREEMENT, NUMBER_FORMAT_KEYS, STORED, Buffer, ExamplePrivacy, Plan, SecureAggregation
 
 _TABLES = {"secure": SecureAggregation, "buffer": Buffer, "privacy": ExamplePrivacy}
-_NUMBER_FORMATS = ("scale", "max_word_bits", "examples_per_weight")  # a run cannot change these between its rounds
 
 
 def read_stored_plan(text: str, source: str = "the plan") -> Plan:
@@ -44,7 +43,8 @@ def _drop_keys(values: dict[str, Any]) -> list[str]:
         defaulted = table["defaulted"] if isinstance(table.get("defaulted"), list) else []
         for key in sorted(settings.retired_keys.keys() & table.keys()):
             value = table.pop(key)
-            is_format = key in _NUMBER_FORMATS and value is not None and key not in defaulted
+            # A new run may ignore a number format, but one that has started must keep it.
+            is_format = key in NUMBER_FORMAT_KEYS and value is not None and key not in defaulted
             if is_format or not settings.retired_keys[key].can_ignore(value):
                 lost.append(f"{name}.{key} = {value!r:.40}")
     return lost

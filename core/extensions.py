@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from ..extensions import (
         analytics,
         attestation,
-        frozen_modes,
         homomorphic,
         no_code,
         slurm,
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
 EXTENSIONS: Final = {
     "analytics": "federated analytics",
     "attestation": "attestation",
-    "frozen_modes": "the secure aggregation modes groups, sketch and shares",
     "homomorphic": "homomorphic encryption",
     "slurm": "Slurm",
     "split_learning": "split learning",

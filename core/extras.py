@@ -16,10 +16,8 @@ from ..errors import ConfigError
 EXTRAS: Final = {
     "dp_accounting": "server",
     "grpc_health": "server",
-    "grpc_reflection": "server",
     "jinja2": "server",
     "prometheus_client": "server",
-    "opacus": "torch",
     "torch": "torch",
     "peft": "huggingface",
     "transformers": "huggingface",

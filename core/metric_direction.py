@@ -94,7 +94,7 @@ def declares_mean(metric: str) -> bool:
 
 
 def needs_whole_dataset(metric: str) -> bool:
-    """Guess from the name that a metric is not a mean. This serves only hints, and tasks of release 0.4.0."""
+    """Guess from the name that a metric is not a mean. This serves only hints."""
     name = _to_snake_case(metric)
     if declares_mean(metric) or _PER_EXAMPLE.search(name):
         return False

@@ -114,32 +114,3 @@ register_mode(
         matches_plain_rule=True,
     )
 )
-register_mode(
-    ProtectionMode(
-        "groups",
-        {Access.COMPARISON, Access.VECTORS, Access.NORMS, Access.CLIPPING, Access.MASKED_SUM, *_ALL_EXTRAS},
-        "protection 'groups' reveals an equally weighted sum for each group",
-        hides_updates=True,
-        uses_session=True,
-    )
-)
-register_mode(
-    ProtectionMode(
-        "sketch",
-        {Access.COMPARISON, Access.NORMS, Access.CLIPPING},
-        "protection 'sketch' reveals distances and an equally weighted sum of the selected updates",
-        hides_updates=True,
-        uses_session=True,
-        bounds_updates=True,
-    )
-)
-register_mode(
-    ProtectionMode(
-        "shares",
-        {Access.COMPARISON, Access.NORMS, Access.CLIPPING},
-        "protection 'shares' reveals distances and sums of the selected updates",
-        hides_updates=True,
-        uses_session=True,
-        bounds_updates=True,
-    )
-)

@@ -26,7 +26,7 @@ class Retired:
         fix: What to do about another value.
     """
 
-    can_ignore: Callable[[Any], bool] = lambda value: True
+    can_ignore: Callable[[Any], bool] = lambda _: True
     fix: str = "remove it"
 
     @classmethod

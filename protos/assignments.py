@@ -54,15 +54,6 @@ PHASES = {
     Phase.UNITE: common_pb2.PHASE_UNITE,
     Phase.PREPARE: common_pb2.PHASE_PREPARE,
 }
-# Task names are lowercase, so a site that predates a feature refuses these and shows them as the reason.
-UPGRADE_TASK = "UPGRADE-foedus-for-private-or-masked-evaluation"
-UPGRADE_TASK_FOR_PARAMETERS = "UPGRADE-foedus-for-training-parameters"
-UPGRADE_TASK_FOR_SCHEDULE = "UPGRADE-foedus-for-schedules-across-rounds"
-UPGRADE_TASK_FOR_ALGORITHM = "UPGRADE-foedus-for-algorithms"
-UPGRADE_TASK_FOR_COMPRESSION = "UPGRADE-foedus-for-compression"
-UPGRADE_TASK_FOR_SPLIT = "UPGRADE-foedus-for-split-learning"
-UPGRADE_TASK_FOR_COMMITTEE = "UPGRADE-foedus-for-committee-aggregation"
-UPGRADE_TASK_FOR_BASE = "UPGRADE-foedus-for-models-that-name-their-frozen-base"
 _PHASES_FROM_PB = {number: phase for phase, number in PHASES.items()}
 
 
@@ -96,23 +87,10 @@ def counted_from_pb(message: session_pb2.Assignment | session_pb2.Release) -> Co
 def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
     """Encode an assignment."""
     evaluation, chosen = assignment.evaluation, assignment.chosen_compression
-    upgrade = UPGRADE_TASK_FOR_PARAMETERS if assignment.training.parameters else ""
-    if assignment.training.schedule_span != "round":
-        upgrade = UPGRADE_TASK_FOR_SCHEDULE
-    if assignment.compression is not None:
-        upgrade = UPGRADE_TASK_FOR_COMPRESSION
-    if assignment.algorithm is not None:
-        upgrade = UPGRADE_TASK_FOR_ALGORITHM
-    if assignment.split is not None:
-        upgrade = UPGRADE_TASK_FOR_SPLIT
-    if evaluation is not None and not assignment.work.phase.trains:
-        upgrade = UPGRADE_TASK
-    message = to_pb(
+    return to_pb(
         session_pb2.Assignment,
         assignment,
         work=work_to_pb(assignment.work),
-        task=upgrade or assignment.task,
-        protected_task=assignment.task if upgrade else "",
         evaluation_json=evaluation.model_dump_json(exclude_defaults=True) if evaluation else "",
         training=_training_to_pb(assignment.training),
         privacy=_privacy_to_pb(assignment.privacy) if assignment.privacy else None,
@@ -127,10 +105,6 @@ def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
         split_json=assignment.split.model_dump_json() if assignment.split else "",
         algorithm_json=assignment.algorithm.model_dump_json() if assignment.algorithm else "",
     )
-    if assignment.protection == "committee":  # an older site cannot parse this name, and must not train without it
-        message.committee_task, message.task = assignment.task, UPGRADE_TASK_FOR_COMMITTEE
-        message.protection = message.protected_task = ""
-    return message
 
 
 def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
@@ -140,13 +114,13 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
         raise ProtocolError("the server sent an analytics query as an Assignment message, expected a Question message")
     if work.phase in (Phase.MIX, Phase.UNITE) and not message.HasField("peers"):
         raise ProtocolError(f"the server's gossip assignment of phase {work.phase} lists no peers")
-    protects = message.committee_task or message.evaluation_json or message.protection not in ("", "none")
+    protects = message.evaluation_json or message.protection not in ("", "none")
     if message.split_json and (protects or message.HasField("privacy") or message.HasField("peers")):
         raise ProtocolError("the server's assignment combines split learning with privacy settings that it would void")
     return Assignment(
         work=work,
         run_name=printable(message.run_name),
-        task=require_identifier(message.committee_task or message.protected_task or message.task, "task"),
+        task=require_identifier(message.task, "task"),
         evaluation=_parse_table(Evaluation, message.evaluation_json, "evaluation"),
         model_sha256=require_digest(message.model_sha256, "model_sha256"),
         model_bytes=message.model_bytes,
@@ -157,7 +131,7 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
         deadline_seconds=message.deadline_seconds,
         seed=message.seed,
         local_buffers=message.local_buffers,
-        protection="committee" if message.committee_task else _parse_protection(message.protection),
+        protection=_parse_protection(message.protection),
         examples_per_weight=message.examples_per_weight,
         privacy=_privacy_from_pb(message.privacy) if message.HasField("privacy") else None,
         peers=_peers_from_pb(message.peers) if message.HasField("peers") else None,
@@ -194,7 +168,7 @@ def _offer_from_pb(message: session_pb2.CommitteeOffer) -> CommitteeOffer:
         require_size(message.round_descriptor, MAX_COMMITTEE_BYTES, "a committee round's descriptor"),
         require_size(message.roster, MAX_COMMITTEE_BYTES, "the roster"),
         require_size(message.committee_roster, MAX_COMMITTEE_BYTES, "the list of committee candidates"),
-        message.version or 1,
+        message.version,
     )
 
 

@@ -1,8 +1,7 @@
 """Invitations: one line of text with everything that a site needs to enrol.
 
 An invitation carries the whole CA certificate, so the site authenticates the server from the first handshake.
-Release 0.1.0 rejects unknown JSON keys but reads the last value of a repeated one, so each further address is an
-earlier repetition of the key "address".
+The JSON has the key "address" once for each address, and the last is the main one.
 """
 
 from __future__ import annotations

@@ -120,7 +120,7 @@ class ServerLocator:
         return tuple(dict.fromkeys((self.current, *others, self.address)))
 
     async def refresh(self, channel: grpc.aio.Channel) -> None:
-        """Ask the server on ``channel`` for its addresses. Failures are ignored, as older servers lack the call."""
+        """Ask the server on ``channel`` for its addresses. A failure leaves the known ones."""
         if not isinstance(reply := await _locate(channel, WATCH_CALL_SECONDS), FoedusError):
             self.learn(reply.addresses, reply.instance)
 

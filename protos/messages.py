@@ -26,16 +26,8 @@ from ..plan import (
 )
 from ..plan import Evaluation as EvaluationPlan
 
-COMMITTEE_VERSION: Final = 4  # version of the committee protocol
-SHARED_NOISE: Final = "shared-noise"  # the feature of a site that can add a share of DP-SGD's noise
-SPLIT_LEARNING: Final = "split-learning"  # the feature of a site that can take part in split learning
-BATCHES: Final = "batches"  # the feature of a site that reads several messages from one ``ServerMessage``
-INLINE_MODELS: Final = "inline-models"  # the feature of a site that takes a small model from its assignment
-SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers for such sites
-LEDGER_STATES: Final = "ledger-states"  # the feature of a site that sends a ``LedgerState`` and answers a ``Ping``
-STUDIES: Final = "studies"  # the feature of a site that reads a ``StudyProposal``
+SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers in split learning
 STUDY_APPROVAL: Final = "study-approval"  # the feature of a site whose administrator approves each study
-STUDY_REVIEW: Final = "study-review"  # the feature of a site that reviews a whole run before its first round
 
 
 class Phase(StrEnum):
@@ -106,17 +98,12 @@ class Hello:
     tasks: tuple[TaskOffer, ...]
     unix_seconds: float
     peer_card: bytes = field(default=b"", repr=False)
-    secagg_version: int = 0  # highest secure aggregation format supported; 0 (unset) means version 2
-    watermarks: tuple[bytes, ...] | None = None  # None if the site does not keep them
-    committee_version: int = 0  # highest committee protocol supported; 0 means none
+    watermarks: tuple[bytes, ...] = ()
     committee_record: bytes = field(default=b"", repr=False)  # its peer record as a committee member, if it serves
     without_data: bool = False  # it has neither a task nor records
-    reads_round_files: bool = False  # it reads model files that name their frozen base by digest
-    describes_tasks: bool = False  # it answers a SchemaRequest
     features: frozenset[str] = frozenset()  # optional features that it supports, such as "algorithm:scaffold"
     committee_keys: tuple[bytes, ...] = field(default=(), repr=False)  # see ``CommitteeKeys.held``
     device: str = ""  # the devices of its torch tasks, for display
-    level: int = 0  # read it with ``find_level``
 
 
 class ActivityKind(StrEnum):
@@ -241,15 +228,9 @@ class Welcome:
     federation: str
     unix_seconds: float
     heartbeat_seconds: float
-    accepts_privacy_reports: bool = False
     addresses: tuple[str, ...] = ()
     instance: int = 0
-    accepts_inline_updates: bool = False
-    accepts_privacy_units: bool = False
-    keeps_ledger_states: bool = False
     ledger_state: bytes = field(default=b"", repr=False)  # the site's latest ``LedgerState.sealed``
-    accepts_code_reports: bool = False
-    level: int = 0  # read it with ``find_level``
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +320,7 @@ class CommitteeOffer:
     descriptor: bytes = field(repr=False)
     roster: bytes = field(repr=False)
     committee_roster: bytes = field(repr=False)
-    version: int = 1  # of the protocol that the members will run
+    version: int  # of the protocol that the members will run
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,9 +350,8 @@ class Assignment:
     ``staleness`` is set when a prepared update is requested: its weights for staleness 0, 1, 2 …, in units of 1/1024.
     ``evaluation`` is set if the plan asks for noisy or masked metrics. ``metric`` is the plan's
     ``evaluation.metric``, which a site with too many metrics must not drop. ``committee`` is set when a
-    contribution to a committee is requested. ``counted`` selects the site's state; it differs between sites, and an
-    older server leaves it unset. ``evaluation_every`` is the plan's ``evaluation.every``, or 0 from an older server,
-    which would take a site's default private metrics for exact ones.
+    contribution to a committee is requested. ``counted`` selects the site's state, and differs between sites.
+    ``evaluation_every`` is the plan's ``evaluation.every``.
     """
 
     work: Work
@@ -622,8 +602,6 @@ class StudyProposal:
     changes_sites: bool = False  # an exact query has other sites than the earlier ones
     adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
     seats_server: bool = False  # the roster names the server for the committee
-    level: int = 0  # of the run
-    must_upgrade: tuple[str, ...] = ()  # the parties because of which its plan has fallen back
     members: bytes = field(default=b"", repr=False)  # the signed names of the latest roster
 
     @property
@@ -656,7 +634,6 @@ class ReviewRequest:
     num_sites: int
     model_sha256: str = ""
     queries_json: tuple[str, ...] = ()
-    small_sums: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,14 +120,7 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
     match message:
         case Hello():
             offers = [session_pb2.TaskOffer(name=t.name, code_sha256=t.code_sha256) for t in message.tasks]
-            hello = to_pb(
-                session_pb2.Hello,
-                message,
-                tasks=offers,
-                keeps_watermarks=message.watermarks is not None,
-                watermarks=message.watermarks or (),
-                features=sorted(message.features),
-            )
+            hello = to_pb(session_pb2.Hello, message, tasks=offers, features=sorted(message.features))
             return session_pb2.SiteMessage(hello=hello)
         case Heartbeat():
             work = work_to_pb(message.work) if message.work else None
@@ -343,15 +336,9 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 printable(welcome.federation),
                 welcome.unix_seconds,
                 beat,
-                welcome.accepts_privacy_reports,
                 tuple(map(printable, welcome.addresses[:MAX_ADDRESSES])),
                 welcome.instance,
-                welcome.accepts_inline_updates,
-                welcome.accepts_privacy_units,
-                welcome.keeps_ledger_states,
                 require_size(welcome.ledger_state, LEDGER_STATE_BYTES, "the site's ledger state"),
-                welcome.accepts_code_reports,
-                welcome.level,
             )
         case "ledger_receipt":
             return LedgerReceipt(message.ledger_receipt.number)
@@ -466,17 +453,12 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
         offers,
         seconds,
         record,
-        message.secagg_version,
-        tokens if message.keeps_watermarks else None,
-        message.committee_version,
+        tokens,
         require_size(message.committee_record, MAX_PEER_RECORD_BYTES, "the site's committee peer record"),
         message.without_data,
-        message.reads_round_files,
-        message.describes_tasks,
         frozenset(map(printable, message.features[:MAX_FEATURES])),
         committee_keys=_exchange_keys_from_pb(message.committee_keys),
         device=printable(message.device),
-        level=message.level,
     )
 
 
@@ -501,8 +483,6 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         changes_sites=message.changes_sites,
         adds_site=message.adds_site,
         seats_server=message.seats_server,
-        level=message.level,
-        must_upgrade=tuple(printable(name[:64]) for name in message.must_upgrade),
         members=require_size(message.members, MAX_PROPOSAL_BYTES, "the names of a roster"),
     )
 
@@ -516,7 +496,6 @@ def _review_request_from_pb(message: session_pb2.ReviewRequest) -> ReviewRequest
         min(message.num_sites, MAX_PROPOSED_SITES),
         message.model_sha256 and require_digest(message.model_sha256, "model_sha256"),
         tuple(message.queries_json),
-        message.small_sums,
     )
 
 

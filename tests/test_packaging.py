@@ -95,7 +95,7 @@ def test_the_wheel_holds_all_code_and_no_more(wheel: Path) -> None:
 
 def test_the_wheel_holds_all_data(wheel: Path) -> None:
     names = {name.removeprefix("foedus/") for name in zipfile.ZipFile(wheel).namelist()}
-    wanted = {"py.typed", "protos/baseline.binpb"}
+    wanted = {"py.typed"}
     for folder, patterns in {"examples": ["*.csv", "*.md", "*.toml"], "protos": ["*.proto", "*.pyi"]}.items():
         wanted |= {path for pattern in patterns for path in shipped(pattern) if path.startswith(f"{folder}/")}
     wanted |= {path for path in shipped("*.html") if path.startswith("server/")}
@@ -115,10 +115,9 @@ def test_the_wheel_holds_all_data(wheel: Path) -> None:
 
 def test_the_wheel_works_away_from_the_checkout(wheel: Path, tmp_path: Path) -> None:
     script = (
-        "import importlib.resources as r, foedus, foedus.protos.compatibility as c;"
+        "import importlib.resources as r, foedus, foedus.protos.wire;"
         "print(foedus.__file__);"
-        "assert (r.files('foedus.examples.heart') / 'heart_disease.csv').is_file();"
-        "assert c.main([]) == 0"
+        "assert (r.files('foedus.examples.heart') / 'heart_disease.csv').is_file()"
     )
     assert run_installed(wheel, tmp_path, script).startswith(str(tmp_path))
 

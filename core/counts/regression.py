@@ -50,7 +50,7 @@ class RegressionSums:
     moments_5: Floats
 
     def to_text(self) -> str:
-        """Encode the statistics in the form that servers of release 0.5.0 read."""
+        """Encode one site's statistics without rounding them to counts."""
         return PREFIX + " ".join(f"{value:.8g}" for value in (self.noise_multiplier, *self.errors_B, *self.moments_5))
 
     def to_counts(self) -> Counts:

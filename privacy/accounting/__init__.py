@@ -1,1 +1,1 @@
-"""Privacy accounting: the PLD, PRV and RDP accountants, and noise calibration."""
+"""Privacy accounting: the PLD and RDP accountants, and noise calibration."""

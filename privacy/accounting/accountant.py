@@ -18,14 +18,13 @@ from ..events import (
 )
 from .adjacency import describe_adjacency, require_one_adjacency
 from .pld import COARSE, FINE, has_dp_accounting, has_loss_distributions, pld_epsilon
-from .prv import prv_epsilon
 from .renyi import epsilon as renyi_epsilon
 
-Accountant: TypeAlias = Literal["pld", "rdp", "prv"]
+Accountant: TypeAlias = Literal["pld", "rdp"]
 
 MAX_FINE_EPSILON = 10.0  # above this, the faster coarse PLD grid is precise enough
 MAX_PLD_EPSILON = 200.0  # above this, an exact ε is of no use and the distributions exhaust memory
-_NAMES = {"pld": "privacy loss distributions", "rdp": "Rényi divergences", "prv": "privacy loss random variables"}
+_NAMES = {"pld": "privacy loss distributions", "rdp": "Rényi divergences"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,11 +65,8 @@ def compute_privacy_loss(events: Iterable[Event], delta: float, accountant: Acco
     adjacency, sampling = require_one_adjacency(events), _describe_sampling(events)
     bound = renyi_epsilon(events, delta)
     tight = None
-    if has_loss_distributions(events) and bound <= MAX_PLD_EPSILON:
-        if accountant == "prv":
-            tight = prv_epsilon(events, delta)
-        elif accountant == "pld" and has_dp_accounting():
-            tight = pld_epsilon(events, delta, FINE if bound <= MAX_FINE_EPSILON else COARSE)
+    if accountant == "pld" and has_loss_distributions(events) and bound <= MAX_PLD_EPSILON and has_dp_accounting():
+        tight = pld_epsilon(events, delta, FINE if bound <= MAX_FINE_EPSILON else COARSE)
     return PrivacyLoss(
         epsilon=bound if tight is None else tight,
         delta=delta,
@@ -86,11 +82,11 @@ def epsilon(events: Iterable[Event], delta: float, accountant: Accountant = "pld
     Args:
         events: The releases to compose, in any order, such as ``PoissonSampledGaussian`` for DP-SGD.
         delta: Target δ, strictly between 0 and 1.
-        accountant: "pld" (dp-accounting), "prv" (Opacus) or "rdp" (built in; faster but looser). RDP is also the
-            fallback for discrete noise, fixed-size batches, a bound above 200, or "pld" without dp-accounting.
+        accountant: "pld" (dp-accounting) or "rdp" (built in; faster but looser). RDP is also the fallback for discrete
+            noise, fixed-size batches, a bound above 200, or "pld" without dp-accounting.
 
     Raises:
-        ConfigError: δ is out of range, the events mix neighbouring relations, or the accountant is unavailable.
+        ConfigError: δ is out of range, the events mix neighbouring relations, or the accountant is unknown.
     """
     return compute_privacy_loss(events, delta, accountant).epsilon
 
@@ -111,4 +107,4 @@ def _require_accountant(accountant: str) -> None:
             hint="use pld, or rdp for a fast bound",
         )
     if accountant not in get_args(Accountant):
-        raise ConfigError(f"accountant is {accountant!r}, expected pld, prv or rdp")
+        raise ConfigError(f"accountant is {accountant!r}, expected pld or rdp")

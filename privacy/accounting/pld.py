@@ -61,7 +61,7 @@ def _normal_cdf(x: float) -> float:
 
 
 def has_loss_distributions(events: Iterable[Event]) -> bool:
-    """Return whether the PLD and PRV accountants support all these events."""
+    """Return whether the PLD accountant supports all these events."""
     return all(isinstance(event, (Gaussian, PoissonSampledGaussian, MatrixGaussian)) for event in events)
 
 

@@ -9,9 +9,9 @@ from itertools import pairwise
 from typing import Final
 
 from ...core import extensions
-from ...core.configuration import validate_json
 from ...errors import ConfigError, ProtocolError
 from ...plan import Plan
+from ...stored_plans import read_stored_plan
 from .changes import list_unsigned_keys
 from .roster import SubmitterRoster
 from .statements import AmendRequest, ExtendRequest, QueryRequest, RunRequest, SignedStatement
@@ -119,7 +119,7 @@ def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
 
 def _read_plan(request: RunRequest, study: Study) -> Plan:
     """Return the signed plan, with its schedule for the head if the study has settled on that."""
-    plan = validate_json(Plan, request.plan_json, "the signed plan")
+    plan = read_stored_plan(request.plan_json, "the signed plan")
     if isinstance(study.settings, Plan) and study.settings.trains_only_head:
         return plan.with_only_head()
     return plan

@@ -1,6 +1,6 @@
 """The names and roles of a roster's keys, signed with the roster key.
 
-It is a separate document, because sites of earlier releases reject a roster with further fields. Submitters use it to
+It is a separate document, because the format of a signed roster has no room for further fields. Submitters use it to
 decide who receives a homomorphic run's key, so that the server cannot present one member's key as another's.
 """
 

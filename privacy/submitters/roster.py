@@ -1,6 +1,6 @@
 """The list of submitters, signed with the roster key.
 
-It is a separate document, because sites of earlier releases reject a roster with further fields. Every change of the
+It is a separate document, because the format of a signed roster has no room for further fields. Every change of the
 list comes with a new roster version.
 """
 
@@ -21,7 +21,7 @@ from ..secagg.crypto.signing import SIGNATURE_BYTES
 
 MAX_SUBMITTER_ROSTER_BYTES: Final = 96 << 10  # at least 900 submitters
 _LABEL: Final = b"foedus/submitters/v1/roster\0"
-# The entry that encodes ``has_members``. Earlier releases read it as a submitter for whom nobody has a key.
+# The entry that encodes ``has_members``. Signed lists store it as a submitter for whom nobody has a key.
 _HAS_MEMBERS: Final = ("foedus.roster-names-its-members", "0" * 64)
 
 

@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n foedus/protos/v1/enrolment.proto\x12\tfoedus.v1\"G\n\x0bJoinRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\x12\x13\n\x0bsigning_key\x18\x03 \x01(\x0c\"$\n\tJoinReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\"#\n\x0cRenewRequest\x12\x13\n\x0brequest_pem\x18\x01 \x01(\t\"%\n\nRenewReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\">\n\x0eRecoverRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\"N\n\x0cRecoverReply\x12\x0f\n\x07renewal\x18\x01 \x01(\t\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x02 \x01(\t\x12\x14\n\x0cunix_seconds\x18\x03 \x01(\x01\"\x0f\n\rLocateRequest\"P\n\x0bLocateReply\x12\x11\n\taddresses\x18\x01 \x03(\t\x12\x10\n\x08instance\x18\x02 \x01(\x04\x12\x1c\n\x14requires_attestation\x18( \x01(\x08\"@\n\x13\x41ttestationIdentity\x12\x14\n\x0c\x63\x65rtificates\x18\x01 \x03(\x0c\x12\x13\n\x0bpublic_area\x18\x02 \x01(\x0c\"a\n\x14\x41ttestationChallenge\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04pcrs\x18\x02 \x03(\r\x12\x0f\n\x05nonce\x18\x03 \x01(\x0cH\x00\x12\x14\n\ncredential\x18\x04 \x01(\x0cH\x00\x42\x08\n\x06secret\"\xde\x01\n\x13\x41ttestationEvidence\x12\x11\n\tchallenge\x18\x01 \x01(\t\x12\r\n\x05quote\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\x0c\x12\x12\n\npcr_values\x18\x04 \x01(\x0c\x12\x38\n\x05tasks\x18\x05 \x03(\x0b\x32).foedus.v1.AttestationEvidence.TasksEntry\x12\x16\n\x0erecords_sha256\x18\x06 \x01(\t\x1a,\n\nTasksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"4\n\x10\x41ttestationToken\x12\r\n\x05token\x18\x01 \x01(\t\x12\x11\n\treference\x18\x02 \x01(\t\"\x13\n\x11\x43\x61ndidatesRequest\";\n\x0f\x43\x61ndidatesReply\x12\x0e\n\x06roster\x18\x01 \x01(\x0c\x12\x18\n\x10\x63ommittee_roster\x18\x02 \x01(\x0c\x32\xe7\x03\n\tEnrolment\x12\x34\n\x04Join\x12\x16.foedus.v1.JoinRequest\x1a\x14.foedus.v1.JoinReply\x12\x37\n\x05Renew\x12\x17.foedus.v1.RenewRequest\x1a\x15.foedus.v1.RenewReply\x12=\n\x07Recover\x12\x19.foedus.v1.RecoverRequest\x1a\x17.foedus.v1.RecoverReply\x12I\n\rGetCandidates\x12\x1c.foedus.v1.CandidatesRequest\x1a\x1a.foedus.v1.CandidatesReply\x12:\n\x06Locate\x12\x18.foedus.v1.LocateRequest\x1a\x16.foedus.v1.LocateReply\x12S\n\x10\x42\x65ginAttestation\x12\x1e.foedus.v1.AttestationIdentity\x1a\x1f.foedus.v1.AttestationChallenge\x12P\n\x11\x46inishAttestation\x12\x1e.foedus.v1.AttestationEvidence\x1a\x1b.foedus.v1.AttestationTokenb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n foedus/protos/v1/enrolment.proto\x12\tfoedus.v1\"G\n\x0bJoinRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\x12\x13\n\x0bsigning_key\x18\x03 \x01(\x0c\"$\n\tJoinReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\"#\n\x0cRenewRequest\x12\x13\n\x0brequest_pem\x18\x01 \x01(\t\"%\n\nRenewReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\">\n\x0eRecoverRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\"N\n\x0cRecoverReply\x12\x0f\n\x07renewal\x18\x01 \x01(\t\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x02 \x01(\t\x12\x14\n\x0cunix_seconds\x18\x03 \x01(\x01\"\x0f\n\rLocateRequest\"a\n\x0bLocateReply\x12\x11\n\taddresses\x18\x01 \x03(\t\x12\x10\n\x08instance\x18\x02 \x01(\x04\x12\x1c\n\x14requires_attestation\x18( \x01(\x08\x12\x0f\n\x07version\x18\n \x01(\t\"@\n\x13\x41ttestationIdentity\x12\x14\n\x0c\x63\x65rtificates\x18\x01 \x03(\x0c\x12\x13\n\x0bpublic_area\x18\x02 \x01(\x0c\"a\n\x14\x41ttestationChallenge\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04pcrs\x18\x02 \x03(\r\x12\x0f\n\x05nonce\x18\x03 \x01(\x0cH\x00\x12\x14\n\ncredential\x18\x04 \x01(\x0cH\x00\x42\x08\n\x06secret\"\xde\x01\n\x13\x41ttestationEvidence\x12\x11\n\tchallenge\x18\x01 \x01(\t\x12\r\n\x05quote\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\x0c\x12\x12\n\npcr_values\x18\x04 \x01(\x0c\x12\x38\n\x05tasks\x18\x05 \x03(\x0b\x32).foedus.v1.AttestationEvidence.TasksEntry\x12\x16\n\x0erecords_sha256\x18\x06 \x01(\t\x1a,\n\nTasksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"4\n\x10\x41ttestationToken\x12\r\n\x05token\x18\x01 \x01(\t\x12\x11\n\treference\x18\x02 \x01(\t\"\x13\n\x11\x43\x61ndidatesRequest\";\n\x0f\x43\x61ndidatesReply\x12\x0e\n\x06roster\x18\x01 \x01(\x0c\x12\x18\n\x10\x63ommittee_roster\x18\x02 \x01(\x0c\x32\xe7\x03\n\tEnrolment\x12\x34\n\x04Join\x12\x16.foedus.v1.JoinRequest\x1a\x14.foedus.v1.JoinReply\x12\x37\n\x05Renew\x12\x17.foedus.v1.RenewRequest\x1a\x15.foedus.v1.RenewReply\x12=\n\x07Recover\x12\x19.foedus.v1.RecoverRequest\x1a\x17.foedus.v1.RecoverReply\x12I\n\rGetCandidates\x12\x1c.foedus.v1.CandidatesRequest\x1a\x1a.foedus.v1.CandidatesReply\x12:\n\x06Locate\x12\x18.foedus.v1.LocateRequest\x1a\x16.foedus.v1.LocateReply\x12S\n\x10\x42\x65ginAttestation\x12\x1e.foedus.v1.AttestationIdentity\x1a\x1f.foedus.v1.AttestationChallenge\x12P\n\x11\x46inishAttestation\x12\x1e.foedus.v1.AttestationEvidence\x1a\x1b.foedus.v1.AttestationTokenb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,21 +38,21 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_LOCATEREQUEST']._serialized_start=378
   _globals['_LOCATEREQUEST']._serialized_end=393
   _globals['_LOCATEREPLY']._serialized_start=395
-  _globals['_LOCATEREPLY']._serialized_end=475
-  _globals['_ATTESTATIONIDENTITY']._serialized_start=477
-  _globals['_ATTESTATIONIDENTITY']._serialized_end=541
-  _globals['_ATTESTATIONCHALLENGE']._serialized_start=543
-  _globals['_ATTESTATIONCHALLENGE']._serialized_end=640
-  _globals['_ATTESTATIONEVIDENCE']._serialized_start=643
-  _globals['_ATTESTATIONEVIDENCE']._serialized_end=865
-  _globals['_ATTESTATIONEVIDENCE_TASKSENTRY']._serialized_start=821
-  _globals['_ATTESTATIONEVIDENCE_TASKSENTRY']._serialized_end=865
-  _globals['_ATTESTATIONTOKEN']._serialized_start=867
-  _globals['_ATTESTATIONTOKEN']._serialized_end=919
-  _globals['_CANDIDATESREQUEST']._serialized_start=921
-  _globals['_CANDIDATESREQUEST']._serialized_end=940
-  _globals['_CANDIDATESREPLY']._serialized_start=942
-  _globals['_CANDIDATESREPLY']._serialized_end=1001
-  _globals['_ENROLMENT']._serialized_start=1004
-  _globals['_ENROLMENT']._serialized_end=1491
+  _globals['_LOCATEREPLY']._serialized_end=492
+  _globals['_ATTESTATIONIDENTITY']._serialized_start=494
+  _globals['_ATTESTATIONIDENTITY']._serialized_end=558
+  _globals['_ATTESTATIONCHALLENGE']._serialized_start=560
+  _globals['_ATTESTATIONCHALLENGE']._serialized_end=657
+  _globals['_ATTESTATIONEVIDENCE']._serialized_start=660
+  _globals['_ATTESTATIONEVIDENCE']._serialized_end=882
+  _globals['_ATTESTATIONEVIDENCE_TASKSENTRY']._serialized_start=838
+  _globals['_ATTESTATIONEVIDENCE_TASKSENTRY']._serialized_end=882
+  _globals['_ATTESTATIONTOKEN']._serialized_start=884
+  _globals['_ATTESTATIONTOKEN']._serialized_end=936
+  _globals['_CANDIDATESREQUEST']._serialized_start=938
+  _globals['_CANDIDATESREQUEST']._serialized_end=957
+  _globals['_CANDIDATESREPLY']._serialized_start=959
+  _globals['_CANDIDATESREPLY']._serialized_end=1018
+  _globals['_ENROLMENT']._serialized_start=1021
+  _globals['_ENROLMENT']._serialized_end=1508
 # @@protoc_insertion_point(module_scope)

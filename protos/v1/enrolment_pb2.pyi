@@ -56,14 +56,16 @@ class LocateRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class LocateReply(_message.Message):
-    __slots__ = ("addresses", "instance", "requires_attestation")
+    __slots__ = ("addresses", "instance", "requires_attestation", "version")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     REQUIRES_ATTESTATION_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     instance: int
     requires_attestation: bool
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., requires_attestation: bool = ...) -> None: ...
+    version: str
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., requires_attestation: bool = ..., version: _Optional[str] = ...) -> None: ...
 
 class AttestationIdentity(_message.Message):
     __slots__ = ("certificates", "public_area")

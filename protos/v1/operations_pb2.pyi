@@ -15,7 +15,7 @@ class SubmitMessage(_message.Message):
     def __init__(self, header: _Optional[_Union[SubmitHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ...) -> None: ...
 
 class SubmitHeader(_message.Message):
-    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature", "labels_json", "base_state", "level", "version")
+    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature", "labels_json", "base_state", "version")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
@@ -24,7 +24,6 @@ class SubmitHeader(_message.Message):
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     LABELS_JSON_FIELD_NUMBER: _ClassVar[int]
     BASE_STATE_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     model_bytes: int
@@ -34,12 +33,11 @@ class SubmitHeader(_message.Message):
     signature: bytes
     labels_json: str
     base_state: str
-    level: int
     version: str
-    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ..., base_state: _Optional[str] = ..., level: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ..., base_state: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class ReviewRunRequest(_message.Message):
-    __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes", "needs_scale", "queries_json")
+    __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes", "needs_scale", "queries_json", "version")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     STATED_KEYS_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_JSON_FIELD_NUMBER: _ClassVar[int]
@@ -47,6 +45,7 @@ class ReviewRunRequest(_message.Message):
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     NEEDS_SCALE_FIELD_NUMBER: _ClassVar[int]
     QUERIES_JSON_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     stated_keys: _containers.RepeatedScalarFieldContainer[str]
     layout_json: str
@@ -54,7 +53,8 @@ class ReviewRunRequest(_message.Message):
     model_bytes: int
     needs_scale: bool
     queries_json: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, plan_json: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., layout_json: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., needs_scale: bool = ..., queries_json: _Optional[_Iterable[str]] = ...) -> None: ...
+    version: str
+    def __init__(self, plan_json: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., layout_json: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., needs_scale: bool = ..., queries_json: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ...) -> None: ...
 
 class RunReview(_message.Message):
     __slots__ = ("state", "reason", "plan_json", "notices", "sites")
@@ -542,21 +542,23 @@ class ChangeRunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., action: _Optional[str] = ...) -> None: ...
 
 class ExtendRunRequest(_message.Message):
-    __slots__ = ("run", "rounds", "target", "exceed_epsilon", "signature")
+    __slots__ = ("run", "rounds", "target", "exceed_epsilon", "signature", "version")
     RUN_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     EXCEED_EPSILON_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     run: str
     rounds: int
     target: float
     exceed_epsilon: bool
     signature: bytes
-    def __init__(self, run: _Optional[str] = ..., rounds: _Optional[int] = ..., target: _Optional[float] = ..., exceed_epsilon: bool = ..., signature: _Optional[bytes] = ...) -> None: ...
+    version: str
+    def __init__(self, run: _Optional[str] = ..., rounds: _Optional[int] = ..., target: _Optional[float] = ..., exceed_epsilon: bool = ..., signature: _Optional[bytes] = ..., version: _Optional[str] = ...) -> None: ...
 
 class AmendRunRequest(_message.Message):
-    __slots__ = ("run", "add_sites", "remove_sites", "quorum", "limits", "signature")
+    __slots__ = ("run", "add_sites", "remove_sites", "quorum", "limits", "signature", "version")
     class LimitsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -570,13 +572,15 @@ class AmendRunRequest(_message.Message):
     QUORUM_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     run: str
     add_sites: _containers.RepeatedScalarFieldContainer[str]
     remove_sites: _containers.RepeatedScalarFieldContainer[str]
     quorum: int
     limits: _containers.ScalarMap[str, float]
     signature: bytes
-    def __init__(self, run: _Optional[str] = ..., add_sites: _Optional[_Iterable[str]] = ..., remove_sites: _Optional[_Iterable[str]] = ..., quorum: _Optional[int] = ..., limits: _Optional[_Mapping[str, float]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    version: str
+    def __init__(self, run: _Optional[str] = ..., add_sites: _Optional[_Iterable[str]] = ..., remove_sites: _Optional[_Iterable[str]] = ..., quorum: _Optional[int] = ..., limits: _Optional[_Mapping[str, float]] = ..., signature: _Optional[bytes] = ..., version: _Optional[str] = ...) -> None: ...
 
 class AmendRunReply(_message.Message):
     __slots__ = ("run", "notice")
@@ -605,26 +609,24 @@ class FetchModelRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., which: _Optional[str] = ...) -> None: ...
 
 class SubmitQueryRequest(_message.Message):
-    __slots__ = ("query_json", "tabular_json", "signature")
+    __slots__ = ("query_json", "tabular_json", "signature", "version")
     QUERY_JSON_FIELD_NUMBER: _ClassVar[int]
     TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     query_json: str
     tabular_json: str
     signature: bytes
-    def __init__(self, query_json: _Optional[str] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    version: str
+    def __init__(self, query_json: _Optional[str] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., version: _Optional[str] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
-    __slots__ = ("query", "wait_seconds", "with_unmatched", "with_results")
+    __slots__ = ("query", "wait_seconds")
     QUERY_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    WITH_UNMATCHED_FIELD_NUMBER: _ClassVar[int]
-    WITH_RESULTS_FIELD_NUMBER: _ClassVar[int]
     query: str
     wait_seconds: float
-    with_unmatched: bool
-    with_results: bool
-    def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ..., with_results: bool = ...) -> None: ...
+    def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ...) -> None: ...
 
 class Query(_message.Message):
     __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "results_json", "progress", "purpose", "approval_reference", "submitter")
@@ -705,17 +707,15 @@ class ListSitesRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ListSitesReply(_message.Message):
-    __slots__ = ("sites", "level", "version")
+    __slots__ = ("sites", "version")
     SITES_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     sites: _containers.RepeatedCompositeFieldContainer[Site]
-    level: int
     version: str
-    def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ..., level: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ..., version: _Optional[str] = ...) -> None: ...
 
 class Site(_message.Message):
-    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "supports_agreement", "is_outdated_candidate", "is_split_worker", "copy_origin", "supports_short_rounds", "level", "must_upgrade")
+    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "is_split_worker", "copy_origin", "must_upgrade")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -737,12 +737,8 @@ class Site(_message.Message):
     WITHOUT_DATA_FIELD_NUMBER: _ClassVar[int]
     ATTESTATION_FIELD_NUMBER: _ClassVar[int]
     ATTESTATION_DETAIL_FIELD_NUMBER: _ClassVar[int]
-    SUPPORTS_AGREEMENT_FIELD_NUMBER: _ClassVar[int]
-    IS_OUTDATED_CANDIDATE_FIELD_NUMBER: _ClassVar[int]
     IS_SPLIT_WORKER_FIELD_NUMBER: _ClassVar[int]
     COPY_ORIGIN_FIELD_NUMBER: _ClassVar[int]
-    SUPPORTS_SHORT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
     MUST_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
@@ -765,38 +761,30 @@ class Site(_message.Message):
     without_data: bool
     attestation: str
     attestation_detail: str
-    supports_agreement: bool
-    is_outdated_candidate: bool
     is_split_worker: bool
     copy_origin: str
-    supports_short_rounds: bool
-    level: int
     must_upgrade: str
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., supports_agreement: bool = ..., is_outdated_candidate: bool = ..., is_split_worker: bool = ..., copy_origin: _Optional[str] = ..., supports_short_rounds: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[str] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., is_split_worker: bool = ..., copy_origin: _Optional[str] = ..., must_upgrade: _Optional[str] = ...) -> None: ...
 
 class ShowRosterRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class Roster(_message.Message):
-    __slots__ = ("version", "signed", "committee", "server_signing_key", "submitters", "accepts_submitters", "members", "accepts_members")
+    __slots__ = ("version", "signed", "committee", "server_signing_key", "submitters", "members")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SIGNED_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_FIELD_NUMBER: _ClassVar[int]
     SERVER_SIGNING_KEY_FIELD_NUMBER: _ClassVar[int]
     SUBMITTERS_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_SUBMITTERS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     version: int
     signed: bytes
     committee: bytes
     server_signing_key: bytes
     submitters: bytes
-    accepts_submitters: bool
     members: bytes
-    accepts_members: bool
-    def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ..., submitters: _Optional[bytes] = ..., accepts_submitters: bool = ..., members: _Optional[bytes] = ..., accepts_members: bool = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ..., submitters: _Optional[bytes] = ..., members: _Optional[bytes] = ...) -> None: ...
 
 class ChangeSiteRequest(_message.Message):
     __slots__ = ("name", "action", "role", "operator_role")

@@ -155,40 +155,28 @@ class SecureMessage(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., body: _Optional[bytes] = ..., words: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("version", "tasks", "unix_seconds", "peer_card", "secagg_version", "keeps_watermarks", "watermarks", "committee_version", "committee_record", "without_data", "reads_round_files", "describes_tasks", "features", "committee_keys", "device", "level")
+    __slots__ = ("version", "tasks", "unix_seconds", "peer_card", "watermarks", "committee_record", "without_data", "features", "committee_keys", "device")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PEER_CARD_FIELD_NUMBER: _ClassVar[int]
-    SECAGG_VERSION_FIELD_NUMBER: _ClassVar[int]
-    KEEPS_WATERMARKS_FIELD_NUMBER: _ClassVar[int]
     WATERMARKS_FIELD_NUMBER: _ClassVar[int]
-    COMMITTEE_VERSION_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_RECORD_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_DATA_FIELD_NUMBER: _ClassVar[int]
-    READS_ROUND_FILES_FIELD_NUMBER: _ClassVar[int]
-    DESCRIBES_TASKS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_KEYS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
     version: str
     tasks: _containers.RepeatedCompositeFieldContainer[TaskOffer]
     unix_seconds: float
     peer_card: bytes
-    secagg_version: int
-    keeps_watermarks: bool
     watermarks: _containers.RepeatedScalarFieldContainer[bytes]
-    committee_version: int
     committee_record: bytes
     without_data: bool
-    reads_round_files: bool
-    describes_tasks: bool
     features: _containers.RepeatedScalarFieldContainer[str]
     committee_keys: _containers.RepeatedScalarFieldContainer[bytes]
     device: str
-    level: int
-    def __init__(self, version: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskOffer, _Mapping]]] = ..., unix_seconds: _Optional[float] = ..., peer_card: _Optional[bytes] = ..., secagg_version: _Optional[int] = ..., keeps_watermarks: bool = ..., watermarks: _Optional[_Iterable[bytes]] = ..., committee_version: _Optional[int] = ..., committee_record: _Optional[bytes] = ..., without_data: bool = ..., reads_round_files: bool = ..., describes_tasks: bool = ..., features: _Optional[_Iterable[str]] = ..., committee_keys: _Optional[_Iterable[bytes]] = ..., device: _Optional[str] = ..., level: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskOffer, _Mapping]]] = ..., unix_seconds: _Optional[float] = ..., peer_card: _Optional[bytes] = ..., watermarks: _Optional[_Iterable[bytes]] = ..., committee_record: _Optional[bytes] = ..., without_data: bool = ..., features: _Optional[_Iterable[str]] = ..., committee_keys: _Optional[_Iterable[bytes]] = ..., device: _Optional[str] = ...) -> None: ...
 
 class TaskOffer(_message.Message):
     __slots__ = ("name", "code_sha256")
@@ -339,7 +327,7 @@ class ServerMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., ledger_receipt: _Optional[_Union[LedgerReceipt, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "scale", "changes_sites", "adds_site", "seats_server", "level", "must_upgrade", "members")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "scale", "changes_sites", "adds_site", "seats_server", "members")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
@@ -357,8 +345,6 @@ class StudyProposal(_message.Message):
     CHANGES_SITES_FIELD_NUMBER: _ClassVar[int]
     ADDS_SITE_FIELD_NUMBER: _ClassVar[int]
     SEATS_SERVER_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
-    MUST_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     run: str
     request_json: str
@@ -377,26 +363,22 @@ class StudyProposal(_message.Message):
     changes_sites: bool
     adds_site: bool
     seats_server: bool
-    level: int
-    must_upgrade: _containers.RepeatedScalarFieldContainer[str]
     members: bytes
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., scale: _Optional[_Iterable[float]] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., scale: _Optional[_Iterable[float]] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., members: _Optional[bytes] = ...) -> None: ...
 
 class ReviewRequest(_message.Message):
-    __slots__ = ("id", "plan_json", "num_sites", "model_sha256", "queries_json", "small_sums")
+    __slots__ = ("id", "plan_json", "num_sites", "model_sha256", "queries_json")
     ID_FIELD_NUMBER: _ClassVar[int]
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     NUM_SITES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
     QUERIES_JSON_FIELD_NUMBER: _ClassVar[int]
-    SMALL_SUMS_FIELD_NUMBER: _ClassVar[int]
     id: str
     plan_json: str
     num_sites: int
     model_sha256: str
     queries_json: _containers.RepeatedScalarFieldContainer[str]
-    small_sums: bool
-    def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ..., queries_json: _Optional[_Iterable[str]] = ..., small_sums: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ..., queries_json: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StudyReview(_message.Message):
     __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure", "layers", "training_seconds")
@@ -543,37 +525,25 @@ class ParcelTaken(_message.Message):
     def __init__(self, sealed_sha256: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates", "accepts_privacy_units", "keeps_ledger_states", "ledger_state", "accepts_code_reports", "level")
+    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "addresses", "instance", "ledger_state")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_PRIVACY_REPORTS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_INLINE_UPDATES_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_PRIVACY_UNITS_FIELD_NUMBER: _ClassVar[int]
-    KEEPS_LEDGER_STATES_FIELD_NUMBER: _ClassVar[int]
     LEDGER_STATE_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_CODE_REPORTS_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     unix_seconds: float
     heartbeat_seconds: float
-    accepts_privacy_reports: bool
     addresses: _containers.RepeatedScalarFieldContainer[str]
     instance: int
-    accepts_inline_updates: bool
-    accepts_privacy_units: bool
-    keeps_ledger_states: bool
     ledger_state: bytes
-    accepts_code_reports: bool
-    level: int
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ..., keeps_ledger_states: bool = ..., ledger_state: _Optional[bytes] = ..., accepts_code_reports: bool = ..., level: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., ledger_state: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every", "code_sha256", "evaluation_first", "favoured_round")
+    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "metric", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every", "code_sha256", "evaluation_first", "favoured_round")
     WORK_FIELD_NUMBER: _ClassVar[int]
     RUN_NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -592,9 +562,7 @@ class Assignment(_message.Message):
     PEERS_FIELD_NUMBER: _ClassVar[int]
     STALENESS_FIELD_NUMBER: _ClassVar[int]
     EVALUATION_JSON_FIELD_NUMBER: _ClassVar[int]
-    PROTECTED_TASK_FIELD_NUMBER: _ClassVar[int]
     METRIC_FIELD_NUMBER: _ClassVar[int]
-    COMMITTEE_TASK_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_FIELD_NUMBER: _ClassVar[int]
     COUNTED_FIELD_NUMBER: _ClassVar[int]
     ALGORITHM_JSON_FIELD_NUMBER: _ClassVar[int]
@@ -627,9 +595,7 @@ class Assignment(_message.Message):
     peers: Peers
     staleness: _containers.RepeatedScalarFieldContainer[int]
     evaluation_json: str
-    protected_task: str
     metric: str
-    committee_task: str
     committee: CommitteeOffer
     counted: CountedUpdate
     algorithm_json: str
@@ -644,7 +610,7 @@ class Assignment(_message.Message):
     code_sha256: str
     evaluation_first: bool
     favoured_round: int
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ..., code_sha256: _Optional[str] = ..., evaluation_first: bool = ..., favoured_round: _Optional[int] = ...) -> None: ...
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., metric: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ..., code_sha256: _Optional[str] = ..., evaluation_first: bool = ..., favoured_round: _Optional[int] = ...) -> None: ...
 
 class ModelPatch(_message.Message):
     __slots__ = ("base_sha256", "sha256", "num_bytes")

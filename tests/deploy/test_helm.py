@@ -129,7 +129,7 @@ def test_kubernetes_accepts_the_chart_under_the_restricted_policy(cluster, name,
     run("helm", "install", "fed", CHART, "--values=-", input=json.dumps(values))
     read = ("kubectl", "get", "statefulset", "fed", "--output=jsonpath={.spec.template.metadata.annotations}")
     before = run(*read)
-    run("helm", "upgrade", "fed", CHART, "--values=-", input=json.dumps(values | {"extraConfig": "reflection = true"}))
+    run("helm", "upgrade", "fed", CHART, "--values=-", input=json.dumps(values | {"extraConfig": "drain_seconds = 30"}))
     assert run(*read) != before, "a change of settings must restart the pods"
     run("helm", "uninstall", "fed")  # a load balancer holds random node ports, which the next case may name
 

@@ -17,8 +17,8 @@ RECENT, NEXT = "recent", "next"
 COMMITS_PER_TURN = 8  # more than one, so that the commit which fixes a failure usually gets the same modules
 ROTATING_SHARE = 1 / 3  # of the time; related modules come next, and any that is left continues the rotation
 OVERTIME = 1.25  # costs depend on the machine, so no further test starts after this multiple of the time
-# With ``--guards``: the mutations still fit the code, and the released interfaces are intact.
-ALWAYS = ("tests/test_mutations.py", "tests/compatibility/test_interfaces.py", "tests/compatibility/test_aliases.py")
+# With ``--guards``: the mutations still fit the code.
+ALWAYS = ("tests/test_mutations.py",)
 
 # Modules that run "whole", those of them that are "timed", and those that are only "guarded".
 CHOICE = pytest.StashKey[dict]()

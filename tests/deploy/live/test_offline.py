@@ -16,7 +16,7 @@ GUIDE = (CHECKOUT / "deploy" / "offline.md").read_text()
 BUILD, DIGEST, INSTALL, *_ = re.findall(r"```sh\n(.*?)```", GUIDE, re.DOTALL)
 PIP_COMMAND = re.search(r"/opt/foedus/bin/pip [^&]*", INSTALL)[0]
 CHECK_PACKAGES = """
-import cohort_tools, importlib.util, opacus, torch
+import cohort_tools, importlib.util, torch
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.privacy.committee.mpc.compiled import find_library
 assert best_kernel().name.startswith("compiled")

@@ -45,7 +45,6 @@ def test_every_vector(case: dict[str, Any]) -> None:
     events, delta = history(case), case["delta"]
     exact, bound = epsilon(events, delta), epsilon(events, delta, "rdp")
     assert exact == pytest.approx(case["dpacc_pld"]["epsilon"], abs=1e-3)
-    assert epsilon(events, delta, "prv") == pytest.approx(case["opacus_prv"]["epsilon"], abs=1e-3)
     assert exact - 1e-3 < case["opacus_prv"]["epsilon"] < exact + VECTORS["tolerance"]["prv_vs_pld"]
     for library in ("opacus_rdp", "dpacc_rdp"):
         assert abs(bound - case[library]["epsilon"]) < VECTORS["tolerance"]["rdp_vs_rdp"]
@@ -167,7 +166,7 @@ def test_invalid_accounting_requests_raise() -> None:
         epsilon([fixed, Gaussian(noise_multiplier=1.0)], DELTA)
     with pytest.raises(ConfigError, match="can underestimate ε"):
         epsilon([], DELTA, "gdp")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="expected pld, prv or rdp"):
+    with pytest.raises(ConfigError, match="expected pld or rdp"):
         epsilon([], DELTA, "moments")  # type: ignore[arg-type]
     for delta in (0.0, 1.0, math.nan):
         with pytest.raises(ConfigError, match="delta"):
