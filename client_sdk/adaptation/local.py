@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,7 @@ from ...core import extensions
 from ...core.columns.dictionary import hash_dictionary
 from ...core.configuration import load
 from ...core.extensions import TABULAR_TASK
+from ...core.files import sha256_file
 from ...core.lookup import resolve_name
 from ...core.parameters import DICTIONARY, use_parameters
 from ...errors import BaseUnavailable, ConfigError, NotFound
@@ -24,9 +26,12 @@ from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
 from ..config import SiteConfig
 from ..config.data_rules import use_data_rules
 from ..connection.results import _add_labels
+from ..data.held_out.overlap import has_same_held_out, keep_history
+from ..policy.history import find_secret_run, read_secret_runs
+from ..policy.ledger.split_change import MOVED
 from ..policy.schema import Policy
 from ..rounds.gossip.model_store import GossipStore
-from ..rounds.loading import load_tasks, make_tabular_entry, use_site_splits
+from ..rounds.loading import load_tasks, make_tabular_entry
 from ..storage.home import SiteHome
 from ..studies.record import StudyRecord
 from ..studies.surveys import SurveyStore
@@ -35,6 +40,7 @@ from ..tasks.column_check import list_column_names
 from ..tasks.interchange.importing import import_model
 from ..tasks.personal.received import ReceivedRun, ReceivedStore
 from ..tasks.personal.store import PersonalStore
+from ..tasks.placement import find_torch_task
 from ..training.frozen_source import with_own_base
 from . import engine
 from .recipe import Progress
@@ -64,7 +70,8 @@ def evaluate_site_model(
 
     Raises:
         NotFound: The site keeps no model of such a run.
-        ConfigError: The task has no held-out records, or is neither a ``TorchTask`` nor the tabular task.
+        ConfigError: The task has no held-out records, or is neither a ``TorchTask`` nor the tabular task, or the
+            site's sets have changed since the run.
     """
     with _open_subject(SiteHome(Path(home)), run, model, task) as subject:
         result = engine.evaluate(subject.task, subject.model)
@@ -187,7 +194,6 @@ def _open_subject(
     if name not in entries:
         raise ConfigError("the model's task is unknown here", hint=f"pass --task, one of {', '.join(entries)}")
     with ExitStack() as stack:
-        stack.enter_context(use_site_splits(home.path))
         stack.enter_context(use_data_rules(SurveyStore(home).read_rules(load(Policy, home.policy), name)))
         task = load_tasks({name: entries[name]}, home.path, config.cluster, config.devices)[name].task
         if hasattr(task, "ranks"):
@@ -205,12 +211,33 @@ def _open_subject(
             model = _add_labels(home, run, model)
         stack.enter_context(use_parameters({key: value for key, value in parameters.items() if value is not None}))
         stack.enter_context(use_form(model.layout))
+        if name != TABULAR_TASK:  # its split has never depended on the site
+            notes += _check_held_out(home, task, run if key or file is None else "", file)
         try:
             yield _Subject(task, with_own_base(model, task), run, notes)
         except BaseUnavailable as error:
             if file is not None:
                 raise
             raise NotFound(f"this site no longer has the frozen base of run {run}: {error}", hint=FETCH) from error
+
+
+def _check_held_out(home: SiteHome, task: Task, run: str, file: str | Path | None) -> list[str]:
+    """Refuse the model of a run with secret splits if the held-out set has changed. Return a note if it may be one."""
+    secret_runs = read_secret_runs(home)
+    if not secret_runs:
+        return []
+    if run not in secret_runs and file is not None and Path(file).is_file():
+        run = find_secret_run(home, sha256_file(Path(file)))
+    if run not in secret_runs:
+        note = f"If one of this site's earlier runs trained it, the results are too optimistic: {MOVED}."
+        return [note] if file is not None else []
+    with keep_history(home.splits / hashlib.sha256(run.encode()).hexdigest()) as history:
+        if history is not None and has_same_held_out(find_torch_task(task), history):
+            return []
+    raise ConfigError(
+        f"the model of run {run} cannot be scored fairly at this site: {MOVED}",
+        hint="use the model of a new run, or the results that this run has reported",
+    )
 
 
 def _find_run(home: SiteHome, key: str, task: str) -> str:

@@ -20,7 +20,7 @@ from ...core.memory import is_out_of_memory
 from ...models.modelfile import Model
 from ..cluster.task import ClusterTask
 from ..config.devices.memory import free_bytes
-from ..data.people.copies import CopyFinder, choose_row_rule
+from ..data.people.copies import CopyFinder, choose_row_rule, has_likely_copies
 from ..data.people.split import _select
 from ..dpsgd.batching.physical_batch import MemoryMeter
 from ..dpsgd.encoder_cache.augmentation import is_augmented
@@ -82,8 +82,13 @@ class TorchLearner:
     def list_people(self, *, held_out: bool) -> Integers:
         examples = (self._held_out if held_out else self._training).examples
         people = self._task.find_people(examples)
-        if people is None and len(examples):  # keeping two equal patients together does no harm
-            people = CopyFinder()(examples, no_check, choose_row_rule(self._task.equal_rows) or "guess")
+        if people is None and len(examples):
+            rule = choose_row_rule(self._task.equal_rows)
+            if rule is None and has_likely_copies(
+                examples, no_check
+            ):  # keeping two equal patients together is harmless
+                rule = "assumed"
+            people = CopyFinder()(examples, no_check, rule)
         return np.arange(len(examples)) if people is None else people.person_N
 
     def build_initial(self, seed: int) -> Model:

@@ -59,7 +59,6 @@ def approve(
     from ..policy.code_approval import approve_review, list_changed_tasks, review_tasks
     from ..policy.consent import declare_equal_rows
     from ..storage.home import SiteHome
-    from ..studies.surveys import SurveyStore
 
     if equal_rows and (task is None or dry_run):
         raise click.UsageError("--equal-rows needs a TASK, and cannot be combined with --dry-run")
@@ -79,7 +78,6 @@ def approve(
         approved = not review.allowed and not dry_run
         approved = approved and (yes or click.confirm(f"Allow this code for task {review.task}?", err=True))
         if approved:
-            SurveyStore(site_home).create()
             if review.pin is None:
                 _add_task(site_home, review, dataset, asks=not yes and sys.stdin.isatty())
             approve_review(site_home, review)
@@ -124,7 +122,7 @@ def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool
             echo("Tasks that read the same people must share a dataset. A new name gets its own budget.", err=True)
             dataset = click.prompt(f"Dataset of task {review.task}", default=dataset, err=True)
         elif dataset == policy.default_dataset and review.task not in (*policy.datasets, TABULAR_TASK):
-            # Without the key "dataset", a script can still add [datasets.TASK] next, as it could in release 0.4.0.
+            # Without the key "dataset", the task follows default_dataset, or a [datasets.TASK] that is added later.
             echo(f"{review.task} shares the privacy budget of dataset {dataset}, as set in {home.policy}", err=True)
             return
     if dataset is not None:

@@ -68,16 +68,15 @@ def show(home: Path, as_json: bool) -> None:
 def verify(home: Path, as_json: bool) -> None:
     """Check the ledger for tampering and rollback."""
     from ..connection.ledger_keeper import require_no_gap
-    from ..policy.ledger.split_mode import read_current_key, require_mode
+    from ..policy.ledger.record_key import read_record_key
     from ..storage.home import SiteHome
 
     chain = _open_ledger(home).chain
     entries = chain.entries()
     require_no_gap(SiteHome(home))
-    key = read_current_key(chain)
-    require_mode(key)
+    read_record_key(chain.path.parent)  # raises if it is damaged
     last = chain.hashes[-1] if entries else ""
-    data = {"path": str(chain.path), "entries": len(entries), "sha256": last, "splits": key.splits}
+    data = {"path": str(chain.path), "entries": len(entries), "sha256": last}
     emit(data, f"{chain.path}: {len(entries)} entries, intact {last}".rstrip(), as_json=as_json)
 
 
@@ -106,49 +105,28 @@ def export(home: Path, as_json: bool) -> None:
 @click.option(
     "--assume",
     type=click.Choice(["exhausted", "unused"]),
+    required=True,
     help="The state of the budgets, as far as charges cannot be recovered.",
 )
-@click.option("--splits", type=click.Choice(["public", "secret"]), help="How the site's tasks split their records.")
 @home_option
 @json_option
-def recover(
-    assume: Literal["exhausted", "unused"] | None, splits: Literal["public", "secret"] | None, home: Path, as_json: bool
-) -> None:
-    """Account for lost charges, or declare the split mode.
+def recover(assume: Literal["exhausted", "unused"], home: Path, as_json: bool) -> None:
+    """Account for lost charges.
 
-    A site recovers lost charges from the server by itself. Use --assume only if the site asks for it and you have
+    A site recovers lost charges from the server by itself. Use this only if the site asks for it and you have
     no newer ledger. "exhausted" records an unbounded ε for every dataset, for good. "unused" records only your
     decision: first lower each max_epsilon by what the missing runs have spent.
-
-    If the site asks for --splits, answer "secret" if it first used its data under release 0.4.0, and otherwise
-    "public". Of homes that share a ledger, use the one that was started first. "public" also ends a site's secret
-    splits. That moves trained records into the held-out sets, so do not evaluate earlier models afterwards.
     """
     from ...core.configuration import load
     from ...core.files import storage_errors
-    from ...errors import ConfigError
     from ..config import SiteConfig
     from ..connection.ledger_keeper import open_recovery
     from ..policy import Policy
-    from ..policy.ledger.split_mode import declare_mode, read_current_key
     from ..storage.home import SiteHome
 
-    if assume is None and splits is None:
-        raise click.UsageError("pass --assume or --splits")
     site_home, opened = SiteHome(home), _open_ledger(home)
     config, policy = load(SiteConfig, site_home.config), load(Policy, site_home.policy)
     datasets = {*policy.datasets, *map(policy.dataset_of, config.tasks)}
-    if splits is not None:
-        is_change = read_current_key(opened.chain).splits not in (splits, "unknown")
-        if is_change and any(limits.split == "disjoint" for limits in policy.datasets.values()):
-            raise ConfigError(
-                'another split mode can move records between sets that the policy declares "disjoint"',
-                hint='set split = "check" in policy.toml first',
-            )
-        declare_mode(opened.chain, site_home.key, splits, opened.clock.now())
-    if assume is None:
-        emit({"changed": True, "recovered": 0}, f"the site now uses {splits} splits", as_json=as_json)
-        return
     with storage_errors(f"using {site_home.ledger_gap}"):
         sealed = b""
         if site_home.ledger_gap.exists():
@@ -158,7 +136,7 @@ def recover(
     text = f"recovered {count} charges, and recorded the assumption {assume!r} for any others"
     if count is None:
         text = "the privacy ledger has no known gap; nothing was charged"
-    emit({"changed": count is not None or splits is not None, "recovered": count or 0}, text, as_json=as_json)
+    emit({"changed": count is not None, "recovered": count or 0}, text, as_json=as_json)
 
 
 @ledger.command("new-dataset")

@@ -221,7 +221,7 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
     from ..config import SiteConfig
     from ..config.data_rules import use_data_rules
     from ..config.devices.visibility import avoid_missing_compiler
-    from ..rounds.loading import load_tasks, use_site_splits
+    from ..rounds.loading import load_tasks
     from ..storage.home import SiteHome
     from ..studies.surveys import read_site_rules
     from ..tasks.entry import load_task
@@ -236,8 +236,7 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
     if entry not in config.tasks:
         known = ", ".join(config.tasks) or "none"
         raise ConfigError(f"there is no task {entry!r} in {path}", hint=f"with --home, name one of its tasks: {known}")
-    click.get_current_context().with_resource(use_site_splits(home))  # until the command ends
-    click.get_current_context().with_resource(use_data_rules(read_site_rules(home, entry)))
+    click.get_current_context().with_resource(use_data_rules(read_site_rules(home, entry)))  # until the command ends
     listed = config.tasks[entry]
     listed = listed.model_copy(update={"parameters": {**listed.parameters, **given}})
     return load_tasks({entry: listed}, home.absolute(), config.cluster, config.devices)[entry].task

@@ -20,22 +20,13 @@ class DataRules:
 
     Attributes:
         equal_rows: The policy's answer to whether equal rows are copies.
-        keeps_guesses: The task was approved under release 0.4.0, whose guesses apply while a question is open.
-        is_inherited: It was approved under any release before 0.5.0, so a mere doubt must not stop it.
         assumes_copies: The site's survey has made "copies" the default answer about equal rows.
         one_example_at_a_time: The policy's key of that name.
     """
 
     equal_rows: EqualRows | None = None
-    keeps_guesses: bool = False
-    is_inherited: bool = False
     assumes_copies: bool = False
     one_example_at_a_time: bool = False
-
-    @property
-    def tolerates_doubt(self) -> bool:
-        """Whether the task runs although its class weights or metrics are in question."""
-        return self.keeps_guesses or self.is_inherited
 
 
 @dataclass(frozen=True, slots=True)

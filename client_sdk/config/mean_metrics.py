@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
-from ...core.metric_direction import GLOBAL_PREFIX, declares_mean, needs_whole_dataset
-from .data_rules import DataNotes, get_data_rules
+from ...core.metric_direction import GLOBAL_PREFIX, declares_mean
+from .data_rules import DataNotes
 
 # A "doubtful" metric has differed from the mean, but only slightly or on values that the real data may not have.
 Finding: TypeAlias = Literal["mean", "non-mean", "doubtful", "untested"]
@@ -39,10 +39,6 @@ class MetricFindings:
         finding = self._find(name)
         if finding == "mean" or name == "loss" or declares_mean(name):
             return True
-        if finding == "non-mean":
-            return False
-        if get_data_rules().tolerates_doubt:
-            return not needs_whole_dataset(name)
         return finding == "untested" and name == "accuracy"  # foedus defines this name as a mean
 
     def describe(self) -> DataNotes:

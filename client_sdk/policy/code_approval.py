@@ -75,8 +75,8 @@ class Review:
 def load_policy(home: SiteHome, *, keep_copies: bool = True) -> Policy:
     """Read the site's policy, with each pin replaced by the digest of all the code that it stands for.
 
-    A pin from release 0.1.0 omits the files that the task imports. It stands for those files as they are when the site
-    first sees it. The copy that records this is also kept for pins that were entered by hand.
+    A pin with a stored copy of the code stands for that copy, which may also hold files that the pin's digest omits.
+    A pin that was entered by hand gets its copy here.
 
     Args:
         home: the site's home.
@@ -103,7 +103,7 @@ def _resolve_pin(home: SiteHome, task: str, pin: str, keep_copy: bool) -> str:
         code = read_code(load(SiteConfig, home.config).tasks[task].entry, home.path)
     except (ConfigError, KeyError):  # the task is missing, or was passed to Site as an object
         return pin
-    if pin not in (code.sha256, code.entry_sha256):
+    if pin != code.sha256:
         return pin
     if keep_copy:
         try:

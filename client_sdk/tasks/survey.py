@@ -14,7 +14,6 @@ from ..config.data_rules import DataNotes, EqualRows
 from ..data.held_out.records import resolve_subsets
 from ..data.held_out.seed import split_seed
 from ..data.people.copies import choose_row_rule, count_equal_rows, has_likely_copies
-from ..data.splits import describe_splits
 from ..task import Task, no_check, outline_evaluation
 from ..training.class_numbering import TaskClasses, choose_labels, read_classes
 from .class_notes import describe_numbering
@@ -70,10 +69,8 @@ class DataSurvey:
         default = "They are assumed to be different patients. If they are copies, their ε is higher than stated."
         if rule == "assumed":
             default = "Equal rows are assumed to be copies, as from oversampling, and count as one record."
-        elif rule == "guess":
-            default = "Those that look like copies are assumed to be, and count as one record."
         elif self.has_likely_copies:
-            default += " They look like copies, which a site with a budget assumes for a newly approved task."
+            default += " They look like copies, which a site with a budget assumes."
         answer = (
             f"Confirm or change this with 'foedus site approve {task} --equal-rows copies' or '--equal-rows patients', "
             'or with equal_rows="copies" or "patients" in the task.'
@@ -86,13 +83,13 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     classes = _probe_classes(task)
     torch_task = find_torch_task(task)
     if torch_task is None:
-        return DataSurvey(classes=classes, notes=describe_splits())
+        return DataSurvey(classes=classes)
     columns, padding = _survey_columns(task)
     if not is_private:
-        return DataSurvey(classes=classes, notes=describe_splits() + padding)
+        return DataSurvey(classes=classes, notes=padding)
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
-    notes = describe_splits() + padding
+    notes = padding
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         for subject, describe in (
             ("class weights", torch_task.describe_class_weights),

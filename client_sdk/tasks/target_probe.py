@@ -17,7 +17,7 @@ from ...core.class_names import Names, get_run_labels, locate_names
 from ...core.trials import suppress_rejection
 from ..data.held_out.seed import SPLIT_SEED
 from ..training.batch_types import to_device
-from ..training.class_numbering import ENCODED, MAPPING, STATED, DeclaredNames, StoredNames, TaskClasses
+from ..training.class_numbering import MAPPING, STATED, DeclaredNames, StoredNames, TaskClasses
 from ..training.class_numbers import find_stored_names, list_targets, locate_targets, renumber_batch
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness
@@ -105,8 +105,8 @@ class TargetProbe:
         return int(lowest) if len(lowest) == 1 else None
 
     def _has_unnamed_target(self, data: Any, stored: StoredNames | None, classes: TaskClasses) -> bool:
-        """Return whether a sampled target lies beyond the dataset's names, which refutes a declaration or a guess."""
-        if stored is None or stored.source == ENCODED or not (classes.keeps_guesses or stored.source == STATED):
+        """Return whether a sampled target lies beyond the dataset's names, which refutes a declaration."""
+        if stored is None or stored.source != STATED:
             return False
         if isinstance(data, ConcatDataset) and not stored.is_consistent:  # each part has its own names
             return any(self._has_unnamed_target(part, find_stored_names(part), classes) for part in data.datasets)

@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 from ...core.class_names import Names, are_indices, are_placeholders, get_run_labels, locate_names, validate_names
 from ...core.trials import suppress_rejection
 from ...errors import ConfigError
-from ..config.data_rules import get_data_rules
 from ..training.class_numbering import (
     ANSWER,
     CONFLICT,
@@ -103,14 +102,10 @@ def find_table(data: Any, declare: Callable[[], DeclaredNames], probe: TargetPro
     declared = _declared.get() or declare()
     stored = _read_names(data, declared)
     numbering = compare_set(get_run_labels(), declared, stored)
-    if get_data_rules().keeps_guesses:
-        if stored and not stored.is_certain:  # the review decides, since it also reads targets
-            return numbering.table
-    else:
-        if stored and numbering.table and _declared.get() is None:  # a rank relies on the review
-            numbering = compare_set(get_run_labels(), declared, probe.trace_once(data, stored, declared))
-        if numbering.doubt:
-            raise ConfigError(f"the task's class labels differ from the run's, and {numbering.doubt}; {ANSWER}")
+    if stored and numbering.table and _declared.get() is None:  # a rank relies on the review
+        numbering = compare_set(get_run_labels(), declared, probe.trace_once(data, stored, declared))
+    if numbering.doubt:
+        raise ConfigError(f"the task's class labels differ from the run's, and {numbering.doubt}; {ANSWER}")
     if numbering.status == CONFLICT:
         raise ConfigError(
             "the task's classes cannot be matched with the run's class names",

@@ -13,7 +13,6 @@ import torch
 from torch.utils.data import Subset
 
 from ...core.class_names import get_run_labels
-from ..config.data_rules import get_data_rules
 from ..data.held_out.overlap import digest_set, sets_overlap
 from ..data.held_out.records import hash_record
 from ..data.held_out.seed import SPLIT_SEED, draw_training_set, split_seed
@@ -22,7 +21,6 @@ from ..data.people.contents import hash_examples, reading_alike
 from ..data.people.copies import choose_row_rule
 from ..data.people.disjoint import fingerprint_held_out, fingerprint_records
 from ..data.people.identifiers import People
-from ..data.splits import select_units
 from ..task import TrainingJob
 from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.class_numbers import RenumberingCollate
@@ -130,7 +128,7 @@ class TaskData:
         sets = read_sets(declared, self.task.train_data, self.task.test_data)
         can_renumber = probe and self.task.train_function is None
         stored = tuple(names for _, names in sets) or (None,)
-        classes = TaskClasses(declared, stored, can_renumber, get_data_rules().keeps_guesses)
+        classes = TaskClasses(declared, stored, can_renumber)
         return self._target_probe.examine(classes, sets) if probe and sets else classes
 
     def find_table(self, data: Data) -> tuple[int, ...]:
@@ -143,10 +141,7 @@ class TaskData:
     def _target_probe(self) -> TargetProbe:
         return TargetProbe(self._open_set, self.task.fresh, self.task.loss, self.task._cached.traced_targets)
 
-    def find_units(self, examples: Examples, check: Callable[[], None], *, held_out: bool) -> People | None:
-        return select_units(self.task, examples, lambda records: self._group(records, check), held_out=held_out)
-
-    def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
+    def find_units(self, examples: Examples, check: Callable[[], None]) -> People | None:
         if self.task.person is None:
             return self.task._cached.find_copies(examples, check, choose_row_rule(self.task.equal_rows))
         return self.task.find_people(examples, check)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
-from contextvars import ContextVar
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -47,22 +46,6 @@ T = TypeVar("T")
 OnError = Callable[[str, Exception], None]  # receives the name of a log event, and its error
 
 _HINT = "give the task an evaluation_loss that accepts held-out batches"
-
-_separately = ContextVar("foedus_separate_evaluation", default=False)
-
-
-def evaluates_separately() -> bool:
-    """Return whether the caller's batches hold a single example, whose metrics will be averaged with the others'."""
-    return _separately.get()
-
-
-@contextmanager
-def _separate_evaluation() -> Iterator[None]:
-    token = _separately.set(True)
-    try:
-        yield
-    finally:
-        _separately.reset(token)
 
 
 class EvaluatedTask(Protocol):
@@ -173,11 +156,7 @@ class Evaluator:
         observer = LossObserver(loss)
         if not isinstance(self.metrics, BatchwiseMetrics):
             loss = observer
-        with (
-            isolated_randomness(SEED, batches.device),
-            autocast(self.precision, batches.device),
-            _separate_evaluation(),
-        ):
+        with isolated_randomness(SEED, batches.device), autocast(self.precision, batches.device):
             total, count = sum_losses(module, batches, loss)
             if self.loss is not None and math.isnan(total):
                 total, count = sum_losses(module, batches, partial(skip_empty_means, self.loss))
@@ -250,7 +229,7 @@ class SeparateEvaluation:
     def _predict(self, loss: Loss, pooled: PooledMetrics | None, single: Any) -> tuple[Tensor, Any]:
         """Return an example's loss, and its prediction or else the calls of PyTorch's loss functions."""
         module, precision = self._module, self.evaluator.precision
-        with module_mode(module, training=False), autocast(precision, self._batches.device), _separate_evaluation():
+        with module_mode(module, training=False), autocast(precision, self._batches.device):
             if pooled is not None:
                 return loss(module, copy_batch(single)), (pooled.predict or predict)(module, single)
             observer = LossObserver(loss)

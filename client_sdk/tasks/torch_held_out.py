@@ -111,10 +111,10 @@ class TaskEvaluation:
         examples: Any = distinct_examples(data)
         units = [[index] for index in range(len(examples))]
         if self.task.person is None:
-            records = self.task.find_units(examples, held_out=True)
+            records = self.task.find_units(examples)
             if records is not None:
                 units = [[int(copies[0])] for copies in records.examples]
         elif by_person:
-            units = order_by_person(cast("People", self.task.find_units(examples, held_out=True)))
+            units = order_by_person(cast("People", self.task.find_units(examples)))
         ordered = Subset(examples, list(chain.from_iterable(units[share])))
         return replace(data, examples=ordered, order=None), units[share]

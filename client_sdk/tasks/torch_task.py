@@ -31,10 +31,9 @@ from ..config.cluster import Precision
 from ..config.data_rules import DataNotes, EqualRows
 from ..config.devices.choice import UNSET, parse_device
 from ..config.mean_metrics import MetricFindings
-from ..data.held_out.seed import SPLIT_SEED
+from ..data.held_out.seed import SPLIT_SEED, seed_data
 from ..data.people.columns import Person, find_people
 from ..data.people.identifiers import People
-from ..data.splits import seed_sets, site_splits
 from ..dpsgd.calibration import repeat_measurement
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.loss.losses import Losses
@@ -230,9 +229,8 @@ class TorchTask:
         object.__setattr__(self, "source_files", tuple(dict.fromkeys([*self.source_files, *list_calling_files()])))
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
-        training, held_out = seed_sets(self.train_data, self.test_data, TaskData(self).list_records)
-        object.__setattr__(self, "train_data", training)
-        object.__setattr__(self, "test_data", held_out)
+        object.__setattr__(self, "train_data", seed_data(self.train_data))
+        object.__setattr__(self, "test_data", seed_data(self.test_data))
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
@@ -255,14 +253,12 @@ class TorchTask:
         """Group examples by person, or return None if the task names none. Raise ConfigError for an invalid ID."""
         return None if self.person is None else find_people(examples, self.person, check)
 
-    def find_units(
-        self, examples: Examples, check: Callable[[], None] = no_check, *, held_out: bool = False
-    ) -> People | None:
-        """Return the privacy units that private releases use, or None if each example is one.
+    def find_units(self, examples: Examples, check: Callable[[], None] = no_check) -> People | None:
+        """Return the privacy units, or None if each example is one.
 
-        A unit is a person, or else a record with its copies. ``examples`` is the training set or the held-out set.
+        A unit is a person, or else a record with its copies.
         """
-        return TaskData(self).find_units(examples, check, held_out=held_out)
+        return TaskData(self).find_units(examples, check)
 
     def draw_training_set(self, job: TrainingJob) -> Data:
         """Call ``train_data`` for a job. Its draws follow the job's seed unless they may affect the held-out set."""
@@ -482,7 +478,7 @@ class TorchTask:
         return parse_device(self.device, self.name)
 
     def _build(self, seed: int) -> nn.Module:
-        with isolated_randomness(seed, torch.device("cpu")), site_splits():
+        with isolated_randomness(seed, torch.device("cpu")):
             module = self.model()
         disable_repacking(module)
         train_only(module, get_run_head())

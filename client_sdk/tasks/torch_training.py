@@ -116,7 +116,7 @@ class TaskTraining:
         )
 
     def _checkpoint_variant(self, job: TrainingJob, updater: Updater) -> str:
-        """Describe the settings beyond those of 0.1.0 that a checkpoint depends on; "" for their defaults."""
+        """Describe the optional settings that a checkpoint depends on; "" for their defaults."""
         groups = [len(group["params"]) for group in updater.optimizer.param_groups]
         settings = {
             f"/{type(updater.optimizer).__name__}{groups}": self.task.optimizer,

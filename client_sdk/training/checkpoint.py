@@ -61,7 +61,7 @@ class Checkpoint:
         identity = hashlib.sha256(
             f"{job.run}/{job.site}/{job.round}/{job.seed}/{num_examples}/{torch.__version__}/"
             f"{received.layout.digest}/{job.training.model_dump_json()}"
-            f"/{job.privacy.model_dump_json() if job.privacy else None}{variant}".encode()
+            f"/{job.privacy.fingerprint() if job.privacy else None}{variant}".encode()
         )
         for vector in (received.trainable_D, received.buffers_B, received.counters_C):
             identity.update(vector.tobytes())

@@ -80,13 +80,11 @@ class TaskClasses:
     Attributes:
         sets: The names of the training set and of the held-out set, as far as the task has these sets.
         can_renumber: Whether foedus can change the numbers in the task's batches.
-        keeps_guesses: See ``DataRules``.
     """
 
     declared: DeclaredNames
     sets: tuple[StoredNames | None, ...] = (None,)
     can_renumber: bool = False
-    keeps_guesses: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +93,7 @@ class Numbering:
 
     Attributes:
         table: The run's number for each own one. It is empty if they are equal.
-        doubt: The cause of an open question. The other fields are then a guess, which only ``keeps_guesses`` follows.
+        doubt: The cause of an open question. The other fields are then only a guess.
     """
 
     status: str = ""
@@ -152,7 +150,7 @@ def compare_classes(labels: Names, classes: TaskClasses | None) -> Numbering:
     if classes is None:
         return Numbering(UNKNOWN * bool(labels))
     results = [(stored, compare_set(labels, classes.declared, stored)) for stored in classes.sets]
-    if any(result.doubt for _, result in results) and not classes.keeps_guesses:
+    if any(result.doubt for _, result in results):
         return Numbering(CONFLICT)
     table = max((result.table for _, result in results), default=())
     if table and not classes.can_renumber:

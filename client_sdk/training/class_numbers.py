@@ -19,7 +19,6 @@ from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from ...core.class_names import Names, are_placeholders
 from ...errors import ConfigError
-from ..config.data_rules import get_data_rules
 from .class_numbering import COLUMN, ENCODED, LIST, STATED, StoredNames
 from .loading import Collate
 
@@ -42,7 +41,7 @@ def find_stored_names(dataset: Any, outer: tuple[int, ...] = ()) -> StoredNames 
     stated = get_statement(dataset)
     if stated is False:
         return None
-    if (stated or get_data_rules().keeps_guesses) and _has_own_numbers(dataset):
+    if stated and _has_own_numbers(dataset):
         return None
     stored = _read_own_names(dataset) or _read_inner_names(dataset, (*outer, id(dataset)))
     if stored and stored.is_consistent and stated is True:

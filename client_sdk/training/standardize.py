@@ -45,7 +45,7 @@ class Standardize(nn.Module):
         self.register_buffer(SCALE_NAME, torch.zeros(self.num_features, 2))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        missing = {"names": (), "padding_value": None}  # from pickles of 0.6.0
+        missing = {"names": (), "padding_value": None}  # a stored pickle may lack them
         super().__setstate__(missing | state)  # type: ignore[no-untyped-call]
 
     @property

@@ -100,7 +100,7 @@ class Updater:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of ``state_dict``, after the module's own tensors."""
         self.optimizer.load_state_dict({key: value for key, value in state.items() if key != "foedus"})
-        own = state.get("foedus", {"masters": list(self.masters.copies), "loss_scale": None})  # absent in 0.1.0
+        own = state.get("foedus", {"masters": list(self.masters.copies), "loss_scale": None})  # may be absent
         for master, saved in zip(self.masters.copies.values(), own["masters"], strict=True):
             master.detach().copy_(saved.detach())
         if self.loss_scale and own["loss_scale"]:

@@ -182,7 +182,7 @@ class ControlStore:
         return self.store.check([f"done/{generation}/{job}"])
 
     def request_restart(self, generation: int) -> None:
-        """Ask for a new generation, which does not count towards ``max_restarts``."""
+        """Ask for a new generation, which does not count towards the restart budget."""
         self.store.set(f"restart/{generation}", "")
 
     def is_restart_requested(self, generation: int) -> bool:

@@ -26,7 +26,6 @@ from ....protos.messages import LayerReport
 from ...config import TaskEntry
 from ...config.cluster import ClusterSettings, ParallelLayout
 from ...config.data_rules import DataRules, get_data_rules
-from ...data.splits import get_split_secret
 from ...task import DpSgdParameters
 from ...training.class_numbering import DeclaredNames
 
@@ -103,7 +102,6 @@ class ClusterJob(Settings):
         data_rules: The site's rules for the task's data.
         subset: Train only on these examples of ``list_draws``, if there are any.
         has_checked_split: See ``TrainingJob``.
-        split_secret: The secret of the site that creates the job, in hex, with which every rank splits the data alike.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
     """
 
@@ -127,7 +125,6 @@ class ClusterJob(Settings):
     has_checked_split: bool = False
     labels: tuple[str, ...] = ()
     declared_names: DeclaredNames | None = None
-    split_secret: str | None = Field(default_factory=lambda: get_split_secret().hex(), repr=False)
     seed: int = 0
     run: str = ""
     round: int = 0

@@ -105,7 +105,7 @@ class RestartBudget:
                 f"task {task!r} failed: {cause.what}, {times}",
                 hint="see the stack trace in the site's log, and try the task in one process"
                 if repeated
-                else "increase cluster.max_restarts",
+                else "see the causes of the restarts in the site's log",
             )
         if self._last and cause.place and cause.place == self._last.place and cause.place not in self._broken:
             self._broken.append(cause.place)

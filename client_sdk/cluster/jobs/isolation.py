@@ -35,7 +35,6 @@ _BUILD_FIELDS = {
     "head",
     "labels",
     "declared_names",
-    "split_secret",
 }
 
 

@@ -121,9 +121,9 @@ def _wait_for_save(checkpoints: CheckpointManager) -> StoreError | None:
 def hash_job(job: ClusterJob, num_examples: int) -> str:
     """Hash the inputs that training depends on, except the layout. Only checkpoints with this digest are loaded."""
     training = job.training.model_dump_json() if job.training else ""
-    training += job.privacy.model_dump_json() if job.privacy else ""
+    training += job.privacy.fingerprint() if job.privacy else ""
     training += f"/{job.rounds}" if job.training and job.training.schedule_span == "run" else ""
-    if job.tuning:  # a checkpoint of release 0.4.0 keeps its digest
+    if job.tuning:  # stored checkpoints fix this order
         training += job.tuning.model_dump_json(exclude={"structure": True, "terms": {"observed_structure"}})
         training += job.tuning.structure
     training += job.correction.sha256 if job.correction else ""

@@ -16,7 +16,6 @@ from ....plan import LocalTraining
 from ...config import TaskEntry
 from ...config.cluster import ClusterSettings, ParallelLayout
 from ...config.devices.choice import SiteDevice, is_left_to_site, resolve_auto
-from ...data.splits import set_split_secret
 from ...task import never_stop, no_report
 from ...tasks.entry import load_task, require_code
 from ...tasks.placement import set_device
@@ -80,8 +79,6 @@ def load_rank_task(rank: RankContext) -> tuple[TorchTask, torch.device]:
         ConfigError: If the task is not a ``TorchTask``, its code differs from the client's, or the device is missing.
     """
     local = rank.local
-    if local.job.split_secret is not None:
-        set_split_secret(bytes.fromhex(local.job.split_secret))
     require_code(local.entry.entry, local.base_folder, local.job.code_sha256)
     task = load_task(local.entry.entry, local.entry.parameters, local.base_folder)
     if not isinstance(task, TorchTask):

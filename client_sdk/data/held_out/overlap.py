@@ -112,6 +112,14 @@ def check_overlap(task: object, history: SplitHistory, check: Callable[[], None]
     return history.overlaps
 
 
+def has_same_held_out(task: object, history: SplitHistory) -> bool:
+    """Return whether a task's held-out set is the one that a run has evaluated last."""
+    if not history.held_out or not isinstance(task, RecordsTask):
+        return False
+    with split_seed():
+        return digest_set(task.open_records(held_out=True)) == history.held_out
+
+
 def sets_overlap(training: Any, held_out: Any) -> bool:
     """Return whether the bounded check finds held-out records in a training set. Either set may be None."""
     history = SplitHistory()

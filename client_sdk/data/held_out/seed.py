@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -18,7 +18,6 @@ T = TypeVar("T")
 
 # A constant, because a module is imported before any run exists, and a run may continue from another run's model.
 SPLIT_SEED = 0
-SEEDED_CONTEXTS: list[Callable[[], AbstractContextManager[None]]] = []  # entered with each seeded block
 
 
 @contextmanager
@@ -54,11 +53,6 @@ class SeededData(Generic[T]):
 
     function: Callable[[], T]
 
-    @property
-    def has_public_seed(self) -> bool:
-        """Whether a call always uses ``SPLIT_SEED``."""
-        return True
-
     def __call__(self) -> T:
         with split_seed():
             return self.function()
@@ -93,11 +87,9 @@ def draw_training_set(
         return None
 
     before = digest_held_out(SPLIT_SEED)
-    if before is None and seed_data(training).has_public_seed:
+    if before is None:
         return data
     del data  # it may be large
-    if before is None:
-        return seed_data(training)()
     varied, _ = call_and_watch(training, seed)
     # A data function may hide its draws by seeding again, or leave the held-out part in a variable.
     return varied if digest_held_out(seed) == before and not overlaps(varied) else seed_data(training)()
@@ -131,8 +123,6 @@ def _seeded(seed: int) -> Iterator[None]:
         if find_torch_generator() is not None:
             seed_torch()
         restore.enter_context(watch_imports(on_import))
-        for context in SEEDED_CONTEXTS:
-            restore.enter_context(context())
         yield
 
 

@@ -24,11 +24,11 @@ from ...config.data_rules import EqualRows, get_data_rules
 from ..held_out.records import can_hash
 from .contents import UNKNOWN, Digests, hash_examples, list_leaves, list_raw_records, number_rows, renumber
 from .identifiers import Indices, People, list_members
-from .measurements import count_equal_measurements, guess_copies, resemble_copies
+from .measurements import count_equal_measurements, resemble_copies
 
 log = logging.getLogger(__name__)
 
-RowRule: TypeAlias = EqualRows | Literal["guess", "assumed"] | None  # without any, equal rows count as patients
+RowRule: TypeAlias = EqualRows | Literal["assumed"] | None  # without any, equal rows count as patients
 
 _NUM_PROBES = 16  # examples that show whether a dataset has changed
 _NUM_CACHED = 4
@@ -40,8 +40,6 @@ def choose_row_rule(declared: EqualRows | None) -> RowRule:
         return declared
     rules = get_data_rules()
     answer = rules.equal_rows or declared
-    if answer is None and rules.keeps_guesses:
-        return "guess"
     if answer is None and rules.assumes_copies:
         return "assumed"
     return answer
@@ -108,12 +106,10 @@ def _probe(examples: Any, check: Callable[[], None], rule: RowRule) -> bytes:
 
 
 def _group(examples: Any, check: Callable[[], None], rule: RowRule) -> People | None:
-    record_N, is_file_N = _number_records(examples, check)
-    _, first_R = np.unique(record_N, return_index=True)
+    record_N, _ = _number_records(examples, check)
     if rule in ("copies", "assumed"):
+        _, first_R = np.unique(record_N, return_index=True)
         record_N = renumber(_match_equal(_hash_if_possible(examples, first_R, check))[record_N])
-    elif rule == "guess" and not is_file_N.all():
-        record_N = renumber(guess_copies(examples, first_R, _hash_if_possible(examples, first_R, check))[record_N])
     num_records = int(record_N.max(initial=-1)) + 1
     if num_records == len(examples):
         return None

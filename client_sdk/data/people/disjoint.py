@@ -15,7 +15,6 @@ from ..held_out.records import measure_record, resolve_subsets
 from .contents import UNKNOWN, Digests, hash_examples, number_repeats, reading_alike, shorten
 from .copies import RowRule, find_originals
 from .identifiers import People, hash_ids
-from .measurements import guess_copies
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +88,4 @@ def _number_equal_rows(
         return None
     keys = shorten(digests)
     keys = (keys + number_repeats(keys))[find_originals(source, check)]
-    if rule == "guess":
-        keys = keys[guess_copies(source, np.arange(len(keys)), digests)]
     return keys[np.asarray(training_indices, np.int64)], keys[np.asarray(indices, np.int64)]

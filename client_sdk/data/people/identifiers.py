@@ -11,7 +11,7 @@ import numbers
 import re
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -70,20 +70,6 @@ def list_members(person_N: Indices, num_people: int) -> list[Indices]:
     """Return the indices of each person's examples."""
     order = np.argsort(person_N, kind="stable")
     return np.split(order, np.searchsorted(person_N[order], np.arange(num_people)))[1:]
-
-
-def list_singly(num_examples: int) -> People:
-    """Return a person for each example."""
-    person_N = np.arange(num_examples)
-    return People(range(num_examples), list(person_N[:, None]), person_N)
-
-
-def select_people(people: People, numbers: Indices) -> People:
-    """Return some of the people. The examples of the others belong to nobody."""
-    new_numbers = np.full(len(people) + 1, -1)
-    new_numbers[numbers] = np.arange(len(numbers))
-    ids, examples = ([values[number] for number in numbers.tolist()] for values in (people.ids, people.examples))
-    return People(ids, cast("list[Indices]", examples), new_numbers[people.person_N])
 
 
 def hash_ids(ids: Sequence[Hashable]) -> npt.NDArray[np.uint64]:

@@ -22,7 +22,6 @@ _NUM_VALUES = 1024  # compared in each example
 _MAX_CATEGORIES = 16  # a column with more values is a measurement
 _MIN_DISTINCT = 0.95  # the share of different examples that their measurements must tell apart
 _MIN_DISTINCT_TO_ASK = 0.5
-_MIN_UNCOPIED = 0.1  # the share of contents that must have the fewest repeats
 _MIN_COPIED = 0.9  # the share of the equal rows that must look like copies
 _MARGIN_BITS, _MIN_MARGIN_BITS = 16, 6
 
@@ -39,31 +38,6 @@ def count_equal_measurements(examples: Any, indices_N: Indices, digests_N: Diges
     if not _find_measurements(sample_SF, max_categories, _MIN_DISTINCT_TO_ASK).any():
         return 0
     return num_equal
-
-
-def guess_copies(examples: Any, indices_N: Indices, digests_N: Digests) -> Indices:
-    """Return, for each example at ``indices_N``, the position of the first that 0.4.0 took for the same record."""
-    contents_D, first_D, content_N, counts_D = np.unique(
-        digests_N, return_index=True, return_inverse=True, return_counts=True
-    )
-    repeated = np.flatnonzero((counts_D > 1) & (contents_D != UNKNOWN))
-    own_N = np.arange(len(digests_N))
-    if not len(repeated):
-        return own_N
-    if np.mean(counts_D == counts_D.min()) < _MIN_UNCOPIED:  # many patients share few rows, such as encoded diagnoses
-        return own_N
-    sample_SF = _read_sample(examples, indices_N[first_D])
-    is_measured_F = _find_measurements(sample_SF, _MAX_CATEGORIES, _MIN_DISTINCT)
-    if not is_measured_F.any():
-        return own_N
-    sample_SF = sample_SF[:, is_measured_F]
-    is_copied_D = np.zeros(len(counts_D), bool)
-    with reading_alike(examples) as read:
-        for content in repeated.tolist():
-            values_F = _list_numbers(read(int(indices_N[first_D[content]])))[is_measured_F]
-            margin = max(_MIN_MARGIN_BITS, _MARGIN_BITS / (counts_D[content] - 1))  # each further match is evidence
-            is_copied_D[content] = _count_bits(values_F, sample_SF) >= math.log2(len(counts_D)) + margin
-    return np.where(is_copied_D[content_N], first_D[content_N], own_N)
 
 
 def resemble_copies(examples: Any, indices_N: Indices, digests_N: Digests) -> bool:

@@ -17,7 +17,6 @@ import numpy as np
 import numpy.typing as npt
 
 from ....errors import ConfigError
-from ...config.data_rules import get_data_rules
 from ...task import no_check
 from ..held_out.keys import Keys, mix_keys
 from ..held_out.records import can_hash, has_class
@@ -112,7 +111,7 @@ def _is_part(data: Any, draws_N: npt.NDArray[np.float64]) -> bool:
 def _ask_for_salt(problem: str, *, is_usable: bool = False) -> None:
     """Refuse a split, or warn if a site may rely on it. Correcting it would move records that were trained on."""
     hint = 'pass this call a salt of its own, as in salt="validation", which gives a new split'
-    if not is_usable and not get_data_rules().keeps_guesses:
+    if not is_usable:
         raise ConfigError(problem, hint=hint)
     log.warning("%s: %s", problem, hint)
 

@@ -18,7 +18,6 @@ from torch import Tensor
 
 from ....core.logs import log_event
 from ....errors import CannotLearn
-from ...config.data_rules import get_data_rules
 from ...training.batch_types import batch_leaves
 from ..loss.losses import UnsupportedLoss
 from .doubts import note_doubts
@@ -115,8 +114,6 @@ def _may_be_unreal(passes: Passes, load: Callable[[], Any]) -> bool:
     """Return whether an example may fail for a zero that no record has: a length, a divisor or a whole mask."""
     outcome = passes.run(load, exact=True, trace=True)
     if outcome.error or outcome.reads.branched or outcome.reads.exported or math.isinf(outcome.loss):
-        return True
-    if get_data_rules().tolerates_doubt:
         return True
     return any(isinstance(leaf, Tensor) and leaf.numel() > 1 and not leaf.any() for leaf in batch_leaves(load()))
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ....core.parameters import current_parameters
 from ....errors import CannotLearn
-from ...config.data_rules import DataNotes, get_data_rules
+from ...config.data_rules import DataNotes
 from ...training.loading import Batches
 from ..loading.failures import collect_failures, log_locally
 from ..loss.losses import Losses
@@ -113,9 +113,7 @@ def _find_refusal(runner: Runner, rules: WeightRules, trial: _Trial) -> tuple[st
         return _PER_BATCH
     if rules.is_public:
         return None
-    if get_data_rules().tolerates_doubt:  # otherwise a counted buffer is refused, as the initial model publishes it
-        rules = replace(rules, model=runner.model)
-    is_counted = not all(map(rules.allows, trial.weights))
+    is_counted = not all(map(rules.allows, trial.weights))  # even in a buffer, which the initial model publishes
     if trial.is_whole is None and not trial.weights:  # only the source can tell
         is_counted = rules.written.counts
     return _COUNTED if runner.any(is_counted) else None
@@ -136,12 +134,7 @@ def _list_questions(rules: WeightRules, trial: _Trial) -> list[tuple[str, str]]:
 def _clips_by_class(rules: WeightRules, trial: _Trial) -> bool:
     if rules.clips_by_class is not None:
         return rules.clips_by_class
-    if get_data_rules().keeps_guesses:
-        return True
-    is_whole = bool(trial.weights and trial.is_whole)
-    if get_data_rules().is_inherited:  # it was approved when all examples were clipped alike
-        return is_whole and not _has_unknown_origin(rules, trial)
-    return is_whole or _is_undecided(rules, trial)
+    return bool(trial.weights and trial.is_whole) or _is_undecided(rules, trial)
 
 
 def _has_unknown_origin(rules: WeightRules, trial: _Trial) -> bool:

@@ -20,7 +20,6 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from ...config.data_rules import get_data_rules
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient
 from ..loading.failures import log_locally
@@ -102,8 +101,6 @@ class _Targets:
         if self.coefficients is None:
             return self.weights.new_zeros(3, size)
         factors = self.counted * self.coefficients
-        if get_data_rules().keeps_guesses:
-            factors = factors != 0
         own_BT, lightest_BT, heaviest_BT, plain_BT = (
             torch.where(factors != 0, factors * values / self.divisor, 0).square().reshape(size, -1)
             for values in (self.weights, self.lightest, self.heaviest, self.divisor)
@@ -181,13 +178,9 @@ class ClassWeights(TorchFunctionMode):
         """
         if not self._calls:
             return {}
-        norms = [targets.summarise(size) for targets in self._calls]
-        if not get_data_rules().keeps_guesses:  # release 0.4.0 takes the largest share of several losses
-            norms = [torch.stack(norms).sum(0)]
-        best_B2, *others = (_compare_norms(*one) for one in norms)
-        for other_B2 in others:
-            best_B2 = torch.where(other_B2[:, :1] > best_B2[:, :1], other_B2, best_B2)
-        return {WEIGHTING: DenseGradient(torch.where(best_B2[:, :1] > 0, best_B2 - 1, 0))}
+        norms_3B = torch.stack([targets.summarise(size) for targets in self._calls]).sum(0)
+        weighting_B2 = _compare_norms(*norms_3B)
+        return {WEIGHTING: DenseGradient(torch.where(weighting_B2[:, :1] > 0, weighting_B2 - 1, 0))}
 
 
 def _compare_norms(own_B: Tensor, reference_B: Tensor, plain_B: Tensor) -> Tensor:

@@ -39,7 +39,6 @@ class Losses:
         loss: Scalar loss of a batch, applied to one example at a time.
         example_losses: One loss for each of the B examples of a batch. Replaces ``loss`` if given.
         weights: The rules for class weights.
-        batchable: Accepted for compatibility, and not used.
         verdicts: The latest choice of a fast path, by the digest of the model and examples that were probed.
         paddings: The results of the latest trials of padding, by the digest of what they depend on.
     """
@@ -47,7 +46,6 @@ class Losses:
     loss: Loss
     example_losses: Loss | None
     weights: WeightRules = field(default_factory=WeightRules)
-    batchable: set[bytes] = field(default_factory=set, compare=False)
     verdicts: dict[bytes | None, Any] = field(default_factory=dict, compare=False)
     paddings: dict[bytes, Any] = field(default_factory=dict, compare=False)
 

@@ -37,7 +37,7 @@ def is_disjoint(uses: Iterable[Use], limits: DatasetSettings) -> bool:
     """Return whether no record was both trained and evaluated on: every use must belong to the same split."""
     if limits.split != "check":
         return limits.split == "disjoint"
-    splits = {_find_origin(use) for use in uses if use.purpose in ("training", "evaluation")}
+    splits = {find_origin(use) for use in uses if use.purpose in ("training", "evaluation")}
     return len(splits) == 1 and "" not in splits
 
 
@@ -50,15 +50,15 @@ def partition_uses(uses: Sequence[Use], limits: DatasetSettings) -> list[list[Us
     if is_disjoint(uses, limits):
         training = [use for use in uses if use.purpose != "evaluation"]
         return [training, [use for use in uses if use.purpose in ("evaluation", "answer")]]
-    splits = [_find_origin(use) for use in reversed(uses) if use.purpose in ("training", "evaluation")]
+    splits = [find_origin(use) for use in reversed(uses) if use.purpose in ("training", "evaluation")]
     if limits.split != "check" or "" in splits:
         return [list(uses)]
     latest = list(dict.fromkeys(splits))[:MAX_SPLITS]
     choices = product(*([(split, "training"), (split, "evaluation")] for split in latest))
-    return [[use for use in uses if (_find_origin(use), use.purpose) not in unread] for unread in choices]
+    return [[use for use in uses if (find_origin(use), use.purpose) not in unread] for unread in choices]
 
 
-def _find_origin(use: Use) -> str:
+def find_origin(use: Use) -> str:
     """Return the part of a split's name that stays the same when records join it."""
     return use.split.partition("+")[0]
 
@@ -273,9 +273,9 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
     )
 
 
-def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings, *, per_example: bool = False) -> Guarantee:
+def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings) -> Guarantee:
     """Compose the uses of one dataset, whether or not they count against its budget, in the strongest valid unit."""
-    unit = "example" if per_example else find_unit(uses, limits.unit)
+    unit = find_unit(uses, limits.unit)
     uses = convert_uses(uses, unit)
     groups, disjoint = partition_uses(uses, limits), is_disjoint(uses, limits)
     epsilons = [compute_privacy_loss(list_events(group), limits.delta).epsilon for group in groups]
@@ -310,10 +310,10 @@ def group_private_runs(uses: Iterable[Use]) -> list[list[Use]]:
     return groups
 
 
-def summarise_run(uses: Sequence[Use], limits: DatasetSettings, *, per_example: bool = False) -> RunStatement:
+def summarise_run(uses: Sequence[Use], limits: DatasetSettings) -> RunStatement:
     """Return the statement for one group of ``group_private_runs``."""
     last = max(uses, key=lambda use: (use.purpose != "answer", use.round))
-    return RunStatement(last.federation, last.run, last.round, compute_guarantee(uses, limits, per_example=per_example))
+    return RunStatement(last.federation, last.run, last.round, compute_guarantee(uses, limits))
 
 
 def _count_rounds_left(uses: Sequence[Use], limits: DatasetSettings) -> int | None:

@@ -24,7 +24,7 @@ from .entries import Charge, Entry, Recovered, Released, Use
 from .record_key import read_record_key
 from .reservations import Reservation, list_reserved, read_reservations, write_reservations
 from .settings import DatasetSettings
-from .split_mode import resolve_key, settle_mode, uses_split
+from .split_change import assume_split, read_settled_key, reads_split, require_valid_split, resolve_key, store_key
 from .summary import LedgerSummary, summarise
 from .witness import Witness
 
@@ -51,11 +51,14 @@ class Ledger:
         Raises:
             BudgetExhausted: the loss exceeds the limits, or the study's ``share``.
             ConfigError: the events cannot be composed with the earlier ones.
+            SiteVeto: the use relies on a split that has changed.
             Corrupt, StoreError: the ledger is damaged or unreadable.
         """
         if _needs_history(use, limits):
             self.witness.require_no_gap()
         entries = self.chain.entries()
+        key = read_settled_key(self.chain.path.parent, entries)
+        require_valid_split(key, entries, assume_split(entries, use), limits)
         if (index := self.find_open_charge(entries, use)) is not None:
             return _require_again(entries, index, limits, share)
         use = forecast_use(entries, use)
@@ -74,7 +77,7 @@ class Ledger:
                 ``close_charge``, and covers up to ``MAX_REPEATS`` further starts of the same job.
 
         Raises:
-            BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
+            BudgetExhausted, ConfigError, SiteVeto, Corrupt, StoreError: see ``require``; the data must not be read.
         """
         uses = [use, *list_uses(self.chain.entries(), use.dataset)]
         repeat = None
@@ -95,6 +98,8 @@ class Ledger:
             start, is_unique = _find_start(entries), use.session or use.exact_method
             if is_unique and any(_get_use(entry) == use for entry in entries[start:]):
                 return start
+            key = read_settled_key(self.chain.path.parent, entries)
+            require_valid_split(key, entries, use, limits)
             index = self.find_open_charge(entries, use) if repeatable else None
             if index is not None and _get_use(entries[index]) == use:
                 _require_again(entries, index, limits, share)
@@ -106,8 +111,8 @@ class Ledger:
             require_share(entries, use, limits, share)
             self._require_unreserved(entries, use, limits)
             unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
-            if uses_split([use]):
-                settle_mode(self.chain.path.parent, entries)
+            if reads_split(use):
+                store_key(self.chain.path.parent, key)
             self._mark_next_charge(index, repeatable=repeatable)
             self.chain.append(
                 Charge(

@@ -75,7 +75,7 @@ class NewBudgets:
         return self._path.exists() or any(self.folder.glob("members/*/excluded"))
 
     def is_exclusive(self, dataset: str) -> bool:
-        """Return whether the command has created a dataset. Release 0.6.0 marked that with a file."""
+        """Return whether the command has created a dataset. A stored ledger may mark that with a file instead."""
         is_marked = (locate_members(self.folder, dataset) / "excluded").exists()
         return is_marked or any(one.is_new and one.dataset == dataset for one in self.read())
 

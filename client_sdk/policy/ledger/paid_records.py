@@ -122,7 +122,7 @@ def add_paid(ledger_folder: Path, use: Use, records: Records) -> None:
 
 
 def keep_paid(ledger_folder: Path, entries: Iterable[Entry]) -> None:
-    """Store the keys of runs of earlier releases, before their splits change. Call this while holding the ledger."""
+    """Store the keys of runs without a file, before their splits change. Call this while holding the ledger."""
     for records in _recall_paid(ledger_folder, entries):
         _store(ledger_folder, records)
 

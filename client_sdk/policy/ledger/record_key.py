@@ -1,4 +1,4 @@
-"""The file ``records.key`` beside the ledger: a site's split mode, and the secret that hashes its records' keys."""
+"""The file ``records.key`` beside the ledger: the secret that hashes the keys of a site's records."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from ....errors import Corrupt
 
 SplitMode: TypeAlias = Literal["public", "secret", "unknown"]
 
-OPEN, LOST, SETTLED = range(3)  # revisions; conflicts and declarations have higher ones
+OPEN, LOST, SETTLED = range(3)  # revisions; each later change has a higher one
 
 
 @dataclass(frozen=True, slots=True)
 class RecordKey:
-    """A site's secret and split mode.
+    """A site's secret, and how its runs have split their records.
 
     Attributes:
-        splits: Whether tasks split under the public seed alone, or under the secret as in release 0.4.0.
+        splits: As stored: under the public seed, under the secret, or "unknown" for a new file. See ``split_change``.
         revision: Of two copies, the higher one applies. While it is ``OPEN``, ``splits`` applies only if the data has
             been used, and the site is otherwise a new one.
+        secret_runs: The runs that began before the splits became public.
     """
 
     secret: bytes = field(repr=False)
     splits: SplitMode
     revision: int
+    secret_runs: tuple[str, ...] = ()
 
     @property
-    def split_secret(self) -> bytes:
-        """The argument of ``use_split_secret``."""
-        if self.splits != "secret":
-            return b""
-        return hmac.digest(self.secret, b"foedus/splits", "sha256")
+    def is_lost(self) -> bool:
+        """Whether this key replaces a missing file, unless the site is a new one."""
+        return self.splits == "unknown" and self.revision < SETTLED
 
     @property
     def hash_key(self) -> bytes:
@@ -47,19 +47,20 @@ class RecordKey:
 
 
 def format_key(key: RecordKey) -> str:
-    """Encode a key as JSON that release 0.4.0 can read too."""
+    """Encode a key as JSON."""
     return json.dumps(asdict(key) | {"secret": key.secret.hex(), "keeps_public_splits": key.splits != "secret"})
 
 
 def parse_key(text: str | bytes) -> RecordKey | None:
-    """Decode a key of any release, or return None if it is damaged."""
+    """Decode a key in any stored format, or return None if it is damaged."""
     with suppress(ValueError, KeyError, TypeError):
         fields = json.loads(text)
         defaults = {"splits": "secret", "revision": OPEN}
         if fields["keeps_public_splits"]:
             defaults = {"splits": "public", "revision": SETTLED}
         fields = defaults | fields
-        key = RecordKey(bytes.fromhex(fields["secret"]), fields["splits"], int(fields["revision"]))
+        runs = tuple(map(str, fields.get("secret_runs", ())))
+        key = RecordKey(bytes.fromhex(fields["secret"]), fields["splits"], int(fields["revision"]), runs)
         if len(key.secret) == 32 and key.splits in get_args(SplitMode):
             return key
     return None
@@ -107,7 +108,7 @@ def derive_secret(site_key: Path | None) -> bytes:
 
 
 def _predates_keys(folder: Path) -> bool:
-    """Return whether a folder has the format of releases up to 0.3.0, which had only public splits."""
+    """Return whether a folder has the format without a key, whose splits are all public."""
     return (folder / "ledger").exists() and not (folder / "members").exists() and not any(folder.glob("state-key-*"))
 
 

@@ -1,4 +1,4 @@
-"""Add to a ledger the charges and the split mode that it has lost, from the state that the server keeps."""
+"""Add to a ledger the charges and the key that it has lost, from the state that the server keeps."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from .balance import compute_spent, find_budget_unit, list_uses
 from .chain import read_counter
 from .entries import Charge, Entry, Recovered, Use
 from .ledger import Ledger, describe_software
-from .record_key import open_record_key, write_record_key
+from .record_key import open_record_key
 from .reservations import write_reservations
 from .sealing import Sealer
 from .settings import DatasetSettings
-from .split_mode import doubt_key, recover_key
+from .split_change import recover_key, store_key
 from .summary import Gap, LedgerSummary, find_gap, list_foreign_hashes
 
 UNKNOWN_RUN = "unknown"  # of the charge that stands for a gap of unknown size
@@ -76,11 +76,8 @@ class Recovery:
                 gap = find_gap(summary, entries, hashes)
             problem = self._describe_unknown(summary, gap, hashes, is_behind=is_behind)
             key = open_record_key(chain.path.parent, self.sealer.tls_key)
-            if summary is not None:
-                key = recover_key(key, summary)
-            if problem:
-                key = doubt_key(key, entries, has_new_identity=is_behind and summary is None)
-            write_record_key(chain.path.parent, key)  # even with a gap, since work without noise continues
+            # The key is stored even with a gap, since work without noise continues.
+            store_key(chain.path.parent, recover_key(key, entries, summary, self.sealer.tls_key))
             if problem and not assumed:
                 raise Corrupt(f"{problem}: {FIX}")
             if not problem and not is_behind:

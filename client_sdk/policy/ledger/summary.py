@@ -17,6 +17,7 @@ FORMAT = 1
 NUM_RECENT = 128  # entries whose hashes are listed, to tell where a ledger has forked
 NUM_MERGED = 256
 SHORT_HASH = 12  # hex digits
+MAX_SECRET_RUNS = 256  # about as many runs as a state has room for
 MAX_ROWS = 2048  # more than can fit, so that the time to encode is bounded too
 
 
@@ -31,7 +32,7 @@ class LedgerSummary:
         merged: The same for other ledgers whose charges it has recovered.
         open_charges: How often each open charge has been reused, by position.
         rounds: The rounds of each use, whose own round and session are blank. The use charged last comes last.
-        record_key: The site's split mode and secret; None in a state of release 0.4.0.
+        record_key: The site's ``records.key``; None if the state has none.
     """
 
     num_entries: int
@@ -113,8 +114,8 @@ def encode_summary(summary: LedgerSummary, num_bytes: int) -> bytes:
         "merged": summary.merged,
         "open_charges": list(summary.open_charges.items()),
     }
-    if summary.record_key is not None:
-        fields["record_key"] = format_key(summary.record_key)
+    if (key := summary.record_key) is not None:
+        fields["record_key"] = format_key(replace(key, secret_runs=key.secret_runs[-MAX_SECRET_RUNS:]))
     while True:
         content = zlib.compress(json.dumps(fields | {"rows": rows}).encode())
         if len(content) <= num_bytes:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -18,17 +17,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ....core.metric_direction import needs_whole_dataset
 from ....errors import ConfigError
-from ...config.data_rules import get_data_rules
 from ...training.batch_types import batch_leaves
 from ..recipe import RunPosition, current_position
-from ..torch_evaluation import evaluates_separately
 from .porting import find_device, list_overridden
 
 LIBRARIES = ("lightning", "pytorch_lightning", "lightning_fabric")
 _TRANSFER_HOOKS = ("on_before_batch_transfer", "on_after_batch_transfer")
-_OTHER_NON_MEANS = re.compile("(Sum|Min|Max|MinMax)Metric|Calibration|Jaccard|Relative|CriticalSuccess")  # torchmetrics
 _MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
 
 # Steps often log the learning rate. Code that sets it or computes with it fails instead of having no effect.
@@ -142,21 +137,6 @@ class _Log:
                 reduced[name] = values_N @ sizes_N / sizes_N.sum()
         return reduced
 
-    def list_non_means(self) -> list[str]:
-        """Return the names whose values on single examples do not average to their value on the dataset."""
-        reduced = [name for name, reduction in self._reductions.items() if reduction in ("sum", "min", "max")]
-        return [*reduced, *(name for name, metric in self._metrics.items() if not _is_mean(metric))]
-
-
-def _is_mean(metric: Any) -> bool:
-    """Return False for a torchmetrics Metric that is known not to be a mean over examples."""
-    kind = type(metric).__name__
-    if needs_whole_dataset(kind) or _OTHER_NON_MEANS.search(kind):
-        return False
-    if kind == "MulticlassAccuracy":  # the other averages weight each class equally
-        return metric.average in ("micro", "weighted")
-    return getattr(metric, "squared", True) is not False or kind != "MeanSquaredError"
-
 
 def _discard(*_args: Any, **_kwargs: Any) -> None:
     """Ignore a value that a training step logs."""
@@ -250,10 +230,7 @@ class LightningCalls:
                 getattr(module, f"on_{stage}_batch_end")(output, batch, index)
             module.trainer.callback_metrics.update(log.reduce())
             getattr(module, f"on_{stage}_epoch_end")()
-        values = log.reduce()
-        if evaluates_separately() and get_data_rules().keeps_guesses:  # such a task also reports untested metrics
-            values |= dict.fromkeys(log.list_non_means(), math.nan)
-        return {f"{stage}_loss" if name == "loss" else name: value for name, value in values.items()}
+        return {f"{stage}_loss" if name == "loss" else name: value for name, value in log.reduce().items()}
 
     def _transfer(self, module: Any, batch: Any) -> Any:
         """Run the hooks that transform a batch. The data module's hook replaces the module's."""

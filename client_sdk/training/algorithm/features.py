@@ -5,9 +5,7 @@ from __future__ import annotations
 from ....algorithms.compression.registry import list_codecs
 from ....algorithms.registry import list_algorithms
 from ....core.extras import can_encrypt
-from ....protos.features import AUTO_COMPRESSION, COLLUDING_ALL_BUT, HOMOMORPHIC, OPTIMIZER_STATE, SAME_CODE
-from ....protos.levels import ANNOUNCED_FEATURES
-from ....protos.messages import BATCHES, INLINE_MODELS, SHARED_NOISE, SPLIT_LEARNING
+from ....protos.features import COLLUDING_ALL_BUT, HOMOMORPHIC
 
 
 def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
@@ -18,7 +16,5 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     codecs = (f"compression:{name}" for name in list_codecs())
     algorithms = (f"algorithm:{name}" for name in list_algorithms())
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
-    fixed = (OPTIMIZER_STATE, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if can_encrypt() else []
-    extras += [AUTO_COMPRESSION, SAME_CODE, *ANNOUNCED_FEATURES]
-    return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})
+    return frozenset({*algorithms, *codecs, *limits, *extras})

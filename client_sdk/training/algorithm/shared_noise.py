@@ -89,6 +89,6 @@ def _choose_start(received: Model, job: TrainingJob) -> Model:
     if job.round == 2 and start is not received:  # here, only the server can change the weights
         raise ConfigError(
             "the head's random initial weights are too large for its inputs, and the server has not shrunk them",
-            hint="upgrade the server or scale the features to about 1, and submit again",
+            hint="scale the features to about 1, and submit again",
         )
     return start
