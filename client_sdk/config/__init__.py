@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, NonNegativeInt, field_validator, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from ...core.configuration import Settings, validate
+from ...core.retired_keys import Retired
 from ...errors import ConfigError
 from ...plan import Name
 from ...protos.address import split_address
@@ -26,6 +27,8 @@ def _validate_address(address: str) -> str:
 
 
 Address = Annotated[str, AfterValidator(_validate_address)]
+
+WORKER_IDLE_SECONDS = 600.0
 
 
 class TaskEntry(Settings):
@@ -146,9 +149,7 @@ class SiteConfig(Settings):
         split_worker: Run the upper layers of the tasks for other sites in split learning, and never train on data.
         web: ``HOST:PORT`` for the site's ``/livez``, ``/readyz`` and ``/metrics``, which need the extra ``metrics``.
             They use plain HTTP, so keep it on loopback. If unset, they are not served.
-        keep_free_bytes: Free disk space that ``foedus site doctor`` requires beyond the needs of the tasks.
         drain_seconds: The longest wait, after SIGTERM, for other sites to take over this site's gossip state.
-        worker_idle_seconds: Time after which an idle worker process is ended, which frees its memory and GPUs.
         hang_seconds: Time after which task code that reports no progress and uses no CPU is killed; ten times as long
             if it uses the CPU. Defaults to 90% of the plan's ``cohort.deadline_seconds``, and to 120 for queries.
         log_level: The lowest level that is logged.
@@ -165,12 +166,18 @@ class SiteConfig(Settings):
     peers: PeerSettings | None = None
     attestation: AttestationEntry | None = None
     split_worker: bool = False
-    keep_free_bytes: NonNegativeInt = 1 << 30
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0
-    worker_idle_seconds: Annotated[float, Field(ge=0)] = 600.0
     hang_seconds: Annotated[float, Field(gt=0)] | None = None
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     web: Address | None = None
+
+    keep_free_bytes: ClassVar[int] = 1 << 30  # what ``foedus site doctor`` requires beyond the needs of the tasks
+    retired_keys: ClassVar[Mapping[str, Retired]] = dict.fromkeys(("keep_free_bytes", "worker_idle_seconds"), Retired())
+
+    @property
+    def worker_idle_seconds(self) -> float:
+        """The time after which an idle worker process ends. A cluster's ranks would end with it."""
+        return max(WORKER_IDLE_SECONDS, self.cluster.idle_seconds)
 
 
 class _TaskName(Settings):

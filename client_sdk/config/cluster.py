@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from collections.abc import Mapping
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, Discriminator, Field, PositiveInt, Tag, model_validator
 
 from ...core.configuration import Settings
+from ...core.retired_keys import Retired
 from ...errors import ConfigError
 from ...plan import Positive
 
@@ -73,11 +75,8 @@ class ObserveSettings(Settings):
     """Monitoring of cluster training: the ``[cluster.observe]`` table.
 
     Attributes:
-        every_steps: Minimum interval between profiled steps, in which ranks compare their compute and waiting times.
-        max_overhead: Maximum fraction of training time spent on profiling. The interval grows to stay below it.
         adapt: Give slow replicas fewer micro-batches, and communicate less while the interconnect is congested. Each
             step keeps its examples, but floating-point rounding can change.
-        straggler_ratio: Warn if a rank's compute time exceeds the median by this factor.
         json_lines: File to which one JSON object per step is appended.
         prometheus: A ``.prom`` file in the folder that node_exporter's textfile collector reads.
         tensorboard: TensorBoard log folder. Requires the tensorboard package.
@@ -87,15 +86,19 @@ class ObserveSettings(Settings):
             figure.
     """
 
-    every_steps: PositiveInt = 50
-    max_overhead: Positive = 0.02
     adapt: bool = True
-    straggler_ratio: float = Field(default=1.3, gt=1)
     json_lines: str | None = None
     prometheus: Annotated[str, Field(pattern=r"\.prom$")] | None = None
     tensorboard: str | None = None
     tell_server: bool = False
     peak_flops: Positive | None = None
+
+    every_steps: ClassVar[int] = 50  # the least interval between profiled steps, in which ranks compare their times
+    max_overhead: ClassVar[float] = 0.02  # the interval grows to keep profiling below this share of the training time
+    straggler_ratio: ClassVar[float] = 1.3  # warn if a rank's compute time exceeds the median by this factor
+    retired_keys: ClassVar[Mapping[str, Retired]] = dict.fromkeys(
+        ("every_steps", "max_overhead", "straggler_ratio"), Retired()
+    )
 
 
 class ClusterSettings(Settings):
@@ -115,18 +118,16 @@ class ClusterSettings(Settings):
             ``pp`` or fp16 precision.
         checkpoint_seconds: Interval between checkpoints within a round.
         checkpoints: A folder shared by all machines, or an fsspec URL. Defaults to a folder in the site home.
-        keep_checkpoints: Number of checkpoints to retain.
         machines: Number of machines, including the client's. With ``sbatch``, the number of nodes to request.
         min_machines: Minimum number of machines with which training starts or continues. With ``sbatch``, training
             always waits for all of them.
         processes_per_machine: Ranks per machine. Defaults to an even share of the layout.
         address: ``host:port`` of the client's rendezvous store, to which other machines connect. Port 0 selects a free
             port. With ``sbatch``, the host defaults to this machine's name.
-        max_restarts: Maximum number of restarts after rank failures in one round.
         collective_timeout_seconds: Timeout for collectives. When it expires, all ranks dump their stacks and restart.
         grace_seconds: Time that ranks have to checkpoint and exit after SIGTERM.
         idle_seconds: Time for which ranks wait for the next job, keeping the frozen base on their devices. With 0,
-            every job starts new ranks. They also end with their worker, after ``worker_idle_seconds``.
+            every job starts new ranks.
         observe: Monitoring settings.
         sbatch: Options for Slurm's sbatch, such as ``["--partition=gpu", "--gpus-per-node=4"]``. If set, the ranks run
             in a Slurm job, which the site submits when work arrives and cancels when the ranks end.
@@ -139,17 +140,19 @@ class ClusterSettings(Settings):
     compression: Literal["none", "auto", "bf16", "fp16", "powersgd"] = "none"
     checkpoint_seconds: Positive = 300.0
     checkpoints: str | None = None
-    keep_checkpoints: PositiveInt = 2
     machines: PositiveInt = 1
     min_machines: PositiveInt = 1
     processes_per_machine: PositiveInt | None = None
     address: str = LOCAL_ADDRESS
-    max_restarts: int = Field(default=3, ge=0)
     collective_timeout_seconds: Positive = 120.0
     grace_seconds: Positive = 25.0
     idle_seconds: float = Field(default=600.0, ge=0)
     observe: ObserveSettings = ObserveSettings()
     sbatch: tuple[Annotated[str, AfterValidator(_validate_sbatch_option)], ...] | None = None
+
+    keep_checkpoints: ClassVar[int] = 2
+    max_restarts: ClassVar[int] = 3  # after rank failures in one round
+    retired_keys: ClassVar[Mapping[str, Retired]] = dict.fromkeys(("keep_checkpoints", "max_restarts"), Retired())
 
     @property
     def needs_other_machines(self) -> bool:

@@ -290,7 +290,7 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
     if task is None or policy.dataset_of(TABULAR_TASK) != policy.data.dataset:
         lines.append("no training" if task is None else f"training as [tasks.{TABULAR_TASK}] in policy.toml specifies")
     else:
-        modes = [mode for mode in task.protections or policy.protections if mode in policy.protections]
+        modes = policy.for_task(TABULAR_TASK).protections
         private = " with differential privacy" if budget.limited else ""
         lines.append(
             f"training of the built-in tabular task{private}, under protection {', '.join(modes) or 'of no kind'}"

@@ -8,7 +8,6 @@ from typing import Any, Final
 from ...errors import ConfigError
 from ...plan import MIN_MASKED_SITES
 from ...planning.consents import CONSENTS
-from ...privacy.secagg.parameters.descriptor import Mode
 from .schema import Policy
 
 NUM_HONEST: Final = 3  # sites that the profile "competitors" assumes not to collude with the server
@@ -75,7 +74,7 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
             f"  The server with other sites: at worst this site's update{noised}.{key_holder}{committee}",
             models,
         ]
-    is_pooled = task in policy.tasks and "none" not in (policy.tasks[task].protections or ("none",))
+    is_pooled = task is not None and not policy.allows_plain_metrics(task)
     metrics = "" if is_pooled or not policy.evaluate else ", and this site's evaluation metrics and their example count"
     is_noised = bool(policy.tasks) and all(
         policy.limits_of(policy.dataset_of(name)).forbids_exact_metrics for name in policy.tasks
@@ -86,7 +85,7 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
     if profile == "secure":
         relies_on_noise = "committee" in own.protections or policy.small_sums
         noisy = ", or at worst this site's with DP-SGD noise" * relies_on_noise
-        if policy.for_training(task or "", Mode.MASKS, dp_sgd=True, epsilon=0.0).count_needed() == MIN_MASKED_SITES:
+        if policy.for_training(task or "", dp_sgd=True, epsilon=0.0).count_needed() == MIN_MASKED_SITES:
             needs += ", or three with DP-SGD"
         elif "committee" in own.protections:
             needs += ", or four with DP-SGD and a robust rule"

@@ -4,18 +4,30 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import Annotated, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, NonNegativeInt, PositiveInt, PrivateAttr, field_validator, model_validator
+from pydantic import (
+    BeforeValidator,
+    Field,
+    ModelWrapValidatorHandler,
+    NonNegativeInt,
+    PositiveInt,
+    PrivateAttr,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 
 from ...core import extensions
 from ...core.columns.dictionary import Column
 from ...core.configuration import Settings
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import Scalar, to_json
+from ...core.protections import RETIRED_MODES
+from ...core.retired_keys import Retired, UserInput, note_ignored
 from ...core.rounding import round_up
 from ...errors import BudgetExhausted, SiteVeto
 from ...plan import (
@@ -41,7 +53,6 @@ from ...privacy.secagg.parameters.descriptor import Mode
 from ..config import quote_toml
 from ..config.data_rules import EqualRows
 from .algorithms import ORDINARY
-from .bundled_digests import SUCCESSORS
 from .ledger.settings import DatasetSettings
 from .tables.options import fold_name
 from .tables.registered import DataSettings
@@ -148,6 +159,19 @@ CandidateName = Annotated[str, Field(pattern=rf"^({SERVER_NAME}|[a-z0-9][a-z0-9.
 PeerKey = Annotated[str, Field(pattern=r"^(any|[0-9a-f]{32})$")]
 
 
+def _drop_retired_modes(modes: object, info: ValidationInfo) -> object:
+    """Return a list of protections without the modes that no longer exist. If none is left, it allows nothing."""
+    if not isinstance(modes, list | tuple):
+        return modes
+    retired = [mode for mode in modes if isinstance(mode, str) and mode in RETIRED_MODES]
+    for mode in retired:
+        note_ignored(info, f'the protection "{mode}"')
+    return [mode for mode in modes if mode not in retired]
+
+
+Protections = Annotated[tuple[RegisteredProtection, ...], BeforeValidator(_drop_retired_modes)]
+
+
 class ParameterLimits(Settings):
     """Allowed values of one of a plan's ``[training.parameters]``. The limits apply to each item of a list.
 
@@ -208,13 +232,13 @@ class TaskPolicy(Settings):
     code_sha256: Annotated[str, Field(pattern=r"^(any|[0-9a-f]{64})$")]
     dataset: Name | None = None
     parameters: dict[str, ParameterLimits] | None = None
-    protections: tuple[RegisteredProtection, ...] | None = None
+    protections: Protections | None = None
     split_learning: Literal["none", "activations", "activations-and-labels"] = "none"
     equal_rows: EqualRows | None = None
 
     def allows(self, code_sha256: str) -> bool:
-        """Return whether the pin covers this code, or a released version of the same bundled task."""
-        return self.code_sha256 in (ANY_CODE, code_sha256) or SUCCESSORS.get(self.code_sha256) == code_sha256
+        """Return whether the pin covers this code."""
+        return self.code_sha256 in (ANY_CODE, code_sha256)
 
 
 class SecAggSettings(Settings):
@@ -231,15 +255,11 @@ class SecAggSettings(Settings):
         colluding_percent: The percentage of sites that must be assumed to collude with the server.
         colluding_all_but: Assume that all sites on the roster except this many collude with the server. If it equals
             ``min_honest``, every site on the roster must be in every sum. Each further site allows one to be absent.
-        colluding_percent_in_groups: The assumed percentage when sums are over groups, where all colluders may be in one
-            group.
-        regrouping: Allow new groups in every round, which lets the server infer more.
         trainings_per_model: The number of rounds in which an update from the same model may be sent. 2 allows one retry
             after a round that aborted after unmasking, and trusts the server not to fake such aborts.
         repeat_starts: Further cases in which a model may be trained from again: "same-participants" (every sum is over
             exactly the same sites) and "dp-sgd" (the training is charged against the dataset's ``max_epsilon``). If
             neither this nor ``trainings_per_model`` is set, "dp-sgd" applies if the earlier updates had noise.
-        unequal_weights: Allow a sum to weight updates unequally, which can reveal one update entirely.
         example_weights: Allow masked updates to be weighted by example counts or staleness, which can reveal one
             update. If unset, a site with strict limits allows it only with DP-SGD. Otherwise the run falls back to
             equal weights.
@@ -268,11 +288,8 @@ class SecAggSettings(Settings):
     min_honest: Annotated[int, Field(ge=2)] = 3
     colluding_percent: Annotated[int, Field(ge=0, lt=100)] = 20
     colluding_all_but: PositiveInt | None = None
-    colluding_percent_in_groups: Annotated[int, Field(ge=0, lt=100)] = 20
-    regrouping: bool = False
     trainings_per_model: PositiveInt = 1
     repeat_starts: tuple[Literal["same-participants", "dp-sgd"], ...] = ()
-    unequal_weights: bool = False
     example_weights: bool | None = None
     dp_sgd_epsilon: Annotated[float, Field(ge=0)] = DP_SGD_EPSILON
     mixed_models: bool = False
@@ -284,27 +301,48 @@ class SecAggSettings(Settings):
     smallest_clip_norm: Annotated[float, Field(gt=0)] = 1e-6
     largest_clip_norm: Annotated[float, Field(gt=0)] = 1e6
 
+    retired_keys: ClassVar[Mapping[str, Retired]] = dict.fromkeys(
+        ("colluding_percent_in_groups", "regrouping", "unequal_weights"), Retired()
+    )
+    # Setting any key makes a site strict in every mode, so a retired one still counts as set.
+    _retired: frozenset[str] = PrivateAttr(frozenset())
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _keep_strictness(
+        cls, values: Any, handler: ModelWrapValidatorHandler[SecAggSettings], info: ValidationInfo
+    ) -> SecAggSettings:
+        settings = handler(values)
+        if isinstance(values, Mapping) and isinstance(info.context, UserInput):
+            settings._retired = frozenset(cls.retired_keys.keys() & values.keys())
+            key = settings.find_strict_key().removeprefix("secure.")
+            if key in settings._retired:
+                info.context.ignored.discard(key)
+                note_ignored(info, f"{key} (write strict = true in its place to keep the strict limits)")
+        return settings
+
+    def list_stated_keys(self) -> frozenset[str]:
+        """Return the keys that the policy sets."""
+        return self._retired | {key for key in self.model_fields_set if getattr(self, key) is not None}
+
     def find_strict_key(self) -> str:
         """Return the key here that makes the site strict, or "" if none does."""
         if self.strict is not None:
             return "secure.strict" * self.strict
         harmless = {"secure.strict", *(consent.key for consent in CONSENTS if not consent.makes_strict)}
-        return min({f"secure.{key}" for key in self.model_fields_set} - harmless, default="")
+        return min({f"secure.{key}" for key in self.model_fields_set | self._retired} - harmless, default="")
 
     def to_limits(self, protections: Collection[str]) -> SumPolicy:
         """Return the limits as written, with the strict defaults, for a site that allows ``protections``."""
         return SumPolicy(
-            modes=frozenset(mode for mode in Mode if mode.name.lower() in protections),
+            modes=frozenset({Mode.MASKS} if "masks" in protections else ()),
             min_sites=self.min_sites,
             min_survivors=self.min_survivors,
             min_honest=self.min_honest,
             colluding_percent=self.colluding_percent,
             colluding_all_but=self.colluding_all_but,
-            colluding_percent_in_groups=self.colluding_percent_in_groups,
-            regrouping=self.regrouping,
             trainings_per_model=self.trainings_per_model,
             repeats="same-participants" if "same-participants" in self.repeat_starts else "never",
-            unequal_weights=self.unequal_weights,
             example_weights=bool(self.example_weights),
             mixed_models=self.mixed_models,
             min_noise_multiplier=self.min_noise_multiplier,
@@ -339,8 +377,6 @@ class CommitteeSettings(Settings):
             so that its update cannot dominate the result. ``allow_exposure`` includes this consent, without the cap.
         dp_sgd_epsilon: DP-SGD replaces both consents if the run's total ε is at most this value, or if the dataset has
             a ``max_epsilon``. With 0, DP-SGD never replaces consent.
-        allow_unchecked_rounds: Take part although the server or the members run release 0.2.0, and so trust the server
-            with the ranges and with the number of uploads. A malicious server can then learn this site's update.
     """
 
     candidates: tuple[CandidateName, ...] | Literal["any"] = "any"
@@ -348,7 +384,8 @@ class CommitteeSettings(Settings):
     allow_exposure: bool = False
     allow_unequal_weights: bool = False
     dp_sgd_epsilon: Annotated[float, Field(ge=0)] = DP_SGD_EPSILON
-    allow_unchecked_rounds: bool = False
+
+    retired_keys: ClassVar[Mapping[str, Retired]] = {"allow_unchecked_rounds": Retired()}
 
     def allows(self, candidate: Candidate) -> bool:
         """Return whether a candidate may hold shares. A listed key ID never matches a name."""
@@ -413,7 +450,7 @@ class Policy(Settings):
     max_rounds: PositiveInt | None = None
     evaluate: bool = True
     evaluation_counts: Literal["none", "protected", "any"] | None = None
-    protections: tuple[RegisteredProtection, ...] = PROTECTIONS
+    protections: Protections = PROTECTIONS
     algorithms: tuple[PeerName, ...] = (ORDINARY,)
     secure: SecAggSettings = SecAggSettings()
     committee: CommitteeSettings = CommitteeSettings()
@@ -497,7 +534,7 @@ class Policy(Settings):
             strict_key=own._find_strict_key(task),
             needs_roster_key=own.needs_roster_key,
             secure=secure.to_limits(own.protections),
-            stated=frozenset(key for key in secure.model_fields_set if getattr(secure, key) is not None),
+            stated=secure.list_stated_keys(),
             consents=self.list_consents(),
             smallest_cohort=self.smallest_cohort,
             table_sites=self.get_min_sites(task),
@@ -598,33 +635,32 @@ class Policy(Settings):
         return self.secure.error_feedback or not self.for_task(task).hides_updates(task if dp_sgd else None)
 
     def for_training(
-        self, task: str, mode: Mode, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
+        self, task: str, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
     ) -> SumPolicy:
         """Return the limits for securely aggregating a task's update.
 
         Args:
-            task, mode, noised: see ``for_updates``.
+            task, noised: see ``for_updates``.
             dp_sgd: whether the update is trained with DP-SGD.
             epsilon: the run's total ε at this site. The server chooses the noise, so DP-SGD alone proves nothing.
         """
-        return self.derive_requirements(task).for_training(mode, noised=noised, dp_sgd=dp_sgd, epsilon=epsilon)
+        return self.derive_requirements(task).for_training(noised=noised, dp_sgd=dp_sgd, epsilon=epsilon)
 
     def for_metrics(self, task: str, *, strict: bool = True) -> SumPolicy:
         """Return the limits for summing a task's metrics. ``strict`` is the result of ``needs_strict_sum``."""
         limits = self.derive_requirements(task).for_metrics(strict=strict)
         return replace(limits, modes=self.secure.to_limits(self.protections).modes)  # whatever mode trains the task
 
-    def for_updates(self, mode: Mode, *, noised: bool = False, dp_sgd_task: str | None = None) -> SumPolicy:
+    def for_updates(self, *, noised: bool = False, dp_sgd_task: str | None = None) -> SumPolicy:
         """Return the limits for securely aggregating values that a plain run would send unmasked.
 
         Args:
-            mode: the secure aggregation mode.
             noised: whether the sum has distributed DP noise. Its ε depends on the assumed share of colluders, which
                 is therefore not relaxed.
             dp_sgd_task: the task, if the update is trained with DP-SGD.
         """
         site = self._derive(dp_sgd_task or "", self)
-        return site.for_updates(mode, noised=noised, dp_sgd=dp_sgd_task is not None)
+        return site.for_updates(noised=noised, dp_sgd=dp_sgd_task is not None)
 
     def uses_table(self, columns: Collection[str]) -> bool:
         """Return whether a query on these columns is answered from a registered table, not from ``[records]``."""
