@@ -17,6 +17,7 @@ from ...privacy.submitters.statements import QueryRequest
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
+from ...protos.versions import require_compatible
 from ..federation import Federation
 from ..notices import check_metric
 from ..protection.committee.lost_members import release_replaced
@@ -47,6 +48,11 @@ from .transfer import Source, read_chunks, read_source
 
 ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)  # names of the events that end a run
 MAX_INVITATION_SECONDS = 30 * 86_400.0
+
+
+def _require_version(version: str) -> None:
+    """Refuse a request that a client of another minor version has planned or signed. It may still read and stop."""
+    require_compatible("this client", version, "the server")
 
 
 class OperationsService(HistoryMethods):
@@ -84,6 +90,7 @@ class OperationsService(HistoryMethods):
         self, request: operations_pb2.ReviewRunRequest, context: Context
     ) -> AsyncIterator[operations_pb2.RunReview]:
         """Stream the sites' reviews of a plan, without submitting it."""
+        _require_version(request.version)
         if self.draining:
             raise Draining("the server is draining (shutting down)", hint="repeat the dry run after the restart")
         for message in await review_run(self._fed, request):
@@ -187,6 +194,7 @@ class OperationsService(HistoryMethods):
 
     async def ExtendRun(self, request: operations_pb2.ExtendRunRequest, context: Context) -> operations_pb2.Run:
         """Continue a finished run for more rounds."""
+        _require_version(request.version)
         if self.draining:
             raise Draining("the server is draining (shutting down) and cannot extend runs")
         target = request.target if request.HasField("target") else None
@@ -198,6 +206,7 @@ class OperationsService(HistoryMethods):
 
     async def AmendRun(self, request: operations_pb2.AmendRunRequest, context: Context) -> operations_pb2.AmendRunReply:
         """Change the sites, the quorum or the time limits of a run."""
+        _require_version(request.version)
         if self.draining:
             raise Draining("the server is draining (shutting down) and cannot amend runs")
         amendment = Amendment(
@@ -251,6 +260,7 @@ class OperationsService(HistoryMethods):
 
     async def SubmitQuery(self, request: operations_pb2.SubmitQueryRequest, context: Context) -> operations_pb2.Query:
         """Validate and start a federated analytics query."""
+        _require_version(request.version)
         if self.draining:
             raise Draining(
                 "the server is draining (shutting down) and accepts no new queries",
