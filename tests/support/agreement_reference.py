@@ -4,13 +4,12 @@ import statistics
 
 import numpy as np
 
-VERSION_2 = {"version": 2, "rounds": 31}
-VERSION_3 = {"version": 3, "rounds": 31}
+LONG_RUN = {"rounds": 31}
 
 
-def agree(updates, f, sizes, scores, version=1, rounds=None):
+def agree(updates, f, sizes, scores, rounds=None):
     """Return the aggregate, the weights and the new scores."""
-    is_long = version >= 2 and rounds >= 10
+    is_long = rounds is not None and rounds >= 10
     groups = []
     for group in np.split(np.array(updates, np.float64), np.cumsum(sizes)[:-1], axis=1):
         norms = sorted(np.linalg.norm(row) for row in group)
@@ -18,7 +17,7 @@ def agree(updates, f, sizes, scores, version=1, rounds=None):
         groups.append([row * min(1, radius / np.linalg.norm(row)) for row in group])
     clipped = np.hstack(groups)
     units = [row / np.linalg.norm(row) for row in clipped]
-    scores = score_v2(units, f, scores, rounds, version) if is_long else score_v1(units, f, scores)
+    scores = score_long_run(units, f, scores, rounds) if is_long else score_short_run(units, f, scores)
     weights = weigh(scores, f, [0.25, 1.25] if is_long else [0.5, 2])
     return np.average(clipped, axis=0, weights=weights), weights / weights.sum(), np.array(scores)
 
@@ -27,7 +26,7 @@ def weigh(scores, f, ramp):
     return np.array([max(0.02, np.interp(one - sorted(scores)[-f - 1], ramp, [1, 0])) for one in scores])
 
 
-def score_v2(units, f, scores, rounds, version):
+def score_long_run(units, f, scores, rounds):
     n, earlier = len(units), weigh(scores, f, [0.25, 1.25])
     strengths, agreements = [], []
     for i in range(n):
@@ -39,14 +38,12 @@ def score_v2(units, f, scores, rounds, version):
     typical = max(sorted(strengths)[-f - 1], len(units[0]) ** -0.5)
     opposition = [np.interp(strengths[i] / typical, [1.5, 3.5], [0, 3]) - agreements[i] / typical for i in range(n)]
     decay = min(1 - 3 / rounds, 0.95)
-    cosine = min(0.8 * typical, 0.05)
-    if version == 3:
-        cosine = np.clip(20 / len(units[0]), cosine, 0.4)
+    cosine = np.clip(20 / len(units[0]), min(0.8 * typical, 0.05), 0.4)
     tolerance = cosine / typical + max(0, sorted(opposition)[-f - 1])
     return [max(0, decay * scores[i] + max(-0.1, opposition[i] - tolerance)) for i in range(n)]
 
 
-def score_v1(units, f, scores):
+def score_short_run(units, f, scores):
     n = len(units)
     cosines = [sorted(units[i] @ units[j] for j in range(n) if j != i) for i in range(n)]
     typical = statistics.median(abs(value) for row in cosines for value in row)

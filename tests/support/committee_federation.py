@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import io
 import json
-import time
 
 import committee_task
 import numpy as np
-from foedus import __version__
 from foedus.client_sdk.config import TaskEntry
 from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol.contribution import contribute
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor
+from foedus.privacy.committee.upload_limits import UploadLimits
 from foedus.privacy.pki.certificates import key_sha256, read_identity
 from foedus.privacy.pki.signing_keys import read_signing_key
-from foedus.protos.messages import COMMITTEE_VERSION, Hello, Phase, TaskOffer, Work
-from foedus.protos.wire import site_message_to_pb
+from foedus.protos.messages import Phase, Work
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import fetch, operations
 from load_clock import LoadCompensatedClock
-from loopback import CODE, Credentials, RawSite
+from loopback import Credentials, RawSite
 from real_sites import LoopbackFederation, stop_sites
 
 
@@ -84,19 +82,14 @@ class Consortium(LoopbackFederation):
         self.sign(candidates)
         await self.start(range(count) if started is None else started)
 
-    async def impersonate(self, index, committee_version=COMMITTEE_VERSION, features=()):
+    async def impersonate(self, index):
         """Connect a hand-written client with the credentials of a site that is not running."""
         home = self.homes[f"s{index}"]
         pems = (path.read_bytes() for path in (home.authority, home.key, home.certificate))
         credentials = Credentials(self.local.address, *pems)
         site = RawContributor(f"s{index}", self.local.open(credentials), credentials)
         site.index, site.signer = index, read_signing_key(home.signing_key.read_bytes(), "a test")
-        site.dial()
-        hello = Hello(
-            __version__, (TaskOffer("toy", CODE),), time.time(), committee_version=committee_version, features=features
-        )
-        site.say(site_message_to_pb(hello))
-        await site.hear("welcome")
+        await site.connect("toy")
         return site
 
     async def submit(self, plan, seed=0):
@@ -165,7 +158,9 @@ class RawContributor(RawSite):
         step = committee_task.compute_step(committee_task.start_values(), self.index, 1)
         values = np.concatenate([step, committee_task.compute_buffers(self.index, 1)]).astype(np.float32)
         out = io.BytesIO()
-        made = contribute(descriptor, lambda start, count: values[start : start + count], self.signer, allowed, out)
+        made = contribute(
+            descriptor, lambda start, count: values[start : start + count], self.signer, allowed, out, UploadLimits()
+        )
         return made.header, out.getvalue()
 
     async def deliver(self, order, header, data):

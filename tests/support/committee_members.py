@@ -12,9 +12,10 @@ from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.member.locks import StageLocks
 from foedus.privacy.committee.protocol.contribution import contribute
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
-from foedus.privacy.committee.protocol.job import LATEST_VERSION, CommitteeJob
+from foedus.privacy.committee.protocol.job import CommitteeJob
 from foedus.privacy.committee.protocol.output import combine_update
 from foedus.privacy.committee.protocol.ranges import encode_ranges_record
+from foedus.privacy.committee.upload_limits import UploadLimits
 from foedus.privacy.peers.records import SERVER_NAME, PeerRecord
 from foedus.server.protection.committee.jobs import run_job
 from real_sites import LoopbackFederation, make_adder
@@ -38,7 +39,7 @@ class Committee(LoopbackFederation):
         while any(self.fed.sessions.get(name) for name in names):
             await self.fed.sessions.wait_for_change()
 
-    def make_job(self, num_values=1000, round=1, version=LATEST_VERSION):
+    def make_job(self, num_values=1000, round=1):
         """A trimmed mean with f = 1 of one new upload per site, for the first four candidates."""
         fed, committee = self.fed, self.fed.rosters.latest_committee()
         records = tuple(
@@ -69,7 +70,9 @@ class Committee(LoopbackFederation):
         for home, update_D in zip(self.homes.values(), self.updates_ND, strict=True):
             path = self.local.folder / f"upload-{len(self.uploads)}"
             with path.open("wb") as out:
-                header = contribute(descriptor, lambda i, n, x=update_D: x[i : i + n], home.signer(), None, out).header
+                header = contribute(
+                    descriptor, lambda i, n, x=update_D: x[i : i + n], home.signer(), None, out, UploadLimits()
+                ).header
             self.uploads[header.sha256.hex()] = path
             headers.append(header)
         job = CommitteeJob(
@@ -79,7 +82,6 @@ class Committee(LoopbackFederation):
             members=(0, 1, 2, 3),
             nonce=os.urandom(16),
             headers=tuple(headers),
-            version=version,
         )
         # The members accept only the ranges that they have stored from the first stage.
         ranges = encode_ranges_record(descriptor, descriptor.exponents, job.roster.by_id)

@@ -11,6 +11,7 @@ from foedus.privacy.committee.mpc.channel import Conflict, Stopped
 from foedus.privacy.committee.mpc.evaluate import Section
 from foedus.privacy.committee.mpc.party import Party
 from foedus.privacy.committee.mpc.planes import pack, unpack
+from foedus.privacy.committee.network import TYPICAL_LINK
 
 
 @dataclass
@@ -60,7 +61,11 @@ def share_rows(values_ND, width):
 
 
 def run_members(
-    program, tamper=lambda sender, receiver, index, data: data, keys=None, on_step=lambda member: None, **options
+    program,
+    tamper=lambda sender, receiver, index, data: data,
+    keys=None,
+    on_step=lambda member: None,
+    pace=TYPICAL_LINK.pace,
 ):
     """Run ``program(member)`` at all four members and return them."""
     keys = keys or [os.urandom(32) for _ in range(4)]
@@ -69,7 +74,7 @@ def run_members(
     def run(position):
         member = Member(position, queues, tamper)
         own = {share: key for share, key in enumerate(keys) if share != position}
-        member.party = Party(position, own, member, on_step=lambda: on_step(member), **options)
+        member.party = Party(position, own, member, pace, on_step=lambda: on_step(member))
         try:
             member.result = program(member)
         except (Conflict, Stopped) as error:

@@ -28,7 +28,7 @@ from foedus.privacy.committee.network import TYPICAL_LINK, SiteLink
 from foedus.privacy.committee.protocol.contribution import contribute
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
 from foedus.privacy.committee.protocol.header import ContributionHeader
-from foedus.privacy.committee.protocol.job import LATEST_VERSION, NONCE_BYTES, CommitteeJob
+from foedus.privacy.committee.protocol.job import NONCE_BYTES, CommitteeJob
 from foedus.privacy.committee.protocol.member import MemberKeys, MemberLocks, run_member
 from foedus.privacy.committee.protocol.output import CommitteeAggregate, combine_ranges, combine_update
 from foedus.privacy.committee.protocol.ranges import Ranges
@@ -171,7 +171,7 @@ class LocalCommittee:
         site: int,
         values: npt.NDArray[np.float32],
         allowed: Collection[int] | None = None,
-        limits: UploadLimits | None = _NO_LIMITS,
+        limits: UploadLimits = _NO_LIMITS,
     ) -> ContributionHeader:
         """Store a site's contribution, given its trainable values followed by its buffers."""
         out, signer = io.BytesIO(), self.signers[site]
@@ -191,7 +191,6 @@ class LocalCommittee:
             members=tuple(members),
             nonce=os.urandom(NONCE_BYTES),
             headers=tuple(headers),
-            version=LATEST_VERSION,
             pace=self._link.pace,
         )
 
