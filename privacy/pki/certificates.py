@@ -210,12 +210,6 @@ def read_identity(cert_pem: bytes) -> Identity:
         raise PeerUntrusted(f"the certificate does not identify a foedus server, site or operator: {error}") from None
 
 
-def serves_peers(cert_pem: bytes) -> bool:
-    """Return whether a site's certificate can accept peer connections. A stored one may be client-only."""
-    names = _load_certificate(cert_pem).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return peer_name(read_identity(cert_pem).name) in names.get_values_for_type(x509.DNSName)
-
-
 def expires(cert_pem: bytes) -> float:
     """Return the end of the certificate's validity period."""
     return _load_certificate(cert_pem).not_valid_after_utc.timestamp()

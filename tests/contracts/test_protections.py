@@ -28,15 +28,7 @@ class Case:
     num_sites: int
     rule: Callable
     settings: dict = field(default_factory=dict)
-    scales: dict = field(default_factory=dict)
     momentum: float = MOMENTUM
-
-
-def select_by_distances(name):
-    """Three sites are far from the others, so that a sketch's error cannot change the selection."""
-    settings = {"aggregator": {"name": "multi-krum", "f": 1, "buffers": "local"}, "secure": {"clip_norm": 4.0}}
-    case = Case(11, lambda rows, _: committee_task.multi_krum(rows, 1), settings, {7: 3, 8: 3, 9: 3})
-    return {name: case}
 
 
 CASES = {
@@ -46,13 +38,6 @@ CASES = {
         6, lambda rows, _: committee_task.trimmed_mean(rows, 1), {"aggregator": {"name": "trimmed-mean", "f": 1}}
     ),
     "homomorphic": Case(4, weighted_mean, momentum=0.0),
-    "groups": Case(
-        7,
-        lambda rows, _: rows.mean(axis=0),
-        {"aggregator": {"weighting": "uniform"}, "secure": {"group_size": 7, "colluders": 2}},
-    ),
-    **select_by_distances("sketch"),
-    **select_by_distances("shares"),
     trial_mode.NAME: Case(4, weighted_mean),
 }
 each_mode = pytest.mark.parametrize("mode", CASES)
@@ -76,8 +61,7 @@ def make_plan(mode, **cohort):
 def list_arguments(case):
     last = case.num_sites - 1
     return {
-        index: {"examples": 40 + 37 * index, "scale": case.scales.get(index, 1.0), "fails": index == last}
-        for index in range(case.num_sites)
+        index: {"examples": 40 + 37 * index, "scale": 1.0, "fails": index == last} for index in range(case.num_sites)
     }
 
 

@@ -130,15 +130,6 @@ async def test_masked_extras_are_precise_and_not_clipped(tmp_path, factor):
     assert model.trainable_D == pytest.approx(expected.trainable_D, abs=1e-6)
 
 
-async def test_fednova_over_groups(tmp_path):
-    keys = {"rounds": 1, "aggregator": {"weighting": "uniform"}}
-    wanted = make_plan({"name": "fednova"}, 10, protection="groups", **keys)
-    shown, model, _ = await run(tmp_path, wanted)
-    assert model, shown.reason
-    expected = foedus.simulate(make_tasks(ARRAYS, 10), make_plan({"name": "fednova"}, 10, **keys)).model
-    assert model.trainable_D == pytest.approx(expected.trainable_D, abs=1e-5)
-
-
 async def test_clipping_by_a_sites_policy_restarts_the_corrections(tmp_path):
     wanted = make_plan({"name": "feddyn"}, 5, protection="masks", training={"steps": 20, "learning_rate": 0.1})
     shown, _, _ = await run(tmp_path, wanted, policy="secure.largest_clip_norm = 10.0\n")

@@ -16,8 +16,6 @@ from foedus.server.api.messages import read_run
 from foedus.server.api.operator import amend
 from foedus.server.rounds.retries import pause_run
 from loopback import plan, typed
-from real_sites import serving
-from secure_trial import SecureTrial
 
 pytestmark = pytest.mark.slow
 
@@ -237,27 +235,3 @@ async def test_a_site_outside_the_roster_cannot_be_added(tmp_path):
         world.local.site("new")
         with pytest.raises(ConfigError, match="roster"):
             await change(world, run, add_sites=["new"])
-
-
-@pytest.mark.parametrize(
-    ("num_sites", "settings"),
-    [
-        (9, {"protection": "sketch", "secure": {"fallback": "none"}}),
-        (9, {"protection": "shares"}),
-        (12, {"protection": "groups", "secure": {"group_size": 6, "colluders": 2}}),
-    ],
-    ids=["sketch", "shares", "groups"],
-)
-async def test_other_modes_go_on_without_a_removed_site(tmp_path, num_sites, settings):
-    async with SecureTrial(tmp_path) as trial:
-        local, policy = trial.local, "secure = { colluding_percent_in_groups = 13 }\n"
-        *homes, last = await trial.enrol(*[0.5] * (num_sites - 1), 3.0, policy=policy)
-        trial.sign()
-        trial.hold(last)
-        async with serving(local, *homes, last):
-            run = await trial.submit(plan(rounds=2, max_failed_rounds=1, cohort={"minimum": num_sites}, **settings))
-            await trial.until(lambda: all(map(trial.trained, homes)), "the other sites train")
-            await typed(amend(local.operator(), run, remove_sites=[f"site-{num_sites - 1}"]))
-            shown = await local.ended(run)
-        assert shown.state == "finished", shown.reason
-        np.testing.assert_allclose(local.model(shown.last_sha256).trainable_D, 1.0, rtol=1e-3)

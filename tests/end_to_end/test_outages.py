@@ -69,7 +69,7 @@ toy = Private(name="toy", initial=lambda seed: {"w": np.zeros(3, np.float32)}, t
 """
 STRICT = 'protections = ["masks"]\n'
 DP_SGD = {"unit": "example", "noise_multiplier": 1.0}
-NOISE = {"clip_norm": 4.0, "scale": 256.0, "noise": "skellam", "noise_multiplier": 1.0}
+NOISE = {"clip_norm": 4.0, "noise": "skellam", "noise_multiplier": 1.0}
 
 
 @asynccontextmanager
@@ -136,25 +136,6 @@ async def test_passing_failure(tmp_path, values, settings):
         (trial.homes[0].path / "outage").unlink()
         await assert_finishes(trial, run, 3 * np.mean(values))
     assert [trial.trained(home) for home in trial.homes] == [["1", "2", "3"]] * len(values)
-
-
-@pytest.mark.parametrize("protection", ["sketch", "shares"])
-async def test_outage_after_the_uploads_does_not_use_up_the_two_attempts(tmp_path, protection):
-    async with federation(tmp_path, [1] * 10) as trial, serving(trial.local, *trial.homes):
-        failing = trial.homes[:4]  # more than the session tolerates
-        for home in failing:
-            (home.path / "outage").touch()
-            (home.path / "hold").touch()
-        rule = {"name": "multi-krum", "f": 1}
-        run = await trial.submit(default_plan(10, protection=protection, aggregator=rule, rounds=2))
-        await trial.until(lambda: list(trial.verdicts(run, 2).values()).count("accepted") == 6, "six uploads")
-        for home in failing:
-            (home.path / "hold").unlink()
-        await retried(trial, run, 4)
-        for home in failing:
-            (home.path / "outage").unlink()
-        await assert_finishes(trial, run, 2.0, atol=0.01)
-        assert trial.attempt(run, 2) == 1
 
 
 async def test_waiting_session_continues_after_a_restart(tmp_path):
@@ -364,7 +345,7 @@ async def test_round_limit_ends_a_masked_run_until_the_site_raises_it(tmp_path):
         await assert_finishes(trial, run, 9.0)
 
 
-@pytest.mark.parametrize("protection", ["none", "masks", "sketch"])
+@pytest.mark.parametrize("protection", ["none", "masks"])
 async def test_endless_progress_does_not_hold_the_round(tmp_path, protection):
     async with federation(tmp_path, [1] * 10, heartbeat_seconds=0.5) as trial, serving(trial.local, *trial.homes):
         (trial.homes[9].path / "stall-in-round-1").touch()

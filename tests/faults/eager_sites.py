@@ -7,14 +7,12 @@ from foedus.client_sdk.rounds.transport.backoff import Backoff
 from foedus.client_sdk.site import Site
 from foedus.core import logs
 from foedus.protos import channel
-from short_messages import shorten
 
 FIRST_SECONDS, LONGEST_SECONDS, RECONNECT_MS = 0.05, 0.2, 100
 
 
 def hurry() -> None:
     """Shorten every wait between two attempts."""
-    shorten()
     Backoff.__init__.__defaults__ = (FIRST_SECONDS, LONGEST_SECONDS, *Backoff.__init__.__defaults__[2:])
     channel.CHANNEL_OPTIONS = tuple(
         (key, RECONNECT_MS if "reconnect_backoff" in key else value) for key, value in channel.CHANNEL_OPTIONS

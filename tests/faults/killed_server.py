@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 from foedus.server.storage.queries import QueryRecords
-from short_messages import shorten
 
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
@@ -27,5 +26,4 @@ def answer(records, id, answers, verdicts):
 if __name__ == "__main__":
     QueryRecords.answer = answer
     compensate_server_clock()
-    shorten()
     serve()

@@ -1,7 +1,7 @@
 """Run sites or a foedus command, and record the secret values that must not appear in any log.
 
 Run as ``python telltale.py FOLDER sites HOME...``, or with a foedus command line after FOLDER. ``FOLDER/PID`` gets one
-line per value: secrets and quantised updates in hex, and inner products and squared distances of updates after a "#".
+line per value: secrets and quantised updates in hex.
 """
 
 from __future__ import annotations
@@ -15,14 +15,11 @@ from typing import Any
 from eager_sites import hurry, serve
 from foedus.cli import main
 from foedus.core import logs
-from foedus.extensions.frozen_modes.client import share_update, sketching
-from foedus.extensions.frozen_modes.server import share_verification
 from foedus.privacy.secagg.client import masking
 from foedus.privacy.secrets import Secret
 
 SHORTEST_BYTES, LONGEST_TEXT = 16, 100  # what is longer as text is a whole state, of what is noted by itself
 FILE = os.open(Path(sys.argv[1]) / str(os.getpid()), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-NUMBER = "#"
 NOTED: set[str] = set()
 
 
@@ -43,27 +40,15 @@ def note_secrets() -> None:
     Secret.__init__ = init  # type: ignore[method-assign]
 
 
-def note_updates(module: Any) -> None:
-    real = module.encode_input
+def note_updates() -> None:
+    real = masking.encode_input
 
     def noted(*args: Any, **options: Any) -> Any:
         words = real(*args, **options)
         note(words[:16].tobytes().hex())
         return words
 
-    module.encode_input = noted
-
-
-def note_products() -> None:
-    real = share_verification.squared_distances
-
-    def noted(gram_NN: Any, *args: Any) -> Any:
-        squared_PP = real(gram_NN, *args)
-        for number in (*gram_NN.ravel().tolist(), *squared_PP.ravel().tolist()):
-            note(f"{NUMBER}{number}")
-        return squared_PP
-
-    share_verification.squared_distances = noted
+    masking.encode_input = noted
 
 
 async def with_threads_for_all() -> None:
@@ -74,9 +59,7 @@ async def with_threads_for_all() -> None:
 
 if __name__ == "__main__":
     note_secrets()
-    for module in (masking, sketching, share_update):
-        note_updates(module)
-    note_products()
+    note_updates()
     if sys.argv[2] == "sites":
         del sys.argv[1:3]
         hurry()

@@ -26,7 +26,7 @@ ZERO_OUT = dp.NeighboringRelation.REPLACE_SPECIAL
 NUM_UNITS = 12
 
 
-@pytest.mark.parametrize(("accountant", "slack"), [("pld", 1.01), ("prv", 1.03), ("rdp", 1.5)])
+@pytest.mark.parametrize(("accountant", "slack"), [("pld", 1.01), ("rdp", 1.5)])
 def test_one_step_meets_the_definition(accountant, slack):
     """Integrate the hockey-stick divergence between the outputs with a unit and with its blank."""
     outputs, step = np.linspace(-30, 30, 60_001, retstep=True)

@@ -29,7 +29,6 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
 
 LAUNCHERS = Path(__file__).parents[1] / "faults"
-SCALE = 1024.0
 FIVE = {"a": 0.5, "b": -1.0, "c": 2.0, "d": 0.25, "e": 1.0}
 SIX = FIVE | {"x": 4.0}
 # The steps that all training modes share, and that the sweep of plain rounds covers.
@@ -84,7 +83,6 @@ def make_secure_plan(num_sites, **keys):
         "cohort": Cohort(minimum=num_sites, quorum=num_sites, deadline_seconds=60),
         "protection": "masks",
         "aggregator": {"weighting": "uniform"},
-        "secure": {"scale": SCALE},
     }
     return Plan(name="toy", task="toy", training={"steps": 1}, **defaults | keys)
 

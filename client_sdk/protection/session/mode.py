@@ -15,7 +15,7 @@ from ....algorithms.scaling.measuring_round import bind_round
 from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import InvalidUpdate
 from ....planning.shared_noise import count_shared_statistics
-from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.planning.session import list_tensor_sizes
 from ....protos.messages import Assignment
 from ...policy import Policy
@@ -99,7 +99,7 @@ class SessionProtection(SiteProtection):
         assignment = job.assignment
         if assignment.privacy is None or assignment.shares_noise:
             return math.inf
-        find_limits = partial(policy.for_training, assignment.task, Mode.MASKS, dp_sgd=True)
+        find_limits = partial(policy.for_training, assignment.task, dp_sgd=True)
         if find_limits(epsilon=math.inf) == find_limits(epsilon=0.0):
             return math.inf
         planned, forecast = None if update else await self._plan_use(job), self._budgets.forecast_run_epsilon
@@ -137,7 +137,6 @@ class SessionProtection(SiteProtection):
         # A prepared update counts for the current round, whichever round it was trained in.
         header = replace(payload.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
         policy = self._budgets.policy
-        task, mode = job.assignment.task, step.state.descriptor.mode
-        limits = policy.for_training(task, mode, dp_sgd=job.assignment.privacy is not None)
+        limits = policy.for_training(job.assignment.task, dp_sgd=job.assignment.privacy is not None)
         summed = replace(payload, header=replace(header, allows_repeats=limits.repeats == "always"))
         return summed.to_masked(step.words.data.cast("B"), step.reply)

@@ -13,7 +13,6 @@ from ....algorithms.extras import build_update_layout
 from ....plan import Plan
 from ....planning.outline import outline_cohort
 from ....planning.review import review_training
-from ....privacy.secagg.parameters.descriptor import Mode
 from ....privacy.secagg.parameters.staleness import to_round_plan
 from ....privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted, list_tensor_sizes
 from ...rounds.budget import compute_session_epsilon
@@ -35,7 +34,7 @@ class SessionPreview:
         use = round.use if round.use.events else round.budgets.plan_secagg_use(round.task, session)
         if session.shares_noise:
             use = replace(use, honest_sites=session.honest_survivors, colluders=session.colluders)
-        limits = round.policy.for_training(round.task, session.mode, dp_sgd=round.plan.example_privacy is not None)
+        limits = round.policy.for_training(round.task, dp_sgd=round.plan.example_privacy is not None)
         header = replace(
             write_upload(replace(update, chunks=[dry_run.words.data.cast("B")]), folder),
             num_examples=0,
@@ -59,7 +58,6 @@ class SessionPreview:
             epsilon = round.budgets.forecast_run_epsilon(round.task, round.use.run, plan.rounds, round.use, plan)
         limits = round.policy.for_training(
             round.task,
-            Mode.MASKS,
             noised=plan.noises_sum,
             dp_sgd=dp_sgd,
             epsilon=epsilon,

@@ -127,7 +127,7 @@ class SecAggSteps:
         if summed.privacy is not None and summed.privacy.noise == "shared":  # whatever the session says
             noised = True
         limits = self._studies.apply_consent(policy, session.run).for_training(
-            summed.task, session.mode, noised=noised, dp_sgd=summed.dp_sgd, epsilon=summed.epsilon
+            summed.task, noised=noised, dp_sgd=summed.dp_sgd, epsilon=summed.epsilon
         )
         return replace(member, policy=limits)
 
@@ -140,7 +140,7 @@ class SecAggSteps:
         if not session.staleness:
             return member
         if all(policy.for_task(task).relaxed for task in ("", *policy.tasks)):
-            return replace(member, policy=policy.for_updates(session.mode))
+            return replace(member, policy=policy.for_updates())
         min_honest = min(member.policy.min_honest, session.min_sites - session.colluders)
         return replace(member, policy=replace(member.policy, min_honest=min_honest))
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from faulty_sites import deals_shares_of_another_seed, id_of, mask_dealers_spoil_the_first_attempt
+from faulty_sites import deals_shares_of_another_seed
 from foedus.protos.messages import Phase
-from loopback import plan
 from real_sites import serving
 from secure_trial import SecureTrial, secure_plan
 
@@ -22,33 +21,6 @@ async def trial(tmp_path):
         yield made
 
 
-@pytest.mark.slow
-async def test_two_mask_dealers_that_spoil_an_attempt_are_left_out_and_so_many_fewer_liars_expected(trial, monkeypatch):
-    await trial.enrol(*HONEST, 0.7)
-    trial.sign()
-    spoilers = mask_dealers_spoil_the_first_attempt(monkeypatch, 2)
-    wanted = plan(
-        protection="sketch",
-        cohort={"minimum": 10, "deadline_seconds": 30},
-        aggregator={"name": "mda", "f": 2},
-        secure={"scale": 1024, "clip_norm": 100},
-        rounds=2,
-        max_failed_rounds=2,
-    )
-    async with serving(trial.local, *trial.homes):
-        run = await trial.submit(wanted)
-        shown = await trial.local.ended(run)
-    assert shown.state == "finished"
-    names = {home.path.name for home in trial.homes if id_of(home) in spoilers}
-    assert len(names) == 2
-    assert shown.reason.startswith(f"went on without {', '.join(sorted(names))} (1 of 2 rounds: excluded")
-    assert trial.attempt(run) > 1
-    assert set(trial.verdicts(run)) == {home.path.name for home in trial.homes} - names
-    counted = [verdict for verdict in trial.verdicts(run).values() if verdict == "accepted"]
-    assert len(counted) == 7  # of eight, one of whom may still lie
-    assert len(trial.verdicts(run, 2)) == 10  # another round, another chance
-
-
 async def test_next_round_excludes_dealer_identified_at_unmasking(trial, monkeypatch):
     await trial.enrol(*HONEST, policy=TRUSTING)
     (eve,) = await trial.enrol(7.0, policy=TRUSTING, names=("eve",))
@@ -56,7 +28,7 @@ async def test_next_round_excludes_dealer_identified_at_unmasking(trial, monkeyp
     deals_shares_of_another_seed(monkeypatch, eve, lambda state: state.descriptor.round == 1)
     cohort = {"minimum": 10, "deadline_seconds": 30}
     async with serving(trial.local, *trial.homes):
-        secure = {"scale": 1024, "colluders": 1}
+        secure = {"colluders": 1}
         wanted = secure_plan(cohort=cohort, secure=secure, rounds=2, max_failed_rounds=1)
         run = await trial.submit(wanted)
         shown = await trial.local.ended(run)
@@ -119,7 +91,7 @@ async def test_unidentified_bad_dealer_ends_the_run(trial, monkeypatch):
     trial.sign()
     deals_shares_of_another_seed(monkeypatch, trial.homes[-1], lambda state: True)
     async with serving(trial.local, *trial.homes):
-        secure = {"scale": 1024, "colluders": 2}
+        secure = {"colluders": 2}
         run = await trial.submit(secure_plan(6, secure=secure, rounds=2, max_failed_rounds=1))
         shown = await trial.local.ended(run)
     assert shown.state == "failed"

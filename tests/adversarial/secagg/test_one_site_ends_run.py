@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from faulty_sites import deals_shares_of_another_seed, masks_another_update_than_it_sketches
+from faulty_sites import deals_shares_of_another_seed
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.planning.check.verdict import check_plan
@@ -30,12 +30,6 @@ toy = ArrayTask(name="toy", initial=lambda seed: {{"w": np.zeros({size}, np.floa
 CASES = {  # protection, rule, sites, quorum, the last site's fault in round 2 (None: it fails), whether the run ends
     "plain-absent": ("none", "multi-krum", 8, 7, None, False),
     "masks-wrong-shares": ("masks", "mean", 6, 5, deals_shares_of_another_seed, True),
-    "groups-wrong-shares": ("groups", "trimmed-mean", 24, 24, deals_shares_of_another_seed, True),
-    "sketch-wrong-shares": ("sketch", "multi-krum", 10, 9, deals_shares_of_another_seed, True),
-    "sketch-other-update": ("sketch", "multi-krum", 10, 9, masks_another_update_than_it_sketches, True),
-    "sketch-absent": ("sketch", "multi-krum", 9, 8, None, False),
-    "shares-absent": ("shares", "multi-krum", 8, 7, None, True),
-    "shares-other-update": ("shares", "multi-krum", 8, 7, masks_another_update_than_it_sketches, False),
 }
 
 
@@ -49,7 +43,6 @@ async def test_submission_warns_if_one_site_can_end_the_run(case, tmp_path, monk
         max_failed_rounds=3,
         aggregator={"name": rule} | ({} if rule == "mean" else {"f": 1}),
         cohort={"minimum": num_sites, "quorum": quorum},
-        secure={"group_size": 8} if protection == "groups" else {},
     )
     async with SecureTrial(tmp_path) as trial:
         for seed in range(num_sites):

@@ -63,14 +63,6 @@ async def test_sites_reject_tampered_descriptor(trial, monkeypatch, lie, told):
     assert kept(trial.homes[0], run) is None
 
 
-def unread(session):
-    raise AssertionError("no sketch is asked for")
-
-
-async def unfetched(sha256, num_bytes):
-    raise AssertionError("nothing is too long for a session")
-
-
 async def heard(home, order, *messages):
     """What a site says to messages of the server about an assignment."""
     said, spoken, store = [], asyncio.Event(), SecAggStore.open(home.sums)
@@ -79,7 +71,7 @@ async def heard(home, order, *messages):
         said.append(message)
         spoken.set()
 
-    sums = SecAggClient(home, store, say, lambda work: None, unread, unfetched, unfetched)
+    sums = SecAggClient(home, store, say, lambda work: None)
     running = asyncio.create_task(sums.run())
     try:
         sums.announce(order)
@@ -184,7 +176,7 @@ async def test_offers_that_were_never_announced_make_room_for_later_ones(trial):
     order, offer = await offer_again(trial, run)
     first, last = (dataclasses.replace(order, work=Work("flood", number, Phase.TRAIN)) for number in (1, 1000))
     said, spoken, store = [], asyncio.Event(), SecAggStore.open(trial.homes[0].sums)
-    sums = SecAggClient(trial.homes[0], store, said.append, lambda work: spoken.set(), unread, unfetched, unfetched)
+    sums = SecAggClient(trial.homes[0], store, said.append, lambda work: spoken.set())
     running = asyncio.create_task(sums.run())
     for number in range(1, 1001):
         await sums.receive(SecureMessage(Work("flood", number, Phase.TRAIN), offer))

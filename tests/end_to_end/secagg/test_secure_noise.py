@@ -27,8 +27,7 @@ NUM_VALUES = 4000
 VALUES = (0.05, -0.1, 0.2, 0.025, 0.1)  # no update is longer than the clip norm, so that the mean is known
 CLIP_NORM = 15.0
 FAR = 8  # standard deviations
-# With so coarse a scale the tables from which the noise is drawn are quickly made.
-NOISE = {"clip_norm": CLIP_NORM, "scale": 256.0, "noise": "skellam", "noise_multiplier": 1.0}
+NOISE = {"clip_norm": CLIP_NORM, "noise": "skellam", "noise_multiplier": 1.0}
 
 
 TOML = """
@@ -177,19 +176,6 @@ async def test_one_survivor_too_few_opens_nothing_and_is_charged_to_those_whose_
         earlier = kept(home, run).exposures
         # It sent words that five sites could open, and never said that they may be.
         assert [exposure.threshold > 0 for exposure in earlier] == ([] if home is homes[0] else [True])
-
-
-@pytest.mark.slow
-async def test_means_of_groups_have_noise_each(tmp_path, operator):
-    policy = "secure = { colluding_percent_in_groups = 13 }\n"
-    async with loopback(tmp_path) as local:
-        homes = await sites_of(local, operator, VALUES * 3, policy=policy)
-        async with serving(local, *homes):
-            wanted = noisy_plan(15, 15, protection="groups", secure={"colluders": 2})
-            shown = await local.ended(await local.submit(wanted, initial()))
-        assert (shown.state, shown.reason) == ("finished", "")
-        # Two of five may collude in a group, so that three have it all; the mean is of three groups.
-        require_off_by(local.model(shown.last_sha256), np.mean(VALUES), CLIP_NORM * math.sqrt(5 / 3) / 5 / math.sqrt(3))
 
 
 @pytest.mark.usefixtures("without_review")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.client_sdk.connection import session
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model
 from foedus.planning.notices.secagg import check_plan_precision
@@ -19,7 +18,6 @@ CODES = {"weight_capped"} | {
         "clipped",
         "saturated",
         "rounding",
-        "old_format",
         "equal_weights",
         "counters_kept",
         "clipping_unreported",
@@ -99,23 +97,10 @@ async def test_floating_buffers_are_averaged(tmp_path):
     assert codes == {"secagg_counters_kept"}
 
 
-@pytest.mark.slow
-async def test_groups_do_not_clip_and_average_buffers(tmp_path):
-    settings = {
-        "protection": "groups",
-        "secure": {"colluders": 1},
-        "policy": "[secure]\ncolluding_percent_in_groups = 5\n",
-    }
-    model, codes = await run(tmp_path, EXAMPLES * 3, 1e3, buffers=True, **settings)
-    assert_close(model, draw(15, 1e3).mean(0))
-    np.testing.assert_allclose(model.buffers_B, [7e-4, 7e9], rtol=1e-6)
-    assert codes == {"secagg_equal_weights", "secagg_counters_kept"}
-
-
-async def test_explicit_limits_apply_and_are_reported(tmp_path):
-    model, codes = await run(tmp_path, [1, 5000, 50_000], 50, secure={"clip_norm": 2, "examples_per_weight": 10})
-    assert_close(model, np.average(clip(draw(3, 50), 2), 0, [1, 500, 1024]))
-    assert codes == {"secagg_clipped", "weight_capped"}
+async def test_explicit_clip_norm_applies_and_is_reported(tmp_path):
+    model, codes = await run(tmp_path, [1, 5000, 50_000], 50, secure={"clip_norm": 2})
+    assert_close(model, np.average(clip(draw(3, 50), 2), 0, [1, 5000, 50_000]))
+    assert codes == {"secagg_clipped"}
 
 
 async def test_site_clips_to_the_limit_of_its_own_policy(tmp_path):
@@ -133,14 +118,13 @@ async def test_max_examples_applies_and_is_reported(tmp_path, protection):
     assert codes == {"weight_capped"}
 
 
-ROBUST = {"aggregator": {"name": "multi-krum", "f": 1}}
 SLOW = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
     ("examples", "norm", "settings", "expected"),
     [
-        ([1] * 3, 0.1, {"secure": {"scale": 1024}}, {"rounding"}),
+        ([1] * 3, 1e-8, {}, {"rounding"}),
         ([10**7] * 3, 1e5, {}, {"saturated"}),
         pytest.param(
             [1] * 5,
@@ -149,12 +133,6 @@ SLOW = pytest.mark.slow
             {"clipping_unreported", "equal_weights"},
             marks=SLOW,
         ),
-        pytest.param([1] * 8, 50, {"protection": "sketch", **ROBUST}, {"clipped"}, marks=SLOW),
-        pytest.param([1] * 8, 1e-3, {"protection": "shares", **ROBUST}, {"rounding"}, marks=SLOW),
-        pytest.param([1] * 8, 1e-3, {"protection": "sketch", **ROBUST}, {"rounding"}, marks=SLOW),
-        pytest.param([1] * 8, 50, {"protection": "shares", **ROBUST}, {"clipped"}, marks=SLOW),
-        pytest.param([1] * 8, 1, {"protection": "sketch", **ROBUST}, set(), marks=SLOW),
-        pytest.param([1] * 8, 1, {"protection": "shares", **ROBUST}, set(), marks=SLOW),
     ],
 )
 async def test_loss_of_precision_is_reported(tmp_path, examples, norm, settings, expected):
@@ -175,19 +153,6 @@ async def test_notices_do_not_depend_on_the_sum_under_central_dp(tmp_path):
     model, codes = await run(tmp_path, [1] * 5, 1e-6, privacy=privacy, cohort={"count": 5})
     assert isinstance(model, Model), model
     assert not codes
-
-
-async def test_old_sites_get_the_old_format_with_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(session, "NARROW_VERSION", 0)
-    model, codes = await run(tmp_path, [10, 500, 9000], 1e-3)
-    assert_close(model, np.average(draw(3, 1e-3), 0, [10, 500, 1024]))
-    assert codes == {"secagg_old_format"}
-
-
-async def test_old_sites_are_named_if_the_model_has_buffers(tmp_path, monkeypatch):
-    monkeypatch.setattr(session, "NARROW_VERSION", 0)
-    reason, _ = await run(tmp_path, [1] * 3, 1, buffers=True)
-    assert "foedus at s0, s1, s2 is too old" in reason
 
 
 @pytest.mark.slow

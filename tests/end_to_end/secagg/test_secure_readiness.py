@@ -9,7 +9,7 @@ import pytest
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
-from foedus.plan import AggregatorPlan, Buffer, Cohort, SecureAggregation
+from foedus.plan import Buffer
 from foedus.planning.staleness import discount
 from foedus.planning.validation import validate_plan
 from foedus.protos.assignments import work_from_pb
@@ -222,29 +222,6 @@ async def test_sites_that_allow_no_sum_over_several_models_train_for_none(tmp_pa
         assert not any(map(trial.trained, homes))
 
 
-@pytest.mark.slow
-async def test_a_rule_over_sketches_leaves_a_liar_out(tmp_path):
-    async with SecureTrial(tmp_path) as trial:
-        await trial.enrol(*(0.5 + n / 16 for n in range(8)), -40.0, policy=MIXED)
-        trial.sign()
-        async with serving(trial.local, *trial.homes):
-            wanted = ready_plan(rounds=2, size=8).model_copy(
-                update={
-                    "protection": "sketch",
-                    "cohort": Cohort(quorum=8, deadline_seconds=30),
-                    "aggregator": AggregatorPlan(name="multi-krum", f=1),
-                    "secure": SecureAggregation(clip_norm=100, scale=1024),
-                }
-            )
-            run = await trial.submit(wanted)
-            shown = await trial.local.ended(run)
-        assert (shown.state, shown.reason) == ("finished", "")
-        # Eight of nine are in each sum, and whoever has waited is in the next.
-        found = [trial.local.fed.participations.find(Work(run, round, Phase.TRAIN), "site-8") for round in (1, 2)]
-        assert {(part.verdict, part.code) for part in found if part} == {("rejected", "LeftOut")}
-        assert 1.0 < trial.local.model(shown.last_sha256).trainable_D[0] < 2.0
-
-
 async def says_ready(site, round):
     """The site's order to prepare an update in a round, which it says it has."""
     while (order := await site.hear("assignment")).work.phase != common_pb2.PHASE_PREPARE or order.work.round < round:
@@ -255,10 +232,8 @@ async def says_ready(site, round):
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"protection": "groups"}, 'set protection = "auto"'),
         ({"buffer": {"size": 5, "algorithm": "fedasync"}}, 'set buffer.algorithm = "fedbuff"'),
         ({"buffer": {"size": 5, "staleness": "hinge", "max_staleness": 1000}}, "lower buffer.max_staleness"),
-        ({"secure": {"fallback": "shares"}}, "remove secure.fallback"),
         ({"secure": {"min_sites": 5}, "buffer": {"size": 4}}, "above buffer.size 4"),
         ({"secure": {"min_sites": 3, "min_honest": 3}, "buffer": {"size": 3}}, "Needs 4 sites .* 3 honest"),
         ({"aggregator": {"name": "median"}}, 'set protection = "auto"'),

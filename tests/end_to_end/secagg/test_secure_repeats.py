@@ -11,10 +11,10 @@ from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, SecureMessage, Work
 from foedus.server.storage.participations import ParticipationRecords
+from malicious_servers import up_to
 from masked_sessions import federation
 from real_sites import serving
 from secure_trial import VALUES, SecureTrial, secure_plan
-from shared_sums import share_server, shared
 
 
 async def test_an_update_that_comes_again_stands_for_no_acknowledgement(tmp_path, monkeypatch):
@@ -50,8 +50,7 @@ async def test_an_update_that_comes_again_stands_for_no_acknowledgement(tmp_path
 async def test_a_message_of_an_earlier_attempt_does_not_stand_for_the_next(tmp_path):
     """It was on its way when the next attempt was announced; the update leaves anew for that one."""
     ten = federation(10)
-    earlier = share_server(ten, shared(ten))
-    earlier.to(SumPhase.AGREEMENTS)
+    earlier = up_to(SumPhase.ACKS, ten)
     session, state = earlier.described, earlier.sites[ten.ids[0]].state
     async with SecureTrial(tmp_path) as trial:
         (home,) = await trial.enrol(1.0)
@@ -64,7 +63,7 @@ async def test_a_message_of_an_earlier_attempt_does_not_stand_for_the_next(tmp_p
             spoken.set()
 
         work = Work(session.run, session.round, Phase.TRAIN)
-        sums = SecAggClient(home, store, say, lambda work: None, no_update, no_file, no_file)
+        sums = SecAggClient(home, store, say, lambda work: None)
         sums.announce(SimpleNamespace(work=work))
         await sums.receive(SecureMessage(work, earlier.outbox[state.site]))
         order = SimpleNamespace(work=work)
@@ -83,7 +82,3 @@ async def test_a_message_of_an_earlier_attempt_does_not_stand_for_the_next(tmp_p
 
 def no_update(session):
     raise AssertionError("nothing is masked")
-
-
-async def no_file(sha256, num_bytes):
-    raise AssertionError("nothing is too long for a session")

@@ -18,7 +18,6 @@ def secure_plan(**changes):
         "protection": "masks",
         "cohort": {"minimum": 5, "quorum": 5, "deadline_seconds": 30},
         "aggregator": {"weighting": "uniform"},
-        "secure": {"scale": 1024},
         "rounds": 2,
     }
     return plan(**{**values, **changes})

@@ -140,7 +140,7 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
 async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused(tmp_path, noise):
     operator, arrays = Ed25519PrivateKey.generate(), {"w": np.zeros(400, np.float32)}
     budget = "datasets.toy.max_epsilon = 12.0\nsecure.min_noise_multiplier = 1.0\n"
-    secure = {"scale": 256.0, "noise": "skellam", "noise_multiplier": noise} if noise else {}
+    secure = {"noise": "skellam", "noise_multiplier": noise} if noise else {}
     async with loopback(tmp_path) as local:
         homes = [
             await enrolled(
@@ -182,7 +182,7 @@ async def test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_
         protection="masks",
         cohort={"minimum": 5},
         aggregator={"buffers": "local"},
-        secure={"scale": 256.0, "noise": "skellam", "noise_multiplier": 8.0},
+        secure={"noise": "skellam", "noise_multiplier": 8.0},
         evaluation={"every": 1, "privacy": {"bounds": {"loss": [0, 1]}, "target_epsilon": 1.0}},
     )
     async with loopback(tmp_path) as local:

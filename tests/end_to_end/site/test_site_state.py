@@ -57,9 +57,9 @@ async def check(trial, run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protection", ["none", "sketch", "committee"])
+@pytest.mark.parametrize("protection", ["none", "committee"])
 async def test_an_excluded_update_leaves_the_state_unchanged(trial, protection):
-    await connect(trial, 8 if protection == "sketch" else 5, {"huge_in": (2, 4)})
+    await connect(trial, 5, {"huge_in": (2, 4)})
     counted = await check(trial, await submit(trial, aggregator=KRUM, protection=protection))
     assert not {2, 4} & set(counted[0])
     assert all(sum(number in rounds for rounds in counted) >= 2 for number in (1, 2, 3, 4))

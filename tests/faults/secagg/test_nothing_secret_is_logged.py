@@ -1,6 +1,6 @@
-"""Logs contain no secret, share, update, or inner product or distance of updates, at any log level.
+"""Logs contain no secret, share or update, at any log level.
 
-Every secure aggregation mode runs in real processes, with a site that drops out and a server that is killed.
+Masking runs in real processes, with a site that drops out and a server that is killed.
 """
 
 from __future__ import annotations
@@ -20,18 +20,11 @@ from secret_encodings import forms
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 LAUNCHER = Path(__file__).parents[1] / "telltale.py"
-# Updates whose whole numbers, and whose products, are long ones that nothing else is.
+# Updates whose whole numbers are long ones that nothing else is.
 VALUES = {site: 1.0 + 0.012345 * place for place, site in enumerate("abcdefghix")}
 SIZE = 40
-RULES = {
-    "masks": AggregatorPlan(weighting="uniform"),
-    "groups": AggregatorPlan(name="median"),
-    "sketch": AggregatorPlan(name="multi-krum", f=1),
-    "shares": AggregatorPlan(name="multi-krum", f=1),
-}
 MEAN = {"kind": "mean", "column": "age", "low": 0, "high": 120}
 QUERIES = {"exact": asked(MEAN), "noisy": asked({"kind": "count", "column": "age"}, noise={"multiplier": 2.0})}
-DIGITS = 9  # of a number by which it is known
 
 
 class Watched:
@@ -53,13 +46,13 @@ class Watched:
         trial.spawn("sites", [*self.command, "sites", *(str(trial.folder / site) for site in VALUES)])
         trial.connected(*VALUES)
 
-    def run(self, protection):
+    def run(self):
         """A round in which the server is killed while sites train, and x is shut out."""
         plan = self.trial.plan(
             1,
             cohort=Cohort(minimum=10, quorum=9, deadline_seconds=60.0),
-            protection=protection,
-            aggregator=RULES[protection],
+            protection="masks",
+            aggregator=AggregatorPlan(weighting="uniform"),
             training=LocalTraining(steps=1),
         )
         before = len(self.trial.list_trained())
@@ -79,10 +72,8 @@ class Watched:
         self.trial.connected("x")
 
     def noted(self):
-        """The secrets, and the numbers that tell of updates."""
-        lines = {line for path in self.told.iterdir() for line in path.read_text().splitlines()}
-        numbers = {line.removeprefix("#") for line in lines if line.startswith("#")}
-        return {bytes.fromhex(line) for line in lines if not line.startswith("#")}, numbers
+        """The secrets and the quantised updates."""
+        return {bytes.fromhex(line) for path in self.told.iterdir() for line in path.read_text().splitlines()}
 
     def logs(self):
         return "".join(path.read_text() for path in sorted(self.trial.folder.glob("*.log")))
@@ -93,40 +84,37 @@ def watched(tmp_path_factory, module_trial):
     return Watched(module_trial(tmp_path_factory.mktemp("watched"), log_level="debug"))
 
 
-def leaks(text, secrets, numbers):
+def leaks(text, secrets):
     """What of it a text shows."""
-    told = {number[:DIGITS] for number in numbers if len(number.partition(".")[0]) >= DIGITS}
-    return [form for form in chain(told, *map(forms, secrets)) if form in text]
+    return [form for form in chain(*map(forms, secrets)) if form in text]
 
 
 def require_silence(watched, least):
-    secrets, numbers = watched.noted()
+    secrets = watched.noted()
     assert len(secrets) > least
     updates = {np.full(SIZE, value, "<f4").tobytes() for value in VALUES.values()}
     text = watched.logs()
-    assert leaks(text, secrets | updates, numbers) == []
+    assert leaks(text, secrets | updates) == []
     for told in (min(secrets).hex(), repr(max(updates))):  # which would be found
-        assert leaks(text + told, secrets | updates, numbers)
-    return text, secrets, numbers
+        assert leaks(text + told, secrets | updates)
+    return text, secrets
 
 
-@pytest.mark.sample("masks")
-@pytest.mark.parametrize("protection", RULES)
-def test_a_round_under(watched, protection):
-    before, known = watched.noted()
-    watched.run(protection)
+@pytest.mark.sample
+def test_a_masked_round(watched):
+    before = watched.noted()
+    watched.run()
     # Two keys, two seeds and what they are sealed under, of ten sites; and of each pair of them a key at least.
-    text, secrets, numbers = require_silence(watched, len(before) + 10 * 4 + 10 * 9)
+    text, secrets = require_silence(watched, len(before) + 10 * 4 + 10 * 9)
     assert any(len(words) == 64 and np.ptp(np.frombuffer(words, "<i4")) <= 1 for words in secrets - before)  # an update
-    assert (len(numbers) > len(known)) is (protection in ("sketch", "shares"))
     assert "round_committed" in text
     assert "update_delivered" in text
 
 
 @pytest.mark.parametrize("query", QUERIES.values(), ids=QUERIES)
 def test_a_question(watched, query):
-    before, _ = watched.noted()
+    before = watched.noted()
     watched.fed.ask(query)
-    text, _, _ = require_silence(watched, len(before) + 10 * 4 + 10 * 9)
+    text, _ = require_silence(watched, len(before) + 10 * 4 + 10 * 9)
     assert "query_counted" in text
     assert "query_answered" in text

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from kill_sweep import (
     FIVE,
-    SCALE,
     SIX,
     make_secure_plan,
 )
@@ -43,7 +42,7 @@ def test_killed_site_resumes(sweep, step):
 
 def test_restarted_site_adds_the_same_noise(sweep):
     """With fresh noise, the masked vector would differ from the one that the site has signed."""
-    run = sweep.run(make_plan(secure={"scale": SCALE, "noise": "skellam", "noise_multiplier": 0.01}), site="MASKED")
+    run = sweep.run(make_plan(secure={"noise": "skellam", "noise_multiplier": 0.01}), site="MASKED")
     assert set(sweep.trial.verdicts(run, 1).values()) == {"accepted"}
     sweep.assert_same_session(run)
     error = np.abs(sweep.trial.model(run) - sweep.start - np.mean(list(SIX.values())))

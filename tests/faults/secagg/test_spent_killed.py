@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from kill_sweep import (
-    SCALE,
     make_secure_plan,
 )
 
@@ -16,7 +15,7 @@ PLAN = make_secure_plan(
     10,
     rounds=2,
     cohort={"minimum": 10, "deadline_seconds": 60},
-    secure={"scale": SCALE, "colluders": 1},
+    secure={"colluders": 1},
     max_failed_rounds=1,
 )
 STEPS = [

@@ -94,7 +94,7 @@ def test_a_site_rests_between_two_rounds_of_a_tree() -> None:
         ({"aggregator": {"name": "multi-krum", "f": 1}}, "'multi-krum' compares updates"),
         ({"aggregator": {"pre": ["nnm"]}}, "'mean' with pre compares updates"),
         ({"aggregator": {"clip_norm": 1.0}}, "remove aggregator.clip_norm"),
-        ({"protection": "groups"}, "needs one sum"),
+        ({"protection": "committee"}, "needs one sum"),
         ({"protection": "masks"}, "set secure.clip_norm to 1 too"),
         (
             {"protection": "masks", "secure": {"noise": "skellam", "noise_multiplier": 1.0}},

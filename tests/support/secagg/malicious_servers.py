@@ -39,4 +39,4 @@ def requires(site: Site, message: bytes, code: str, *, ended: bool = True) -> No
     assert state.stage is (Stage.ENDED if ended else stage)
     if ended:
         own = (state.seal_key, state.mask_key, state.seed, state.rounding)
-        assert not any((*own, state.held, state.answers, state.sharing))
+        assert not any((*own, state.held, state.answers))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -19,8 +19,9 @@ from foedus.privacy.secagg.client.state import SiteState, Step, deserialise_stat
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import Ring, Suite, Words
 from foedus.privacy.secagg.crypto.roster import Roster, create_roster
-from foedus.privacy.secagg.crypto.signing import SignedMessage, sign, site_id
+from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from foedus.privacy.secagg.parameters.fixed_point import FixedPoint
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
@@ -93,14 +94,15 @@ def session(made: Federation, **changes: Any) -> SessionDescriptor:
         "min_survivors": max(5, floor, -(-n // 2)),
         "deadlines_seconds": (60, 60, 600, 60, 60),
     }
-    return SessionDescriptor(**(fields | changes))
+    fields |= changes
+    if fields["weighted"] and "fixed_point" not in fields:
+        fields["fixed_point"] = FixedPoint(bits=fields["ring"].value, max_weight=1024, num_buffers=0, clips=True)
+    return SessionDescriptor(**fields)
 
 
 def next_attempt(described: SessionDescriptor, without: Collection[bytes]) -> SessionDescriptor:
-    """The same round once more, without some of its participants; with groups the participants stay."""
+    """The same round once more, without some of its participants."""
     again = replace(described, attempt=described.attempt + 1)
-    if described.mode is Mode.GROUPS:
-        return again
     left = tuple(site for site in described.participants if site not in without)
     return replace(again, participants=left, threshold=again.share_threshold(len(left)))
 
@@ -162,15 +164,20 @@ def updates(described: SessionDescriptor, seed: int = 0) -> dict[bytes, npt.NDAr
     return {site: random.normal(size=described.num_coordinates).astype(np.float32) for site in described.participants}
 
 
-class Talk:
-    """Passes messages between an honest server and its sites; each kind of session adds what it has beside."""
+@dataclass
+class Server:
+    """An honest server with its sites; a test may reach in between the phases."""
 
     described: SessionDescriptor
     sites: dict[bytes, Site]
-    collection: Any
-    refusals: list[Rejection]
-    lied: dict[tuple[bytes, MaskingPhase], bytes]
-    outbox: Mapping[bytes, bytes]
+    collection: MaskingServer
+    updates: Mapping[bytes, npt.NDArray[np.float32]]
+    weights: Mapping[bytes, int] | None = None
+    rows: dict[bytes, Words] = field(default_factory=dict)
+    plain: dict[bytes, Words] = field(default_factory=dict)
+    refusals: list[Rejection] = field(default_factory=list)
+    received: list[tuple[bytes, bytes, int]] = field(default_factory=list)
+    outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
     def take(self, reply: bytes | None) -> None:
         if reply is not None and (refusal := self.collection.receive(reply)):
@@ -187,35 +194,6 @@ class Talk:
         for site, message in self.outbox.items():
             if site not in absent:
                 self.take(self.sites[site].receive(message))
-
-    def send_changed(self, changes: Mapping[bytes, Callable[[bytes], bytes]]) -> None:
-        """Close the phase and pass the messages on; some sites answer with another body than they should."""
-        self.outbox = self.collection.close()
-        for site, message in self.outbox.items():
-            reply = self.sites[site].receive(message)
-            if site in changes and reply is not None:
-                honest = SignedMessage.from_bytes(reply)
-                body = changes[site](honest.body)
-                reply = sign(self.sites[site].member.key, honest.kind, honest.sid, body).to_bytes()
-                self.lied[site, MaskingPhase(honest.kind)] = reply
-            self.take(reply)
-
-
-@dataclass
-class Server(Talk):
-    """An honest server with its sites; a test may reach in between the phases."""
-
-    described: SessionDescriptor
-    sites: dict[bytes, Site]
-    collection: MaskingServer
-    updates: Mapping[bytes, npt.NDArray[np.float32]]
-    weights: Mapping[bytes, int] | None = None
-    rows: dict[bytes, Words] = field(default_factory=dict)
-    plain: dict[bytes, Words] = field(default_factory=dict)
-    refusals: list[Rejection] = field(default_factory=list)
-    received: list[tuple[bytes, bytes, int]] = field(default_factory=list)
-    lied: dict[tuple[bytes, MaskingPhase], bytes] = field(default_factory=dict)
-    outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
     def mask(self, absent: Collection[bytes] = ()) -> None:
         for site in self.collection.shares:
@@ -258,16 +236,16 @@ class Server(Talk):
 
     def expected(self) -> npt.NDArray[np.signedinteger[Any]]:
         """The plain sum of what the survivors quantised, in Python's integers."""
-        rows = [self.plain[site].view(self.described.ring.signed).astype(object) for site in self.collection.masked]
+        d, signed = self.described.num_coordinates, self.described.ring.signed
+        rows = [self.plain[site][:d].view(signed).astype(object) for site in self.collection.masked]
         return np.array(sum(rows), dtype=np.int64)
 
     def require_exact(self) -> UnmaskedSum:
         found, expected = self.result(), self.expected()
-        d = self.described.num_coordinates
-        assert np.array_equal(found.sum_D.astype(np.int64), expected[:d])
+        assert np.array_equal(found.sum_D.astype(np.int64), expected)
         assert found.survivors == tuple(sorted(self.collection.masked))
         if self.weights:
-            assert found.total_weight == expected[d] == sum(self.weights[site] for site in found.survivors)
+            assert found.total_weight == sum(self.weights[site] for site in found.survivors)
         else:
             assert found.total_weight == len(found.survivors)
         return found

@@ -25,7 +25,6 @@ def secure_plan(num_sites: int = 5, **changes: object) -> Plan:
         "protection": "masks",
         "cohort": {"minimum": num_sites, "quorum": 5, "deadline_seconds": 30},
         "aggregator": {"weighting": "uniform"},
-        "secure": {"scale": 1024},
         **changes,
     }
     return plan(**values)

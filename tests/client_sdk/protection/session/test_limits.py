@@ -7,17 +7,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.policy import Policy
 from foedus.errors import ConfigError
 from foedus.plan import Plan, SecureAggregation
-from foedus.planning.resolver import prepare_plan
+from foedus.planning.resolver import resolve
 from foedus.planning.sampling import sample_uniform
 from foedus.privacy.secagg.crypto.roster import create_roster
-from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.planning.session import build_session
 from foedus.privacy.secagg.planning.small_cohorts import fit_quorum_to_federation
 
 
 def accept(**settings):
     plan = Plan(name="n", task="t", rounds=1, training={"steps": 1}, protection="masks", **settings)
-    return prepare_plan(Plan.model_validate_json(plan.model_dump_json()))
+    return resolve(Plan.model_validate_json(plan.model_dump_json())).plan
 
 
 @pytest.mark.parametrize("num_sites", [3, 4, 5, 6, 11, 30])
@@ -40,9 +39,9 @@ def test_default_policy_accepts_a_plain_plan_with_masks(num_sites, cohort):
         **digests,
     )
     assert 3 <= session.needed_survivors <= session.num_sites
-    Policy().for_updates(Mode.MASKS, noised=True).require(session)
+    Policy().for_updates(noised=True).require(session)
     if selection.quorum >= 5:
-        Policy(protections=["masks"]).for_updates(Mode.MASKS).require_parameters(session)
+        Policy(protections=["masks"]).for_updates().require_parameters(session)
 
 
 def test_explicit_plan_limit_is_not_lowered():
@@ -54,7 +53,7 @@ def test_explicit_plan_limit_is_not_lowered():
     "settings", [{"protections": ["masks"]}, {"secure": {"min_sites": 5}}, {"secure": {"largest_clip_norm": 3}}]
 )
 def test_required_protection_or_any_own_limit_keeps_strict_limits(settings):
-    limits = Policy(**settings).for_updates(Mode.MASKS)
+    limits = Policy(**settings).for_updates()
     assert (limits.min_sites, limits.min_survivors, limits.min_honest, limits.colluding_percent) == (5, 5, 3, 20)
     assert (limits.repeats, limits.mixed_models) == ("never", False)
 
@@ -63,8 +62,8 @@ def test_relaxation_spares_analytics_distributed_dp_and_smallest_cohort():
     assert Policy().for_queries() == Policy().for_sums()
     four = Policy(analytics={"min_sites": 4}).for_queries()
     assert (four.min_survivors, four.min_honest, four.colluding_percent) == (4, 3, 20)
-    assert Policy().for_updates(Mode.MASKS, noised=True).colluding_percent == 20
-    assert Policy(smallest_cohort=4).for_updates(Mode.MASKS).min_survivors == 4
+    assert Policy().for_updates(noised=True).colluding_percent == 20
+    assert Policy(smallest_cohort=4).for_updates().min_survivors == 4
 
 
 @pytest.mark.parametrize(
@@ -83,7 +82,7 @@ def test_dp_sgd_repeat_needs_consent_budget_and_private_training(allowed, budget
         tasks={"t": {"code_sha256": "any"}},
         datasets={"t": {"max_epsilon": budget}},
     )
-    assert policy.for_updates(Mode.MASKS, dp_sgd_task=task).repeats == expected
+    assert policy.for_updates(dp_sgd_task=task).repeats == expected
 
 
 @pytest.mark.parametrize(
@@ -98,10 +97,8 @@ def test_asynchronous_quorum_is_lowered_only_by_default(num_sites, settings, quo
 def test_unset_limits_read_as_numbers_and_stay_unset_through_json():
     secure = accept().secure
     dumped = secure.model_dump()
-    assert (secure.clip_norm, secure.examples_per_weight) == (10.0, 1)
-    assert (dumped["clip_norm"], dumped["examples_per_weight"]) == (10.0, 1)
-    assert (secure.explicit_clip_norm, secure.exact_weights) == (None, True)
+    assert secure.clip_norm == dumped["clip_norm"] == 10.0
+    assert secure.explicit_clip_norm is None
     assert SecureAggregation(**dumped | {"clip_norm": 2.0}).explicit_clip_norm == 2.0
     assert secure.model_copy(update={"clip_norm": 10.0}).explicit_clip_norm == 10.0
-    explicit = accept(secure={"clip_norm": 10.0, "examples_per_weight": 1}).secure
-    assert (explicit.explicit_clip_norm, explicit.exact_weights) == (10.0, False)
+    assert accept(secure={"clip_norm": 10.0}).secure.explicit_clip_norm == 10.0

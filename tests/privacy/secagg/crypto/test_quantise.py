@@ -10,7 +10,6 @@ from foedus.errors import InvalidUpdate
 from foedus.privacy.secagg.crypto import quantise as module
 from foedus.privacy.secagg.crypto.prg import Keystream, Ring, make_keystream_buffer
 from foedus.privacy.secagg.crypto.quantise import (
-    MAX_WEIGHT,
     choose_ring,
     fits_ring,
     largest_coordinate,
@@ -42,17 +41,9 @@ def test_words_are_those_of_the_definition() -> None:
     scale=st.floats(0.5, 1e5),
     clip_norm=st.floats(1e-3, 1e3),
     seed=st.binary(min_size=32, max_size=32),
-    weight=st.one_of(st.none(), st.integers(1, MAX_WEIGHT)),
 )
-def test_words_stay_within_their_bounds(
-    update_D: np.ndarray, scale: float, clip_norm: float, seed: bytes, weight: int | None
-) -> None:
-    words = quantise(update_D, scale=scale, clip_norm=clip_norm, ring=Ring.W64, seed=Secret(seed), weight=weight).view(
-        "<i8"
-    )
-    if weight is not None:
-        assert words[-1] == weight
-        words, scale = words[:-1], scale * weight
+def test_words_stay_within_their_bounds(update_D: np.ndarray, scale: float, clip_norm: float, seed: bytes) -> None:
+    words = quantise(update_D, scale=scale, clip_norm=clip_norm, ring=Ring.W64, seed=Secret(seed)).view("<i8")
     assert np.abs(words).max() <= largest_coordinate(scale, clip_norm)
     assert math.sqrt(sum(int(word) ** 2 for word in words)) <= norm_bound(scale, clip_norm, len(update_D)) * (1 + 1e-12)
     norm = math.sqrt(math.fsum(float(v) ** 2 for v in update_D))
@@ -122,12 +113,6 @@ def test_worthless_updates_are_refused(update_D: np.ndarray, words: str) -> None
         quantise(update_D, **SETTINGS)
 
 
-@pytest.mark.parametrize("weight", [0, -1, MAX_WEIGHT + 1, 1.5, True, float("nan")])
-def test_worthless_weights_are_refused(weight: int) -> None:
-    with pytest.raises(InvalidUpdate, match="weight"):
-        quantise(np.ones(3, np.float32), **SETTINGS, weight=weight)
-
-
 def test_the_largest_float32_is_no_infinity() -> None:
     """Squares of great float32 overflow float32; the norm is worked out in doubles."""
     words = quantise(np.array([3e38, -3e38], np.float32), **SETTINGS).view("<i4")
@@ -136,21 +121,19 @@ def test_the_largest_float32_is_no_infinity() -> None:
 
 
 @pytest.mark.parametrize("num_sites", [4, 10, 11, 64])
-@pytest.mark.parametrize("weighted", [False, True])
-def test_sums_at_the_edge_of_the_ring_do_not_wrap(num_sites: int, weighted: bool) -> None:
+def test_sums_at_the_edge_of_the_ring_do_not_wrap(num_sites: int) -> None:
     """Overflow at ten sites and more, and wrong sums with four, as others had: here the inequality forbids it."""
     for ring in Ring:
         scale = 1.0
-        steps = ring.largest // (num_sites * (MAX_WEIGHT if weighted else 1)) - 1
+        steps = ring.largest // num_sites - 1
         if steps < 1 or steps > 2**50:
-            assert steps > 2**50 or not fits_ring(ring, num_sites, scale, 1.0, weighted=weighted)
+            assert steps > 2**50 or not fits_ring(ring, num_sites, scale, 1.0)
             continue
-        assert fits_ring(ring, num_sites, scale, float(steps), weighted=weighted)
-        assert not fits_ring(ring, num_sites, scale, float(steps) + 1, weighted=weighted)
-        assert choose_ring(num_sites, scale, float(steps), weighted=weighted) <= ring
-        weight = MAX_WEIGHT if weighted else None
+        assert fits_ring(ring, num_sites, scale, float(steps))
+        assert not fits_ring(ring, num_sites, scale, float(steps) + 1)
+        assert choose_ring(num_sites, scale, float(steps)) <= ring
         update_D = np.array([-np.float32(steps)], np.float32)
-        total = np.zeros(1 + weighted, ring.unsigned)
+        total = np.zeros(1, ring.unsigned)
         plain = 0
         for number in range(num_sites):
             words = quantise(
@@ -159,7 +142,6 @@ def test_sums_at_the_edge_of_the_ring_do_not_wrap(num_sites: int, weighted: bool
                 clip_norm=float(steps),
                 ring=ring,
                 seed=Secret(bytes([number]) * 32),
-                weight=weight,
             )
             plain += int(words.view(ring.signed)[0])
             total += words
@@ -168,7 +150,6 @@ def test_sums_at_the_edge_of_the_ring_do_not_wrap(num_sites: int, weighted: bool
 
 
 def test_no_ring_for_a_sum_that_fits_none() -> None:
-    assert choose_ring(10, 1024.0, 8.0, weighted=False) is Ring.W32
-    assert choose_ring(10, 64.0, 8.0, weighted=False) is Ring.W16
-    assert choose_ring(10, 1024.0, 8.0, weighted=True) is Ring.W32
-    assert choose_ring(2**20, 2.0**40, 1024.0, weighted=True) is None
+    assert choose_ring(10, 1024.0, 8.0) is Ring.W32
+    assert choose_ring(10, 64.0, 8.0) is Ring.W16
+    assert choose_ring(2**20, 2.0**40, 1024.0) is None

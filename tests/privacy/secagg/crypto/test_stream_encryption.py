@@ -8,10 +8,8 @@ from io import BytesIO
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from foedus.extensions.frozen_modes.protocol.element_stream import ElementDecryptor
-from foedus.extensions.frozen_modes.sharing.field import P, to_bytes
 from foedus.privacy.secagg.crypto import stream_encryption as sealing
-from foedus.privacy.secagg.crypto.stream_encryption import Envelope, StreamEncryptor, ciphertext_size
+from foedus.privacy.secagg.crypto.stream_encryption import Envelope, StreamDecryptor, StreamEncryptor, ciphertext_size
 from foedus.privacy.secrets import Secret
 from hypothesis import given
 from hypothesis import strategies as st
@@ -31,36 +29,37 @@ def envelope(count: int) -> Envelope:
 
 
 def elements(count: int) -> np.ndarray:
-    return np.arange(1, count + 1, dtype=np.uint64)
+    return np.arange(1, count + 1, dtype="<u8")
 
 
 def sealed(count: int, pieces: int = 3) -> bytes:
     out: list[bytes] = []
-    sealer, plain = StreamEncryptor(envelope(count), out.append), to_bytes(elements(count))
+    sealer, plain = StreamEncryptor(envelope(count), out.append), elements(count).tobytes()
     for start in range(0, len(plain), pieces):
         sealer.write(plain[start : start + pieces])
     return b"".join(out)
 
 
 def opened(data: bytes, count: int, **changes) -> np.ndarray:
-    return ElementDecryptor(replace(envelope(count), **changes), BytesIO(data).read).read_elements(count)
+    """Decrypt every chunk, with zeros in place of those that are rejected."""
+    reader, parts = StreamDecryptor(replace(envelope(count), **changes), BytesIO(data).read), []
+    while (size := reader.next_chunk_bytes) > 0:
+        chunk = reader.read_chunk()
+        parts.append(bytes(size) if chunk is None else chunk.reveal_bytes())
+    return np.frombuffer(b"".join(parts), "<u8")
 
 
-@given(st.integers(1, 40), st.integers(1, 50), st.lists(st.integers(1, 9), min_size=1))
-def test_what_was_sealed_is_opened_however_it_is_written_and_read(count, pieces, reads):
+@given(st.integers(1, 40), st.integers(1, 50))
+def test_what_was_sealed_is_opened_however_it_is_written(count, pieces):
     data = sealed(count, pieces)
     assert len(data) == ciphertext_size(8 * count) == 8 * count + TAG * -(-count // CHUNK)
-    opener, found = ElementDecryptor(envelope(count), BytesIO(data).read), []
-    while sum(map(len, found)) < count:
-        left = count - sum(map(len, found))
-        found.append(opener.read_elements(min(left, reads[len(found) % len(reads)])))
-    assert np.concatenate(found).tolist() == elements(count).tolist()
+    assert opened(data, count).tolist() == elements(count).tolist()
 
 
 def test_each_chunk_has_its_number_as_nonce_and_the_count_in_what_is_authenticated():
     beside = SID + b"deal" + FROM + TO
-    assert sealed(4) == AESGCM(KEY).encrypt(bytes(12), to_bytes(elements(4)), beside)  # one chunk, as ever
-    plain, many = to_bytes(elements(6)), beside + (2).to_bytes(4, "big")
+    assert sealed(4) == AESGCM(KEY).encrypt(bytes(12), elements(4).tobytes(), beside)  # one chunk, as ever
+    plain, many = elements(6).tobytes(), beside + (2).to_bytes(4, "big")
     first = AESGCM(KEY).encrypt(bytes(12), plain[:32], many)
     assert sealed(6) == first + AESGCM(KEY).encrypt(bytes(11) + b"\1", plain[32:], many)
 
@@ -80,7 +79,7 @@ ONE = 8 * CHUNK + TAG  # a whole chunk, sealed
         (lambda _data: b"", [0, 1, 2]),
     ],
 )
-def test_a_chunk_that_is_not_where_it_was_counts_as_zeros(change, lost):
+def test_a_chunk_that_is_not_where_it_was_is_rejected(change, lost):
     expected = elements(10)
     for chunk in lost:
         expected[CHUNK * chunk : CHUNK * (chunk + 1)] = 0
@@ -97,20 +96,3 @@ def test_what_is_of_another_message_does_not_open(changes):
 
 def test_the_same_chunk_of_a_longer_message_does_not_open():
     assert opened(sealed(16)[: 2 * ONE], 8).tolist() == [0] * 8
-
-
-def test_a_chunk_that_holds_something_else_than_field_elements_counts_as_zeros():
-    out: list[bytes] = []
-    values = elements(10)
-    values[5] = P
-    StreamEncryptor(envelope(10), out.append).write(values.astype("<u8").tobytes())
-    expected = elements(10)
-    expected[4:8] = 0
-    assert opened(b"".join(out), 10).tolist() == expected.tolist()
-
-
-def test_reading_past_the_end_raises():
-    opener = ElementDecryptor(envelope(5), BytesIO(sealed(5)).read)
-    opener.read_elements(5)
-    with pytest.raises(ValueError, match="read past the end"):
-        opener.read_elements(1)

@@ -21,7 +21,7 @@ TEN = federation(10)
 def test_ten_sites_and_more_do_not_overflow(n: int) -> None:
     """All at the clip norm, in one direction, in the shortest words that the inequality allows."""
     made, scale, clip_norm = federation(n), 256.0, 5.0
-    ring = choose_ring(n, scale, clip_norm, weighted=False)
+    ring = choose_ring(n, scale, clip_norm)
     assert ring is Ring.W16
     run = server(made, session(made, ring=ring, scale=scale, clip_norm=clip_norm, num_coordinates=1))
     run.updates = {site: np.array([1e9], np.float32) for site in made.ids}

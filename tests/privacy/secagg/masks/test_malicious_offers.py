@@ -14,7 +14,7 @@ from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters import thresholds
-from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
+from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.protocol.messages import Keys, Offer, encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from malicious_servers import TEN, requires, up_to
@@ -139,7 +139,8 @@ def test_a_session_without_me_is_refused() -> None:
         ({"colluders": 3, "threshold": 7, "min_sites": 5}, "and 3 honest sites need"),
         ({"min_survivors": 4}, "min_survivors (the fewest updates in a sum) is 4, this site expects 5"),
         ({"ring": Ring.W16}, "overflow the 16-bit integers"),
-        ({"weighted": True, "scale": 1e6}, "overflow the 32-bit integers"),
+        ({"scale": 1e8}, "overflow the 32-bit integers"),
+        ({"weighted": True, "fixed_point": None}, "example weights need the fixed-point format"),
         ({"rule": "multi-krum"}, "'multi-krum' needs more"),
         ({"clip_norm": 1e-9}, "clip norm 1e-09 is outside"),
         ({"scale": 0.5}, "scale 0.5 is outside"),
@@ -161,6 +162,13 @@ def test_few_sites_and_modes_not_allowed_get_no_key() -> None:
     assert "min_sites is 4" in str(joined(session(few, **loose), few).refusal)
     assert joined(session(few, **loose), few, policy=SumPolicy(min_sites=4, min_survivors=4)).sent
     assert "protection 'masks'" in str(joined(session(TEN), policy=SumPolicy(modes=frozenset())).refusal)
+
+
+@pytest.mark.parametrize("mode", [Mode.GROUPS, Mode.SKETCH, Mode.SHARES])
+def test_removed_modes_get_no_key_under_any_policy(mode: Mode) -> None:
+    site = joined(session(TEN, mode=mode), policy=SumPolicy(modes=frozenset(Mode)))
+    assert not site.sent
+    assert f"does not allow the protection '{mode.name.lower()}'" in site.refusal.reason
 
 
 @pytest.mark.parametrize("place", [2, 14 + 2 + 8 + 4])  # suite; mode, after two names, the round and the attempt

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import combinations
 from typing import Any
 
 import numpy as np
@@ -111,13 +110,10 @@ def test_an_update_is_remembered_by_the_model_that_it_starts_from() -> None:
     assert len(refusals(again)) == 1
 
 
-@given(
-    weights=st.lists(st.integers(1, 1024), min_size=5, max_size=9), least=st.integers(1, 5), fewest=st.integers(5, 9)
-)
-def test_weights_are_lowered_until_every_sum_hides_each_update(weights: list[int], least: int, fewest: int) -> None:
-    fewest = min(fewest, len(weights))
-    found = balance_weights(weights, least, fewest)
-    assert all(is_balanced(summed, least) for summed in combinations(found, fewest))
+@given(weights=st.lists(st.integers(1, 1024), min_size=5, max_size=9), least=st.integers(1, 5))
+def test_weights_are_lowered_until_the_sum_hides_each_update(weights: list[int], least: int) -> None:
+    found = balance_weights(weights, least)
+    assert is_balanced(found, least)
     assert all(new <= old for new, old in zip(found, weights, strict=True))
-    if all(is_balanced(summed, least) for summed in combinations(weights, fewest)):
+    if is_balanced(weights, least):
         assert found == tuple(weights)

@@ -340,12 +340,10 @@ def test_a_site_masks_only_after_the_ranges_and_then_repeats_its_vector():
     assert site.mask(update_D, 1) == site.mask(update_D, 1)
 
 
-def test_narrow_words_are_offered_only_where_they_help_and_all_sites_know_them():
+def test_narrow_words_are_offered_only_where_they_help():
     made, plan = federation(6), make_plan()
     session = describe(made, plan)
     assert SessionDescriptor.from_bytes(session.to_bytes()) == session
-    assert describe(made, plan, version=3) == replace(session, narrow=None)
     assert describe(made, plan, (10_000,)).narrow is None
     assert describe(made, plan, (20,) * 8_000).narrow is None
-    assert describe(made, make_plan(secure={"scale": 2.0**20})).narrow is None
     assert describe(federation(200), make_plan(200), (10**8,)).narrow is None  # 32 bits could miss 1%

@@ -8,7 +8,6 @@ import pytest
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.rounds.encoding import add_dither
 from foedus.errors import SecureSumFailed
-from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation, relaxed, server, session
@@ -34,7 +33,7 @@ def test_no_sum_has_fewer_honest_updates_than_allowed():
         described = session(MADE, num_sites=n, colluders=c, threshold=threshold, num_coordinates=2, **sizes)
         # One site has the policy under test. The others accept anything, as colluders would.
         policy, colluders, fewest = draw.choice(POLICIES)
-        sites = [MADE.sites(policy.for_training("t", Mode.MASKS))[0], *MADE.sites(relaxed(n))[1:]]
+        sites = [MADE.sites(policy.for_training("t"))[0], *MADE.sites(relaxed(n))[1:]]
         run = server(MADE, described, sites=sites)
         stages = (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS)
         with suppress(SecureSumFailed):
@@ -51,8 +50,8 @@ def test_strict_site_refuses_every_unequal_weighting(weights):
     described, policy = session(MADE, **weights), Policy(secure={"mixed_models": True})
     for dp_sgd in ({}, {"dp_sgd": True, "epsilon": 11.0}):
         with pytest.raises(SecureSumFailed, match="unequal-weights"):
-            policy.for_training("t", Mode.MASKS, **dp_sgd).require(described)
-    policy.for_training("t", Mode.MASKS, dp_sgd=True, epsilon=9.0).require(described)
+            policy.for_training("t", **dp_sgd).require(described)
+    policy.for_training("t", dp_sgd=True, epsilon=9.0).require(described)
 
 
 def test_dither_hides_the_smallest_site_among_capped_weights():

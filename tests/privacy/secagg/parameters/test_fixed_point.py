@@ -29,7 +29,7 @@ FIVE = federation(5)
 KNOWN = local(make_session(FIVE))
 
 
-def describe(n, d, *, num_buffers=0, version=3, **settings):
+def describe(n, d, *, num_buffers=0, **settings):
     return build_session(
         plan(protection="masks", cohort={"minimum": n}, **settings),
         quorum=n,
@@ -43,7 +43,6 @@ def describe(n, d, *, num_buffers=0, version=3, **settings):
         model_digest=KNOWN.model_digest,
         config_digest=KNOWN.config_digest,
         num_buffers=num_buffers,
-        version=version,
     )
 
 
@@ -131,12 +130,10 @@ def test_buffers_of_any_usual_size_are_averaged():
 
 
 def test_32_bit_words_cost_as_much_as_float32():
-    session = describe(5, 10**4, secure={"max_word_bits": 32, "clip_norm": 2}, aggregator={"max_examples": 50_000})
-    updates, weights = [draw(site, 10**4, 1) for site in range(5)], [1100, 2000, 5000, 10_000, 50_000]
+    session = describe(5, 10**4, secure={"clip_norm": 2}, aggregator={"weighting": "uniform"})
+    updates = [draw(site, 10**4, 1) for site in range(5)]
     assert session.num_words * session.ring.word_bytes == 4 * 10**4 + 64
-    assert measure_error(aggregate(session, updates, weights).mean_D(), np.average(updates, 0, weights)) < 1e-5
-    with pytest.raises(ConfigError, match="set clip_norm"):
-        describe(5, 10, secure={"max_word_bits": 32})
+    assert measure_error(aggregate(session, updates, [None] * 5).mean_D(), np.mean(updates, 0)) < 1e-5
 
 
 def test_flags_are_random_and_so_do_not_count_sites():
@@ -202,30 +199,25 @@ def test_wide_ring_matches_python_integers(num_limbs):
     assert list(parse(limbs.tobytes())) == list(expected % 256**size)
 
 
-@pytest.mark.parametrize("version", [2, 3])
-def test_weight_cap_reveals_an_update_without_dither_unless_rounding_hides_it(version):
+def test_weight_cap_reveals_an_update_without_dither():
     """Four sites are capped at the same weight, so the sum modulo that weight depends on the fifth alone."""
     model_D = np.full(1000, 0.75, np.float32)
     updates = [(model_D + draw(site, 1000, 0.003)) - model_D for site in range(5)]
-    if version == 3:  # the step is float32's spacing at 0.75
-        cap, own, step, settings = 20_000, 7001, 2.0**-24, {"aggregator": {"max_examples": 20_000}}
-    else:
-        cap, own, step, settings = 1024, 701, 2.0**-20, {"secure": {"scale": 2.0**20}}
-    session = describe(5, 1000, version=version, **settings)
+    cap, own, step = 20_000, 7001, 2.0**-24  # the step is float32's spacing at 0.75
+    session = describe(5, 1000, aggregator={"max_examples": cap})
     SumPolicy().require(session)
     total = aggregate(session, updates, [own, 21_345, 25_000, 31_007, 48_211])
     steps_D = np.rint(total.sum_D / (total.scale * step)).astype(np.int64)
     found_D = ((steps_D * pow(total.total_weight, -1, cap) + cap // 2) % cap - cap // 2) * step
     recovered = np.mean(np.abs(found_D - updates[0]) <= step)
-    assert recovered == 1 if version == 3 else recovered < 0.05
+    assert recovered == 1
 
 
-@pytest.mark.parametrize("version", [2, 3])
-def test_site_can_refuse_example_weights(version):
+def test_site_can_refuse_example_weights():
     limits = Policy(secure={"example_weights": False}).for_sums()
-    limits.require(describe(5, 10, version=version, aggregator={"weighting": "uniform"}))
+    limits.require(describe(5, 10, aggregator={"weighting": "uniform"}))
     with pytest.raises(SecureSumFailed, match="example_weights"):
-        limits.require(describe(5, 10, version=version))
+        limits.require(describe(5, 10))
 
 
 def test_documented_limit_staleness_weights_reveal_a_small_update():

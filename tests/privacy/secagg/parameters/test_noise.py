@@ -34,7 +34,6 @@ from foedus.privacy.secagg.parameters.noise import (
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from masked_sessions import Site, federation, server, session
-from secure_groups import grouped, groups
 
 TEN = federation(10)
 SEED = Secret(b"n" * 32)
@@ -169,17 +168,12 @@ def test_policy_conditions_on_noise() -> None:
         with pytest.raises(ConfigError, match="min_noise_multiplier"):
             SumPolicy(min_noise_multiplier=worthless)
     assert "multiplier is 0, this site" in refused(session(TEN), SumPolicy(min_noise_multiplier=0.1))
-    assert "noise requires equal weights" in refused(noisy(weighted=True, ring=Ring.W64))
+    assert "noise requires equal weights" in refused(noisy(weighted=True, fixed_point=None, ring=Ring.W64))
     assert "expected 0.5 to 65536" in refused(noisy(noise=Noise.DISCRETE_GAUSSIAN, noise_multiplier=9e-5))
     SumPolicy().require(noisy(noise_multiplier=9e-5))
     assert "expected 0.125 to 65536" in refused(noisy(noise_multiplier=1e-5))
     assert "expected 0.125 to 65536" in refused(noisy(noise_multiplier=20.0))
     SumPolicy().require(noisy(noise_multiplier=13.0))
-
-
-@pytest.mark.parametrize("mode", [Mode.SKETCH, Mode.SHARES])
-def test_distance_based_modes_reject_noise(mode: Mode) -> None:
-    assert "distort the distances" in refused(noisy(mode=mode))
 
 
 def test_the_ring_holds_the_updates_and_eight_deviations_of_their_noise() -> None:
@@ -206,7 +200,7 @@ def test_the_finest_scale_with_noise_is_allowed_and_twice_as_fine_is_not(
     if scale < 2.0**40:
         refused(replace(described, scale=2 * scale), policy)
     summed = noise_multiplier * scale * clip_norm * math.sqrt(10 / described.honest_survivors)
-    ring = choose_ring(10, scale, clip_norm, weighted=False, noise_deviation=summed)
+    ring = choose_ring(10, scale, clip_norm, noise_deviation=summed)
     assert ring is not None
     assert replace(described, scale=scale, ring=ring).fits
     if ring is not Ring.W16:
@@ -300,26 +294,6 @@ def test_a_round_is_charged_from_the_moment_that_masked_words_can_leave() -> Non
         == get_incurred_event(other.state.to_aborted(Rejection(AbortCode.TOO_FEW, "")))
         == make_site_event(run.described)
     )
-
-
-def test_each_group_has_the_noise_that_its_own_honest_sites_need() -> None:
-    made = federation(11)
-    described = grouped(made, 5, **NOISY, colluders=1, num_coordinates=200)
-    run = groups(made, described)
-    run.offer()
-    run.send()
-    run.send()
-    seeds = {site.id: site.state.rounding for site in run.sites.values()}
-    sessions = {site.id: site.state.descriptor for site in run.sites.values()}
-    run.mask()
-    run.plain = {site: encode_input(sessions[site], run.updates[site], seeds[site]) for site in seeds}
-    run.send()
-    run.send()
-    assert len(run.require_exact()) == 2
-    for one in sessions.values():
-        assert (one.needed_survivors, one.colluders) == (5, 1)
-        assert site_variance(one) == total_variance(described) / 4
-        assert make_site_event(one) == make_site_event(described)  # here both have four honest survivors
 
 
 def test_the_noises_seeds_show_nowhere() -> None:

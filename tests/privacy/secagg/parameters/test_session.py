@@ -6,12 +6,8 @@ from dataclasses import replace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
-from foedus.extensions.frozen_modes.parameters.share_thresholds import answers_needed
-from foedus.extensions.frozen_modes.protocol.selected_groups import assign_selected_groups
-from foedus.extensions.frozen_modes.protocol.share_messages import Selection
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.client.policy import SumPolicy
@@ -22,8 +18,8 @@ from hypothesis import given, reject
 from hypothesis import strategies as st
 
 ROSTER = create_roster(Ed25519PrivateKey.generate(), "hearts", 1, ())
-ANY = SumPolicy(modes=frozenset(Mode), unequal_weights=True, regrouping=True)
-TRUSTING = replace(ANY, colluding_percent=0, colluding_percent_in_groups=0)
+DEFAULT = SumPolicy()
+TRUSTING = replace(DEFAULT, colluding_percent=0)
 SKELLAM = {"noise": "skellam", "noise_multiplier": 1.0}
 DIGEST = bytes(32)
 
@@ -63,82 +59,40 @@ def test_masks_are_agreed_to_by_any_number_of_sites(num_sites: int, secure: dict
     plan = planned("masks", num_sites, secure=secure)
     validate_plan(plan)
     session = described(plan)
-    ANY.require(session)
+    DEFAULT.require(session)
     assert session.needed_survivors == num_sites  # the quorum
     assert session.weighted == (not secure)
 
 
 @given(
-    st.sampled_from(["masks", "groups", "sketch", "shares"]),
     st.integers(5, 64),
     st.integers(0, 12),
-    st.integers(0, 3),
     st.sampled_from([0.01, 1.0, 300.0]),
     st.sampled_from([10, 100_000]),
-    st.sampled_from(
-        [{}, SKELLAM, {"strict": True}, {"group_size": 12}, {"colluders": 1}, {"colluders": 12}, {"min_sites": 9}]
-    ),
+    st.sampled_from([{}, SKELLAM, {"colluders": 1}, {"colluders": 12}, {"min_sites": 9}]),
 )
 def test_what_a_server_takes_the_usual_policy_agrees_to(
-    protection: str,
     num_sites: int,
     away: int,
-    f: int,
     clip_norm: float,
     num_coordinates: int,
     secure: dict[str, object],
 ) -> None:
-    rule = {"masks": "mean", "groups": "trimmed-mean", "sketch": "multi-krum", "shares": "geometric-median"}[protection]
-    aggregator = {"name": rule} if rule == "mean" else {"name": rule, "f": f}
     quorum = max(1, num_sites - away)
-    plan = planned(
-        protection, num_sites, quorum, aggregator=aggregator, secure={"min_sites": 5, **secure, "clip_norm": clip_norm}
-    )
+    plan = planned("masks", num_sites, quorum, secure={"min_sites": 5, **secure, "clip_norm": clip_norm})
     try:
         validate_plan(plan)
     except ConfigError:
         reject()
-    policy = TRUSTING if "colluders" in secure else ANY  # how many may collude is the plan's word then
+    policy = TRUSTING if "colluders" in secure else DEFAULT  # how many may collude is the plan's word then
     policy.require(described(plan, num_coordinates=num_coordinates))
 
 
-@given(
-    st.integers(5, 64),
-    st.integers(0, 3),
-    st.integers(0, 64),
-    st.integers(0, 3),
-    st.sampled_from(["n-2f-2", "n-2f"]),
-    st.booleans(),
-    st.sampled_from([{}, {"colluders": 1}, {"colluders": 2}, {"colluders": 1, "group_size": 7}, {"colluders": 0}]),
-)
-def test_every_cohort_that_a_plan_may_draw_makes_groups_enough_for_bulyan(
-    minimum: int, away: int, more: int, f: int, selections: str, counted: bool, secure: dict[str, object]
-) -> None:
-    aggregator = {"name": "bulyan", "f": f, "selections": selections}
-    cohort = {"minimum": minimum, "quorum": max(1, minimum - away), **({"count": minimum} if counted else {})}
-    plan = planned("shares", minimum, aggregator=aggregator, secure=secure, cohort=cohort)
-    try:
-        validate_plan(plan)
-    except ConfigError:
-        reject()
-    asked = minimum if counted else min(64, minimum + more)
-    session = described(plan, asked)
-    (TRUSTING if "colluders" in secure else ANY).require(session)
-    rule = Bulyan(f, selections)  # type: ignore[arg-type]
-    # With fewer sites than it takes to decode the distances, the session ends before anything is selected.
-    decodable = answers_needed(session.privacy_threshold, session.wrong_holders, session.packing)
-    selected = rule.first_stage.num_selected(max(minimum - away, decodable))
-    sites = session.participants[:selected]
-    groups = assign_selected_groups(session, Selection(dict.fromkeys(sites, 1)))
-    assert min(map(len, groups)) >= max(5, session.colluders + 3)
-    rule.second_stage(range(len(groups)))
-
-
 def test_what_a_plan_says_is_in_the_session() -> None:
-    secure = {"clip_norm": 2.0, "scale": 64.0, "colluders": 3, "min_sites": 9, **SKELLAM}
+    secure = {"clip_norm": 2.0, "colluders": 3, "min_sites": 9, **SKELLAM}
     session = described(planned("masks", 12, 10, secure=secure))
     assert (session.mode, session.rule, session.federation) == (Mode.MASKS, "mean", "hearts")
-    assert (session.clip_norm, session.scale, session.colluders) == (2.0, 64.0, 3)
+    assert (session.clip_norm, session.colluders) == (2.0, 3)
     assert (session.noise, session.noise_multiplier, session.weighted) == (Noise.SKELLAM, 1.0, False)
     assert (session.min_sites, session.min_survivors) == (9, 10)
     assert session.deadlines_seconds == (120,) * 5

@@ -1,4 +1,4 @@
-"""Choice of the secure aggregation mode after a round that was aborted after unmasking."""
+"""Whether a round may follow one that was aborted after unmasking."""
 
 from __future__ import annotations
 
@@ -7,46 +7,31 @@ from typing import Any
 
 import pytest
 from foedus.errors import SecureSumFailed
-from foedus.plan import Plan, Protection
-from foedus.server.protection.session.recovery import select_next_mode
+from foedus.server.protection.session.recovery import require_next_round
 from foedus.server.storage.records import RoundState, Verdict
 from loopback import plan
 
-SKETCHED = plan(
-    protection="sketch",
-    cohort={"minimum": 19},
-    aggregator={"name": "mda", "f": 1},
-    secure={"fallback": "groups", "regroup": "round", "group_size": 5},
-    max_failed_rounds=3,
-)
 
-
-def after(run: Plan, protection: Protection, *, named: bool = False, state: RoundState = RoundState.SPENT) -> str:
-    """What follows on a second round that had this protection."""
-    previous: Any = SimpleNamespace(number=2, state=state, protection=protection, reason="of no use")
+def check(*, named=True, state=RoundState.SPENT, in_a_row=1):
+    previous: Any = SimpleNamespace(number=2, state=state, reason="of no use")
     verdicts = {"eve": (Verdict.REJECTED, "bad-dealer") if named else (Verdict.ACCEPTED, "")}
     parts = [SimpleNamespace(site=site, verdict=verdict, code=code) for site, (verdict, code) in verdicts.items()]
     fed: Any = SimpleNamespace(
-        rounds=SimpleNamespace(list_aborted_before=lambda *_: [previous]),
+        rounds=SimpleNamespace(list_aborted_before=lambda *_: [previous] * in_a_row),
         participations=SimpleNamespace(in_phase=lambda *_: parts),
     )
-    asked: Any = SimpleNamespace(id="spring", plan=run)
-    return select_next_mode(fed, asked, previous)
+    run: Any = SimpleNamespace(id="spring", plan=plan(protection="masks", cohort={"minimum": 10}, max_failed_rounds=3))
+    require_next_round(fed, run, previous)
 
 
-def test_aborted_groups_fallback_ends_the_run() -> None:
-    assert after(SKETCHED, "sketch") == "groups"
-    with pytest.raises(SecureSumFailed, match="of no use; every group's sum was already unmasked, so no group is left"):
-        after(SKETCHED, "groups", named=True)
+def test_aborted_round_is_followed_by_another_only_if_the_faulty_site_is_known():
+    check(named=True)
+    check(named=False, state=RoundState.EVALUATED)
+    with pytest.raises(SecureSumFailed, match="of no use; the faulty site is unknown"):
+        check(named=False)
 
 
-def test_aborted_shares_fallback_is_retried_if_faulty_site_is_known() -> None:
-    run = SKETCHED.model_copy(update={"secure": SKETCHED.secure.model_copy(update={"fallback": "shares"})})
-    assert after(run, "shares", named=True) == "shares"
-    with pytest.raises(SecureSumFailed, match="the faulty site is unknown"):
-        after(run, "shares")
-
-
-@pytest.mark.parametrize("protection", ["groups", "sketch"])
-def test_after_a_round_that_came_to_something_the_plans_own_protection_returns(protection: Protection) -> None:
-    assert after(SKETCHED, protection, state=RoundState.EVALUATED) == "sketch"
+def test_aborted_rounds_count_against_max_failed_rounds():
+    check(in_a_row=3)
+    with pytest.raises(SecureSumFailed, match=r"max_failed_rounds is 3, and 4 round\(s\) in a row"):
+        check(in_a_row=4)
