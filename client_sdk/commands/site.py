@@ -199,14 +199,14 @@ def up(home: Path, log_format: Any, with_dashboard: bool = False, port: int = 0)
     Stop it with Ctrl-C or SIGTERM. Unfinished work resumes at the next start.
     """
     from ...core import logs
-    from ...core.supervision.service import allow_restart, record_failure
+    from ...core.supervision.service import record_failure
     from ..site import Site
     from ..storage.home import SiteHome
 
     if port and not with_dashboard:
         raise click.UsageError("--port needs --dashboard")
     site_home = SiteHome(home.absolute())  # task code may change the working directory
-    with allow_restart(), record_failure(site_home.failure, site_home.config):
+    with record_failure(site_home.failure, site_home.config):
         found = Site.from_home(home)
         logs.configure(found.config.log_level, format=log_format)
         if not with_dashboard:
