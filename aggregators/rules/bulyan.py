@@ -72,9 +72,9 @@ class Bulyan:
 class BulyanSelection:
     """Mean of the updates selected by the first stage of ``Bulyan``. Requires n >= 4f + 3.
 
-    Use it when secure aggregation rules out the coordinate-wise second stage. It is only as robust as Multi-Krum: a
-    selected Byzantine update has weight 1/θ, and can put its whole distance, about √d times the honest standard
-    deviation of a coordinate, into one coordinate.
+    Without the coordinate-wise second stage, it is only as robust as Multi-Krum: a selected Byzantine update has weight
+    1/θ, and can put its whole distance, about √d times the honest standard deviation of a coordinate, into one
+    coordinate.
 
     Attributes:
         f: Number of Byzantine sites to tolerate.

@@ -47,9 +47,7 @@ async def test_misspelt_name_is_refused(trial, key):
 @pytest.mark.parametrize("settings", [{}, MASKS], ids=["plain", "masks"])
 async def test_latecomer_takes_part_or_is_named(trial, settings, trouble):
     first = await trial.enrol(1.0, 2.0, 3.0)
-    (late,) = await trial.enrol(
-        10.0, names=("late",), policy='protections = ["homomorphic"]\n' * (trouble == "refuses")
-    )
+    (late,) = await trial.enrol(10.0, names=("late",), policy='protections = ["committee"]\n' * (trouble == "refuses"))
     if trouble == "fails":
         (late.path / "trained").mkdir()  # the task cannot append to it
     trial.sign()

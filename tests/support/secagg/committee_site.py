@@ -31,6 +31,7 @@ from foedus.privacy.committee.mpc.keystream import read_keystream
 from foedus.privacy.committee.mpc.planes import unpack
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage, tensor_sizes
 from foedus.privacy.committee.protocol.header import ContributionHeader
+from foedus.privacy.committee.protocol.job import PROTOCOL_VERSION
 from foedus.privacy.committee.protocol.shares import derive_mask_key, list_parts
 from foedus.privacy.committee.roster import Candidate, CommitteeRoster, create_committee_roster
 from foedus.privacy.events import Gaussian
@@ -160,7 +161,7 @@ class CommitteeSite:
             **fields | changes,
         )
 
-    def offer(self, assignment=None, stage=Stage.UPDATE, version=2, **changes) -> Assignment:
+    def offer(self, assignment=None, stage=Stage.UPDATE, version=PROTOCOL_VERSION, **changes) -> Assignment:
         """Attach an honest offer to an assignment, with ``changes`` to its descriptor."""
         assignment = assignment or self.assignment()
         trainable_sizes, buffer_sizes = tensor_sizes(LAYOUT, changes.get("aggregator", TRIMMED_MEAN))

@@ -44,6 +44,7 @@ quorum = {num_sites}
 """
 MASKED = {"protection": "masks", "num_sites": 5, "aggregator": "", "secure": ""}
 NOISY = MASKED | {"secure": 'noise = "skellam"\nnoise_multiplier = 1.0'}
+TEN = MASKED | {"num_sites": 10}
 
 SUM = ["keys", "shares", "masked", "ack", "unmask"]
 
@@ -150,14 +151,14 @@ def test_what_the_words_hold_is_said(home):
         ),
         (
             "smallest_cohort = 11",
-            MASKED | {"num_sites": 10},
+            TEN,
             "the round has 10 sites, but the site's smallest_cohort is 11",
         ),
         ("[secure]\nmin_noise_multiplier = 2.0", NOISY, "the noise multiplier is 1, this site expects at least 2"),
         ("[secure]\nmin_noise_multiplier = 0.5", MASKED, "the noise multiplier is 0, this site expects at least 0.5"),
         (
             "[secure]\ncolluding_percent = 40",
-            MASKED | {"num_sites": 10},
+            TEN,
             "tolerates 2 colluding sites, this site expects 4 of 10",
         ),
         (
