@@ -17,6 +17,7 @@ from typing import BinaryIO, TypeVar
 
 import grpc
 
+from ... import __version__
 from ...core import extensions
 from ...core.blocking import run_blocking
 from ...core.class_names import parse_names
@@ -222,7 +223,9 @@ async def extend(
     if not 0 < rounds < 1 << 32:
         raise ConfigError(f"cannot add {rounds} rounds to a run")
     await require_same_version(stub)
-    request = operations_pb2.ExtendRunRequest(run=run, rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
+    request = operations_pb2.ExtendRunRequest(
+        run=run, rounds=rounds, target=target, exceed_epsilon=exceed_epsilon, version=__version__
+    )
     if (signer := find_signer(stub)) and (target is None or math.isfinite(target)):  # the server explains the rest
         change = ExtendRequest(rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
         request.signature = await signer.sign_change(run, change)
@@ -259,7 +262,7 @@ async def amend(
     await require_same_version(stub)
     added, removed = ([names] if isinstance(names, str) else names for names in (add_sites, remove_sites))
     request = operations_pb2.AmendRunRequest(
-        run=run, add_sites=added, remove_sites=removed, quorum=quorum, limits=limits
+        run=run, add_sites=added, remove_sites=removed, quorum=quorum, limits=limits, version=__version__
     )
     if signer := find_signer(stub):
         finite = {key: value if math.isfinite(value) else None for key, value in request.limits.items()}
@@ -312,7 +315,9 @@ async def run_query(
         extensions.analytics.check_submission(query)
         query = extensions.analytics.fit_to_sites(query, await _count_asked_sites(stub, query))
     query = extensions.analytics.add_misfit_counts(query)
-    request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
+    request = operations_pb2.SubmitQueryRequest(
+        query_json=query.model_dump_json(), tabular_json=tabular_json, version=__version__
+    )
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
     result: operations_pb2.Query = await stub.SubmitQuery(request)

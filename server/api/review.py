@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
+from ... import __version__
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
@@ -41,6 +42,7 @@ def build_review_request(
         needs_scale=layout.needs_scale,
         model_sha256=sha256,
         model_bytes=num_bytes,
+        version=__version__,
     )
 
 

@@ -27,7 +27,7 @@ def _reselect(runs: RunRecords, history: RoundRecords, run: Run) -> tuple[str, f
         best = (last[1], values[last[0]])
         text += f"; the best model was reset to that of round {last[0]} ({best[1]:g})"
     elif run.best_sha256:
-        text += "; the best model is the worst of those rounds until a later one replaces it"
+        text += "; the best model is the worst of those rounds"
     lowest = min(values, key=values.__getitem__)
     if best is not None and values[lowest] < best[1]:
         text += f"; round {lowest} was better ({values[lowest]:g}), but its model was not kept"

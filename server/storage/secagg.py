@@ -29,7 +29,7 @@ class SecAggRecords:
 
     store: Store
 
-    def open(self, work: Work, attempt: int, descriptor: bytes, roster_version: int, _doomed: object = None) -> None:
+    def open(self, work: Work, attempt: int, descriptor: bytes, roster_version: int) -> None:
         """Record a session. Call this before announcing it to any site."""
         with self.store.transaction(f"opening secure aggregation for {work}") as db:
             db.execute(

@@ -9,13 +9,12 @@ import pytest
 import quadratic_task
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.errors import ConfigError, RunStateError, VersionMismatch
+from foedus.errors import ConfigError, RunStateError
 from foedus.extensions.no_code.submission import find_unfinished
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import amend
-from foedus.server.services.permissions import ALLOWED
 from foedus.server.storage.audit_log import verify_audit_log
 from gossip_sites import gossip, gossiping
 from loopback import RawSite, loopback, plan, typed, update_bytes
@@ -221,7 +220,7 @@ async def test_central_dp_divides_a_closed_round_by_its_own_count(tmp_path):
     assert 0 < shown.rounds[0].site_epsilon < shown.rounds[1].site_epsilon
 
 
-async def test_a_refused_amendment_changes_nothing(tmp_path, monkeypatch):
+async def test_a_refused_amendment_changes_nothing(tmp_path):
     async with loopback(tmp_path) as local:
         sites = await connect(local, "abc")
         await local.site("other").connect("another-task")
@@ -255,9 +254,6 @@ async def test_a_refused_amendment_changes_nothing(tmp_path, monkeypatch):
         await answer(sites, "c", 1)
         await finish(local, run)
         with pytest.raises(RunStateError, match="finished"):
-            await change(local, run, quorum=3)
-        monkeypatch.delitem(ALLOWED, "/foedus.v1.Operations/AmendRun")  # as in earlier releases
-        with pytest.raises(VersionMismatch, match="too old"):
             await change(local, run, quorum=3)
 
 

@@ -217,24 +217,6 @@ async def test_masked_run_continues_with_fresh_sessions(trial, sent, backup_afte
     assert "lost" in format_run(await trial.local.show(run))
 
 
-@pytest.mark.parametrize(
-    ("protection", "aggregator", "sites"),
-    [
-        ("sketch", {"name": "multi-krum", "f": 1}, 10),
-        ("shares", {"name": "multi-krum", "f": 1}, 10),
-        ("groups", {"name": "median", "f": 1}, 24),
-    ],
-)
-async def test_robust_secure_modes_continue(trial, protection, aggregator, sites):
-    await trial.enrol([0.5] * sites)
-    await trial.connect()
-    settings = {"protection": protection, "aggregator": aggregator, "secure": {"clip_norm": 10}}
-    settings["secure"] |= {"group_size": 8} if protection == "groups" else {}
-    run = await trial.run_and_restore(make_plan(sites, 2, evaluation={"every": 0}, **settings), "opening round 2")
-    np.testing.assert_allclose(await trial.finished_model(run), [1, 1, 1], atol=0.01)
-    assert trial.states(run) == "ele"
-
-
 @pytest.mark.parametrize("backup_at", [2, 10, 14])
 async def test_masked_run_continues_after_a_loss_within_one_session(trial, sent, backup_at):
     """Each of the five phases stores three messages and its close. The server is lost when shares were revealed."""
@@ -331,7 +313,7 @@ async def test_tree_aggregation_stops_and_keeps_its_model(trial):
 async def test_distributed_dp_charges_the_lost_sums(trial, sent, backup_after):
     await trial.enrol(VALUES)
     await trial.connect()
-    secure = {"clip_norm": 15.0, "scale": 256.0, "noise": "skellam", "noise_multiplier": 1.0}
+    secure = {"clip_norm": 15.0, "noise": "skellam", "noise_multiplier": 1.0}
     run = await trial.run_and_restore(make_plan(5, 2, protection="masks", secure=secure), backup_after)
     shown = await trial.ended(run)
     assert shown.state == "finished", shown.reason
@@ -384,6 +366,16 @@ async def test_gossip_continues_from_the_sites_models(trial, mixing, backup_afte
     expected = np.dot([len(rounds) for rounds in trained], [1, 2, 6]) / 3  # averaging preserves the mean
     for home in trial.homes:
         np.testing.assert_allclose(GossipStore(home.gossip).load_model(run).trainable_D, [expected] * 3, rtol=1e-5)
+
+
+async def test_gossip_stops_if_a_member_has_lost_its_watermarks(trial, monkeypatch):
+    await trial.enrol([1, 2], extra=EVERYBODY)
+    await trial.connect()
+    monkeypatch.setattr("foedus.client_sdk.storage.outbox.Outbox.list_watermarks", lambda _: ())
+    wanted = make_plan(2, 3, coordinator="gossip", gossip={"topology": "full", "mixing": "average"})
+    shown = await trial.ended(await trial.run_and_restore(wanted, "opening round 2"))
+    assert shown.state == "stopped"
+    assert "cannot say what round it had reached" in shown.reason
 
 
 async def test_push_sum_stops_and_says_where_the_models_are(trial):

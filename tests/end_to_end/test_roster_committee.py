@@ -142,7 +142,7 @@ async def test_the_server_stores_one_matching_committee_per_roster(tmp_path):
             with pytest.raises(error):
                 rosters.publish(roster.to_bytes(), other.to_bytes())
         assert rosters.latest_committee() == committee
-        rosters.publish(second.to_bytes())  # as the command of release 0.1.0 does
+        rosters.publish(second.to_bytes())
         assert rosters.latest_committee() is None
 
 

@@ -106,28 +106,26 @@ def rewrite_as_schema_9(path):
         db.execute("UPDATE main.runs SET plan_json = json_set(plan_json, '$.evaluation.goal', NULL)")
 
 
-@pytest.mark.sample("None-before0-after0-3-reset to that of round 3")
+@pytest.mark.sample("None-before0-finished-3-reset to that of round 3")
 @pytest.mark.parametrize(
-    ("target", "before", "after", "best", "text"),
+    ("target", "before", "state", "best", "text"),
     [
-        (None, [0.5, 0.3, 0.2], [], 3, "reset to that of round 3"),
-        (None, [0.5, 0.1, 0.2], [], 3, "round 2 was better"),
-        (None, [0.5, 0.2], [0.3], 2, "reset to that of round 2"),
-        (0.1, [0.5], [], 1, "without reaching its target"),
+        (None, [0.5, 0.3, 0.2], "finished", 3, "reset to that of round 3"),
+        (None, [0.5, 0.1, 0.2], "finished", 3, "round 2 was better"),
+        (None, [0.5, 0.2], "stopped", 2, "reset to that of round 2"),
+        (0.1, [0.5], "finished", 1, "without reaching its target"),
     ],
 )
-async def test_runs_that_maximised_an_error_are_corrected_on_upgrade(tmp_path, target, before, after, best, text):
+async def test_runs_that_maximised_an_error_are_corrected_on_upgrade(tmp_path, target, before, state, best, text):
     async with loopback(tmp_path) as local:
         run, site = await submit(local, 3, goal="max", target=target), local.site("a")
         await train(site, before)
-        await (site.hear("assignment") if after else local.ended(run))
+        await (site.hear("assignment") if state == "stopped" else local.ended(run))
         stored = await local.show(run)
     rewrite_as_schema_9(local.home.database)
-    for values in (after, []):  # the second start must change nothing
+    for _ in range(2):  # the second start must change nothing
         async with loopback(tmp_path) as local:
-            site.credentials.address = local.address
-            site.channel = local.open(site.credentials)
-            await train(site, values)
-            shown = await local.ended(run)
+            shown = await local.show(run)
+            assert shown.state == state
             assert (find_best_round(local, stored), find_best_round(local, shown)) == (1, best)
             assert sum(text in notice.text for notice in shown.notices) == 1

@@ -195,7 +195,7 @@ async def test_amendments_and_extensions_are_signed(tmp_path):
         repeated = encode_bundle(listed, [*statements, statements[3]])
         assert "out of order" in made.identify(run, bundle=repeated, rounds=5).reason
 
-        await operator.amend(made.local.operator(), run, add_sites=["c"])  # unsigned, as from an earlier release
+        await operator.amend(made.local.operator(), run, add_sites=["c"])  # a plain stub does not sign
         assert made.identify(run).reason.endswith("in cohort.exclude")
         assert made.fed.runs.has_notice(run, "signature_mismatch")
 

@@ -10,7 +10,7 @@ import pytest
 from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.plan import Cohort, Evaluation, LocalTraining, Plan
-from foedus.simulations.local import LocalFederation
+from server_constants import TunedFederation
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -41,7 +41,7 @@ def test_a_site_on_a_cluster_goes_on_where_it_was(tmp_path: Path) -> None:
         training=LocalTraining(steps=12, batch_size=8, optimizer="adamw", learning_rate=0.02),
     )
     initial = load_task(entry, parameters, tmp_path).initial(0)
-    with LocalFederation(tmp_path, settings={"heartbeat_seconds": 0.5}) as federation:
+    with TunedFederation(tmp_path, settings={"heartbeat_seconds": 0.5}) as federation:
         federation.start_server()
         home = federation.add_site(SITE, entry, parameters, layout=ParallelLayout(dp=2), cluster=CLUSTER)
         federation.start_site(SITE)

@@ -10,13 +10,8 @@ import psutil
 import pytest
 from foedus.client_sdk.cluster.elastic import job_folder as jobs
 from foedus.client_sdk.cluster.state.local_storage import LocalFolder
-from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.protection.session.dry_run import dry_run_plan
 from foedus.client_sdk.storage.bases import BaseStore
 from foedus.core.files import remove_path
-from foedus.extensions.frozen_modes.protocol import share_sizes as share_terms
-from foedus.plan import Plan
-from foedus.privacy.secagg.parameters.descriptor import Mode
 
 
 @pytest.fixture
@@ -101,13 +96,3 @@ def test_checkpoint_in_use_can_be_removed(mount):
     LocalFolder(mount).remove("step-1")
     assert LocalFolder(mount).committed() == []
     assert bytes(mapped) == b"weights"
-
-
-@pytest.mark.slow
-def test_dry_run_removes_its_folder_while_the_shares_are_mapped(mount, monkeypatch):
-    monkeypatch.setattr(share_terms, "MESSAGE_BYTES", 0)
-    settings = {"protection": "shares", "cohort": {"minimum": 10}, "aggregator": {"name": "multi-krum", "f": 1}}
-    plan = Plan(name="study", task="toy", rounds=1, training={"epochs": 1}, **settings)
-    result = dry_run_plan(np.ones(9, np.float32), None, plan, Policy().for_updates(Mode.SHARES), mount)
-    (hidden,) = mount.iterdir()
-    assert hidden.read_bytes() == bytes(result.words)

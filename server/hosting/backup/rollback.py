@@ -53,7 +53,7 @@ class RollbackGuard:
             StoreError: A loss could not be recorded. The run is held, and the site must not be served.
         """
         fed, marks = self._fed, self._watermarks
-        held = list(filter(None, map(marks.read, session.hello.watermarks or ())))
+        held = list(filter(None, map(marks.read, session.hello.watermarks)))
         lost = [(run, progress) for progress in filter(marks.is_lost, held) if (run := self._recover(progress))]
         active = [
             run for run in fed.runs.recent(RECENT_RUNS) if fed.participations.has_participated(run.id, session.site)

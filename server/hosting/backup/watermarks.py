@@ -84,7 +84,7 @@ class Watermarks:
     def greet(self, session: LiveSession) -> None:
         """Note the tokens that a connecting site has, and catch up with the audit log."""
         self._catch_up()
-        self._held[session.site] = set(session.hello.watermarks or ())
+        self._held[session.site] = set(session.hello.watermarks)
 
     def send(self, session: LiveSession, run: str, *, rewind: bool = False) -> None:
         """Send a run's current watermark, unless the site has it."""

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.errors import StaleRound
-from foedus.extensions.frozen_modes.protocol import share_sizes
 from foedus.privacy.committee.member.locks import StageLocks
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1.operations_pb2 import RunRequest
@@ -93,17 +92,6 @@ async def test_masked_updates_are_not_sent_again(tmp_path, database_url, storage
         run, stored, _ = await run_with_losses(deployed, monkeypatch, make_plan(3, protection="masks"))
         assert set(stored.values()) == {1}
         np.testing.assert_allclose((await deployed.fetch(run)).trainable_D, 0.09 * RAMP, atol=1e-4)
-
-
-async def test_deals_and_shares_of_sums_survive(tmp_path, database_url, storage_url, monkeypatch):
-    monkeypatch.setattr(share_sizes, "MESSAGE_BYTES", 0)  # all shares travel as files
-    async with Deployment(tmp_path, database_url, storage_url) as deployed:
-        await deployed.connect([0.01] * 8)
-        wanted = make_plan(8, protection="shares", aggregator={"name": "multi-krum", "f": 1})
-        run, stored, inherited = await run_with_losses(deployed, monkeypatch, wanted)
-        assert set(stored.values()) == {1}
-        assert any(name.endswith("~sums") for name in inherited)
-        np.testing.assert_allclose((await deployed.fetch(run)).trainable_D, 0.03 * RAMP, atol=1e-4)
 
 
 async def test_committee_uploads_and_the_servers_locks_survive(tmp_path, database_url, storage_url, monkeypatch):

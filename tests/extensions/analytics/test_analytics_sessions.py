@@ -33,7 +33,7 @@ from foedus.privacy.secagg.client.state import SiteState, Stage, serialise_state
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.quantise import encode_integers
-from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from masked_sessions import Server, federation, server, session
 
 TEN = federation(10)
@@ -129,12 +129,12 @@ def test_updates_and_counters_are_not_mistaken_for_each_other() -> None:
         mask(site.state, np.zeros(40, np.int64), site.member)
 
 
-@pytest.mark.parametrize("changes", [{"scale": 2.0}, {"weighted": True}, {"mode": Mode.GROUPS, "group_size": 5}])
+@pytest.mark.parametrize("changes", [{"scale": 2.0}, {"weighted": True}])
 def test_integer_sums_require_unweighted_masks(changes: dict[str, Any]) -> None:
     made = session(TEN, rule="sum", scale=1.0, clip_norm=100.0, ring=Ring.W64)
     SumPolicy().require(made)
     with pytest.raises(SecureSumFailed, match="analytics counts must be aggregated"):
-        SumPolicy(modes=frozenset(Mode)).require(replace(made, **changes))
+        SumPolicy().require(replace(made, **changes))
 
 
 @pytest.mark.parametrize("kind", ["skellam", "discrete-gaussian"])

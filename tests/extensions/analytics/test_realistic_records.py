@@ -121,9 +121,9 @@ def test_unmatched_count_is_shown_unless_it_reveals_a_small_one(counters, unmatc
     answers = Answers(decode(make_query({"kind": "top", "categories": ["a", "b"]}), np.array(counters)), 5)
     assert answers.answers[0].unmatched.value == unmatched
     assert Answers.from_json(answers.to_json()) == answers
-    older = answers.to_json(with_unmatched=False)
-    assert set(json.loads(older)["answers"][0]) == {"kind", "column", "estimates", "num_records"}
-    assert Answers.from_json(older).to_json() == older
+    stored = json.loads(answers.to_json())
+    del stored["answers"][0]["unmatched"]
+    assert json.loads(Answers.from_json(json.dumps(stored)).to_json()) == stored
 
 
 def test_stored_query_keeps_its_scale_and_bytes():

@@ -17,7 +17,7 @@ from foedus.extensions.analytics.analyses.method import Records, SourceCounts
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.selection import measure_first_step
 from foedus.extensions.analytics.simulation import simulate_records
-from foedus.extensions.analytics.steps import encode_step, omit_flow, run_analyses
+from foedus.extensions.analytics.steps import encode_step, run_analyses
 from foedus.extensions.analytics.submission import check_submission, warn_of_undefined
 from foedus.privacy.queries.policy import ExposureLimits, QueryPolicy
 from foedus.server.api.inputs import load_query
@@ -117,7 +117,11 @@ def test_the_event_is_named(people, method):
     check_submission(make_query(method, define={"died": {"type": "category", "categories": ["No", "Yes"]}}))
 
 
-def test_a_released_query_keeps_its_text():
+def omit_flow(query):
+    return query.model_copy(update={"step": query.step.model_copy(update={"flow": False})})
+
+
+def test_a_stored_query_keeps_its_text():
     values = make_query("logistic").model_dump()
     values["analyses"][0]["predictors"] = ["log(age)"]
     step = omit_flow(next(run_analyses(Query.model_validate(values))))

@@ -10,11 +10,9 @@ import failover_task
 import numpy as np
 import pytest
 from dashboards import open_dashboard
-from foedus.client_sdk.config import format_toml_value
 from foedus.client_sdk.tasks.entry import code_sha256
 from foedus.errors import FoedusError
 from foedus.models.modelfile import ModelFile
-from release import V0_2
 from release_federation import COMMITTEE, GOSSIP, MASKS, QUERY, Federation, invoke, reference_committee, reference_model
 from server_pair import Trial, average_by_definition, open_pair
 from software_tpm import BOOT, SoftwareTpm, Vendor, compute_pcrs
@@ -173,17 +171,6 @@ def test_a_connected_site_does_not_run_code_that_has_changed_since_its_quote(fed
         fed.run_query()
     assert "the code of [records] has changed" in fed.log("server")
     assert not (fed.folder / "executed").exists()
-
-
-def test_a_released_site_is_told_to_upgrade(fed):
-    released = V0_2.export()
-    fed.enrol(0, released)
-    settings = {"roots": Vendor.create().pem, "references": [{"name": "image-1", "pcrs": compute_pcrs()}]}
-    restart_server(fed, f"attestation = {format_toml_value(settings)}\n")
-    fed.start(0, released)
-    assert fed.processes["site-0"].wait(100) == 5
-    assert "requires TPM attestation" in fed.log("site-0")
-    assert "newer than 0.2.0" in fed.log("site-0")
 
 
 def test_sites_attest_again_to_the_standby_that_takes_over(tmp_path, stack, database_url, storage_url):

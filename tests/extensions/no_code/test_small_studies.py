@@ -8,7 +8,6 @@ from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.preprocessing import Categorical, Classes, Numeric, Preprocessing
 from foedus.extensions.no_code.recipe import build_run
 from foedus.extensions.no_code.statistics import Statistics
-from foedus.extensions.no_code.submission import derive_plans
 
 TABULAR = {"target": "y", "features": ["code", "year", "ward"], "model": "logistic", "classes": ["0", "1"]}
 PLAN = TabularPlan.model_validate({"name": "t", "tabular": TABULAR, "privacy": {"target_epsilon": 8}})
@@ -41,11 +40,3 @@ def test_a_rare_code_that_the_noise_hides_is_an_ordinary_input():
 
 def test_many_categories_do_not_widen_the_clip_norm():
     assert build_run(PLAN, STATISTICS)[0].privacy.clip_norm == pytest.approx(1.3 * (1 + 2 + 0.98) ** 0.5)
-
-
-def test_a_submission_recognises_the_plan_of_0_6():
-    released, model = build_run(PLAN, STATISTICS, as_released=True)
-    assert TabularModel.from_model(model).preprocessing == PREPROCESSING
-    assert released.privacy.clip_norm > 6
-    derived = derive_plans(PLAN, STATISTICS, [])
-    assert (released.privacy, released.training) in [(plan.privacy, plan.training) for plan in derived]

@@ -82,7 +82,7 @@ def test_predict_warns_of_an_empty_cell_in_a_single_record(model, tmp_path):
     assert "'weight' has no values" in warning
 
 
-def test_model_without_a_dictionary_is_as_released_and_warns_of_units(tmp_path):
+def test_model_without_a_dictionary_omits_the_key_and_warns_of_units(tmp_path):
     files = save(tmp_path, *map(in_words, SITES))
     model = foedus.simulate_tabular({"name": "t", "tabular": TABULAR, "rounds": 1}, files).model
     assert not any(word in bytes(model.frozen["preprocessing"]).lower() for word in (b"dictionary", b"male"))

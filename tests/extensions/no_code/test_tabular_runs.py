@@ -26,7 +26,6 @@ from foedus.extensions.no_code.review import require_acceptance, review_tabular
 from foedus.extensions.no_code.submission import submit_tabular
 from foedus.privacy import epsilon
 from foedus.privacy.events import event_from_dict
-from foedus.protos.levels import Level
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import ask_query, extend, run_query
@@ -348,13 +347,10 @@ async def test_four_secure_sites_train_with_the_rule_for_noisy_updates(tmp_path)
     assert r2_score(new.cost, predicted) > 0.25  # eight rounds reach about 0.5, and the default 50 reach 0.95
 
 
-async def test_a_run_from_before_an_upgrade_continues(tmp_path, monkeypatch):
+async def test_a_paused_run_passes_the_review_and_continues(tmp_path):
     async with federation(tmp_path) as trial:
         plan = make_plan(epsilon=3, rounds=40)
-        with monkeypatch.context() as patch:
-            patch.setattr("foedus.extensions.no_code.submission.read_levels", lambda *_: {"site-0": Level.V0_5})
-            run = await trial.submit(plan)
-        assert "clipped_r2" not in (await trial.local.show(run.id)).plan_json
+        run = await trial.submit(plan)
         await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action="pause"))
         review = await review_tabular(trial.local.operator(), TabularPlan(**plan), wait_seconds=0, warn=print)
         assert review.state == "accepted"

@@ -14,7 +14,7 @@ from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
 from foedus.protos.assignments import assignment_from_pb
 from foedus.protos.chunks import decode_split_message
-from foedus.protos.messages import SPLIT_LEARNING, SPLIT_WORKER, Hello, TaskOffer
+from foedus.protos.messages import SPLIT_WORKER, Hello, TaskOffer
 from foedus.protos.v1 import common_pb2, split_pb2, transfer_pb2
 from foedus.protos.wire import site_message_to_pb
 from loopback import CODE, TASK, loopback, plan, update_bytes
@@ -25,7 +25,7 @@ SPLIT = {"cut": "1", "worker": "big"}
 async def connect(local, name, *features):
     site, offers = local.site(name), () if SPLIT_WORKER in features else (TaskOffer(TASK, CODE),)
     site.dial()
-    hello = Hello(__version__, offers, time.time(), reads_round_files=True, features=frozenset(features))
+    hello = Hello(__version__, offers, time.time(), features=frozenset(features))
     site.say(site_message_to_pb(hello))
     await site.hear("welcome")
     return site
@@ -46,7 +46,7 @@ async def upload(site, assignment, link_id, **changes):
 @asynccontextmanager
 async def start_round(folder):
     async with loopback(folder) as local:
-        site = await connect(local, "small", SPLIT_LEARNING)
+        site = await connect(local, "small")
         run = await local.submit(plan(split=SPLIT, cohort={"count": 1}))
         while "waiting for the split worker 'big'" not in (await local.show(run)).reason:
             await asyncio.sleep(0.01)
@@ -86,16 +86,8 @@ async def test_the_worker_acts_for_a_site_only_while_that_sites_link_is_open(tmp
         np.testing.assert_array_equal(local.model(finished.rounds[0].model_sha256).trainable_D, [2.0] * 4)
 
 
-async def test_a_site_without_split_learning_is_never_sent_the_assignment(tmp_path):
-    async with loopback(tmp_path) as local:
-        await connect(local, "old"), await connect(local, "big", SPLIT_WORKER)
-        run = await local.submit(plan(split=SPLIT, cohort={"count": 1}))
-        assert "lacks split learning: upgrade foedus" in (await local.ended(run)).reason
-
-
 async def test_a_site_rejects_an_assignment_that_claims_privacy_beside_split_learning(tmp_path):
     async with start_round(tmp_path) as (*_, assignment):
-        assert assignment.task.startswith("UPGRADE")  # release 0.1.0 would otherwise train the whole model
         assert assignment_from_pb(assignment).split.worker == "big"
         assignment.protection = "masks"
         with pytest.raises(ProtocolError, match="would void"):

@@ -14,8 +14,8 @@ from foedus.models.modelfile import model_sha256
 from foedus.plan import Cohort, Gossip, LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
-from foedus.simulations.local import LocalFederation
 from reference_loop import run_reference
+from server_constants import TunedFederation
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300), pytest.mark.slow]
 
@@ -57,7 +57,7 @@ def test_sites_that_gossip_learn_as_well_as_by_fedavg_though_two_are_killed_and_
         cohort=Cohort(minimum=6, deadline_seconds=3.0),
         training=TRAINING,
     )
-    with LocalFederation(tmp_path, settings={"heartbeat_seconds": 0.2}) as federation:
+    with TunedFederation(tmp_path, settings={"heartbeat_seconds": 0.2}) as federation:
         federation.start_server()
         for site, parameters in {**SITES, COMER: {"hospital": "hungary", "part": 2}}.items():
             entry = "foedus.examples.heart.logistic:task_for"

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus import __version__
 from foedus.core.clock import SystemClock
 from foedus.errors import ConfigError
 from foedus.extensions.homomorphic.submitter import create_run_key, share_run_key
@@ -17,7 +18,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.signing import has_run_key
 from foedus.server.commands.init import initialise
-from foedus.server.commands.roster_signing import draft
+from foedus.server.commands.roster_signing import draft, sign_members
 
 ROLES = {"a": Role.SITE, "b": Role.SITE, "c": Role.SITE, "host": Role.HOST, "worker": Role.SPLIT_WORKER}
 KEYS = {name: Ed25519PrivateKey.generate() for name in (*ROLES, "unlisted")}
@@ -41,11 +42,16 @@ class Server:
         roster = create_roster(OPERATOR, identity.federation, version, tuple(PUBLIC[name] for name in ROLES))
         keys = {identity.name: key_sha256(self.home.read_key())}
         submitters = create_submitter_roster(OPERATOR, identity.federation, version, keys, has_members=has_members)
-        reply = operations_pb2.Roster(signed=roster.to_bytes(), submitters=submitters.to_bytes())
+        reply = operations_pb2.Roster(
+            signed=roster.to_bytes(), submitters=submitters.to_bytes(), server_signing_key=bytes(32)
+        )
         if has_members:
             members = [RosterMember(name, PUBLIC[name], role) for name, role in ROLES.items()]
             reply.members = create_member_roster(OPERATOR, roster, members).to_bytes()
         return reply
+
+    async def Status(self, request):  # noqa: N802
+        return operations_pb2.StatusReply(version=__version__)
 
     async def ShowRoster(self, request):  # noqa: N802
         return self.roster
@@ -129,9 +135,10 @@ async def test_a_later_roster_cannot_drop_the_names(server):
 
 async def test_the_server_cannot_have_a_roster_signed_without_the_names(server):
     await server.submit()
-    server.roster.members, server.roster.accepts_members = b"", False
-    with pytest.raises(ConfigError, match="claims that it cannot store names"):
-        await draft(server, server.home, OPERATOR.public_key().public_bytes_raw())
+    server.roster.members = b""
+    drawn = await draft(server, server.home, OPERATOR.public_key().public_bytes_raw())
+    roles = {member.name: member.role for member in sign_members(drawn, OPERATOR).members}
+    assert roles == ROLES | {"unlisted": Role.SITE}  # from the operator's own copy
 
 
 async def test_a_roster_without_names_works_with_a_warning(server, caplog):

@@ -74,7 +74,7 @@ def test_only_the_operator_can_make_another_member_a_site(signed, reported, role
     published, site = roster(1, A), member("berlin", A)
     site.MergeFrom(operations_pb2.Site(**reported))
     previous = create_member_roster(OPERATOR, published, [RosterMember("berlin", A, signed)])
-    draft = replace(compare("hearts", PUBLIC, [site], published, previous), signs_members=True, has_members=True)
+    draft = replace(compare("hearts", PUBLIC, [site], published, previous), has_members=True)
     assert [(one.role, one.change) for one in draft.listed] == [(role, change)]
     assert draft.changes == bool(change)
     assert assign_roles(draft, {site.name: Role.SITE}).members == (RosterMember(site.name, A, Role.SITE),)

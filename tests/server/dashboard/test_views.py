@@ -15,12 +15,9 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.dashboard.source import Cache
-from foedus.server.services.permissions import ALLOWED
 from histories import START, store_run
 from loopback import loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving
-
-NEW_CALLS = ("ShowProgress", "ShowCurves", "ListSiteTotals", "ListSiteWork", "ListAuditEntries", "SummariseRuns")
 
 
 def read_charts(page):
@@ -146,26 +143,6 @@ async def test_a_run_says_what_it_waits_for(tmp_path):
         assert expected in await dashboard.read("runs")
         # The certificate is valid for a day, and may be less than a second old.
         assert re.search(r"slow connected now toy .* in (23 h 5\d|24 h 0) min", await dashboard.read("sites"))
-
-
-async def test_an_older_server_gives_the_same_values_and_labelled_gaps(tmp_path, monkeypatch):
-    async with loopback(tmp_path) as local:
-        run = store_run(local, 3, ["a", "b", "eve"])
-        async with open_dashboard(local.home.operator) as dashboard:
-            learning, updates = (
-                await dashboard.view(f"runs/{run}/learning"),
-                await dashboard.read(f"runs/{run}/updates"),
-            )
-    for name in NEW_CALLS:
-        monkeypatch.delitem(ALLOWED, f"/foedus.v1.Operations/{name}")
-    async with loopback(tmp_path) as local:
-        async with open_dashboard(local.home.operator) as dashboard:
-            assert read_charts(await dashboard.view(f"runs/{run}/learning")) == read_charts(learning)
-            assert (await dashboard.read(f"runs/{run}/updates")).startswith(updates)
-            assert (await dashboard.read(f"runs/{run}/overview")).count("This server does not record times") == 3
-            assert "This server does not record traffic" in await dashboard.read(f"runs/{run}/traffic")
-            assert "This server does not send its audit log" in await dashboard.read("audit")
-            assert "3 of 3 0.03 auc No DP" in await dashboard.read("runs")
 
 
 async def test_slow_reads_are_repeated_only_after_a_change_and_a_rest():

@@ -7,12 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 from foedus.core.clock import ManualClock
-from foedus.plan import Plan
 from foedus.protos.messages import Phase, UploadHeader, Work
 from foedus.server.storage.database import Store, migrations
 from foedus.server.storage.database.migrations import MIGRATIONS
 from foedus.server.storage.participations import ParticipationRecords
-from foedus.server.storage.records import RoundState, Verdict, with_protection
+from foedus.server.storage.records import RoundState, Verdict
 from foedus.server.storage.registry import Registry
 from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
@@ -37,7 +36,7 @@ def records(tmp_path):
     store.close()
 
 
-def opened(records, number=1, run=None, base=SHA, protection="sketch"):
+def opened(records, number=1, run=None, base=SHA, protection="masks"):
     run = run or records.runs.create(plan(), SHA).id
     records.rounds.open(
         run,
@@ -73,7 +72,7 @@ def test_a_round_is_spent_once_and_the_run_keeps_its_model(records, closed):
         records.rounds.close(run, 1, absent={})
     for _ in range(2):  # as after a restart
         round = spend(records, run)
-    assert (round.state, round.reason, round.protection) == (RoundState.SPENT, "not judged", "sketch")
+    assert (round.state, round.reason, round.protection) == (RoundState.SPENT, "not judged", "masks")
     assert round.latest == (SHA, "11" * 32, None)
     assert round.finished is not None
     assert rates(records) == [0.5, 0.5, 0.5, 0]
@@ -119,13 +118,6 @@ def test_the_rounds_in_a_row_before_one_that_were_spent(records):
     }
     assert found == {1: [], 2: [], 3: [2], 4: [3, 2]}
     assert "22" * 32 in records.runs.blobs_in_use()
-
-
-def test_a_run_under_another_protection_has_no_fallback_left(records):
-    run = records.runs.create(Plan.model_validate({**plan().model_dump(), "secure": {"fallback": "groups"}}), SHA)
-    assert with_protection(run, run.plan.protection) is run
-    changed = with_protection(run, "shares").plan
-    assert (changed.protection, changed.secure.fallback, changed.rounds) == ("shares", None, run.plan.rounds)
 
 
 def test_rounds_of_an_older_file_have_the_protection_of_their_plan(tmp_path, monkeypatch):

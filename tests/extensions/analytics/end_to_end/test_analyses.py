@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from dataclasses import replace
 
 import pytest
 from analysis_federation import EXACT, LINEAR, LOGISTIC, analysis_trial, assert_pooled, make_query
 from foedus.core.clock import ManualClock
-from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RoundFailed, RunStateError
+from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RunStateError
 from foedus.extensions.analytics.analyses.results import Result, Results
 from foedus.extensions.analytics.steps import run_analyses
-from foedus.protos.levels import Level
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import analyse_query, ask_query, read_results, show_query
 from foedus.server.services.access import TokenBucket
@@ -88,7 +86,7 @@ async def test_large_results_arrive_and_only_owners_get_the_model(tmp_path):
             assert (found.model_json, bool(found.warnings)) == (
                 (result.model_json, False) if name == "rita" else ("", True)
             )
-            assert shown.answer_json == ""  # earlier clients parse it as Answers
+            assert shown.answer_json == ""
 
 
 async def test_the_submitter_cancels_a_waiting_query(tmp_path):
@@ -165,20 +163,6 @@ async def test_later_sums_never_go_without_a_site_of_the_first(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_site_without_the_record_flow_answers_released_queries(tmp_path):
-    async with analysis_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
-        live = trial.local.fed.sessions.get("site-2")
-        live.hello = replace(live.hello, level=Level.V0_3)
-        results = await analyse_query(trial.local.operator(), make_query(LINEAR, LOGISTIC | {"event_value": True}))
-        with pytest.raises(RoundFailed, match=r"site-2 \(needs foedus 0\.4\.0"):
-            await analyse_query(trial.local.operator(), make_query(LINEAR | {"where": "age > 60"}))
-    for result in results.results:
-        assert_pooled(result, range(3))
-        assert "flow" not in [table.name for table in result.tables]
-    assert "no record flow" in results.warnings[0]
-
-
-@pytest.mark.slow
 async def test_a_noisy_subgroup_has_a_flow_within_its_epsilon(tmp_path):
     analysis = {"method": "crosstab", "row": "sex", "column": "stroke", "where": "age >= 65"}
     policies = {0: '[data.tables.t.options]\nwhere = ["age >= 50"]\n'}
@@ -188,15 +172,6 @@ async def test_a_noisy_subgroup_has_a_flow_within_its_epsilon(tmp_path):
     assert 0.99 < results.epsilon <= 1
     assert flow["count"]["Sites with a filter"] == 1
     assert abs(flow["count"]["People"] - 1690) < 3 * flow.margin["People"] < 400
-
-
-@pytest.mark.slow
-async def test_an_older_site_is_named(tmp_path):
-    async with analysis_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
-        live = trial.local.fed.sessions.get("site-2")
-        live.hello = replace(live.hello, level=Level.V0_2)
-        with pytest.raises(RoundFailed, match=r"site-2 \(needs foedus 0\.3\.0"):
-            await analyse_query(trial.local.operator(), make_query(LINEAR))
 
 
 @pytest.mark.slow

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.protos.levels import Level
 from query_federation import ages_of, query_trial, sexes_of
 from real_sites import serving
 from shell import Shell
@@ -30,14 +28,12 @@ edges = [0, 60, 120]
 NOISE = "\n[noise]\nmultiplier = 2.0\n"
 
 
-async def test_answer_points_out_unmatched_values_coarse_quantiles_and_older_sites(tmp_path):
+async def test_answer_points_out_unmatched_values_and_coarse_quantiles(tmp_path):
     (tmp_path / "q.toml").write_text(
         'name = "a\\u001b\\nb"\nquestions = [{kind = "top", column = "sex", categories = ["f", "m"]},'
         '{kind = "quantile", column = "age", low = 0, high = 128}]'
     )
     async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
-        live = trial.local.fed.sessions.get("site-0")
-        live.hello = replace(live.hello, level=Level.V0_1)
         out, err = await Shell(tmp_path, trial.local.home.operator).run("analytics", "run", "q.toml")
     words = " ".join(out.split())
     assert r"(a\x1b\nb) is answered" in words
@@ -46,7 +42,6 @@ async def test_answer_points_out_unmatched_values_coarse_quantiles_and_older_sit
     median = np.quantile(np.concatenate([ages_of(place) for place in range(5)]), 0.5, method="inverted_cdf")
     assert f"quantile 0.5 age {median // 4 * 4 + 2:g} " in words
     assert "coarser quantiles" in err
-    assert "site-0 accepted older foedus" in words
     assert "site-1" not in words
 
 

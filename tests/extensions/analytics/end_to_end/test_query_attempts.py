@@ -11,16 +11,12 @@ from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, DiskFull
 from foedus.extensions.analytics.answer import Answers
-from foedus.models.layout import infer_layout
-from foedus.models.modelfile import Model
 from foedus.privacy.secagg.client.state import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask_query, run_query, show_query
-from foedus.server.services.access import caller
-from foedus.server.services.transfer import TransferService
 from foedus.server.storage.queries import QueryRecords
 from foedus.server.storage.secagg import SecAggRecords
-from loopback import plan, typed
+from loopback import typed
 from query_federation import POLICY, ages_of, asked, query_trial
 from real_sites import serving
 
@@ -186,39 +182,6 @@ async def test_the_largest_query_fits_a_message(tmp_path):
         shown = await trial.ask(asked(tree, COUNT))
     ordered = np.sort(np.concatenate([ages_of(place) for place in range(5)]))
     assert value(shown) == pytest.approx(ordered[-(-len(ordered) // 2) - 1], abs=128 / 2**16)
-
-
-async def test_a_query_does_not_wait_for_what_another_sum_fetches(tmp_path, monkeypatch):
-    """The boxes of a round in shares are too long for messages, and the line is slow."""
-    monkeypatch.setattr("foedus.extensions.frozen_modes.protocol.share_sizes.MESSAGE_BYTES", 0)
-    arrived, let_go, real = [], asyncio.Event(), TransferService.Download
-
-    async def slow(self, request, context):
-        if self._fed.secagg.find_share(caller.get().name, request.sha256):
-            arrived.append(caller.get().name)
-            await let_go.wait()
-        async for chunk in real(self, request, context):
-            yield chunk
-
-    monkeypatch.setattr(TransferService, "Download", slow)
-    async with query_trial(tmp_path, 10) as trial, serving(trial.local, *trial.homes):
-        shared = plan(
-            protection="shares",
-            aggregator={"name": "multi-krum", "f": 1},
-            cohort={"minimum": 10, "quorum": 10, "deadline_seconds": 60},
-        )
-        arrays = {"w": np.zeros(3, np.float32)}
-        run = await trial.local.submit(shared, Model.of(infer_layout(arrays), arrays))
-        async with asyncio.timeout(60):
-            while len(arrived) < 10:
-                await asyncio.sleep(0.01)
-        shown = await trial.ask(asked(MEAN))
-        assert value(shown) == mean_of(*range(10))
-        assert {site.verdict for site in shown.sites} == {"accepted"}
-        assert len(arrived) == 10
-        let_go.set()
-        ended = await trial.local.ended(run)
-        assert (ended.state, ended.reason) == ("finished", "")
 
 
 async def test_result_names_an_offline_site_and_a_misspelt_one_is_refused(tmp_path, monkeypatch):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ from foedus.extensions.analytics.sessions import build_query_event
 from foedus.extensions.analytics.simulation import describe_session, draw_noise
 from foedus.extensions.analytics.site.records import Records
 from foedus.extensions.analytics.steps import add_units_step
-from foedus.protos.levels import Level
 from foedus.server.api.operator import ask_query
 from query_federation import asked, query_trial
 from real_sites import serving
@@ -70,13 +68,12 @@ async def test_real_sites_compare_their_units(tmp_path: Path, monkeypatch: pytes
             dictionary = {"weight": {"type": "number", "unit": "kg"}}
             assert await ask_mean(dictionary=dictionary) == pytest.approx(72, abs=0.01)
 
-            async def fail_with_older_site(*_values: Any, **_keys: Any) -> None:
+            async def fail_once(*_values: Any, **_keys: Any) -> None:
                 monkeypatch.setattr(coordinator, "collect_phase", collect_phase)
-                live = trial.local.fed.sessions.get("site-2")
-                live.hello = replace(live.hello, level=Level.V0_3)
                 raise SecureSumFailed("the first attempt fails")
 
+            write_weights(trial.homes[0], "Weight (kg)", 80)
             collect_phase = coordinator.collect_phase
-            monkeypatch.setattr(coordinator, "collect_phase", fail_with_older_site)
+            monkeypatch.setattr(coordinator, "collect_phase", fail_once)
             assert (await trial.ask(asked(MEAN))).state == "answered"
             assert trial.local.fed.queries.recent(1)[0].attempt == 2

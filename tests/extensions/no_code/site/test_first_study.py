@@ -13,7 +13,6 @@ from foedus.extensions.table_readers.dictionary.report import check_tables
 from foedus.extensions.table_readers.registration import describe_file
 from foedus.models.kinds import describe_tabular_model
 from foedus.models.modelfile import write_model
-from foedus.protos.levels import Level
 from tabular_data import make_plan
 
 COSTS = {"250": 900, "410": 100, "584": 700, "V57": 300}
@@ -67,9 +66,8 @@ def test_only_noise_within_a_budget_allows_small_sums(budget, noisy, fewest):
     assert (limits.count_needed(), limits.colluders(3)) == (fewest, 1)
 
 
-@pytest.mark.parametrize(("level", "rule"), [(Level.V0_5, "trimmed-mean"), (Level.V0_6, "agreement")])
-def test_the_approval_covers_the_robust_rule_of_each_level(level, rule):
+def test_the_approval_covers_the_robust_rule():
     plan = TabularPlan(**make_plan(epsilon=8, aggregator={"name": "robust"}))
-    run = outline_tabular(plan, 4, level)
-    assert run.aggregator.name == rule
+    run = outline_tabular(plan, 4)
+    assert run.aggregator.name == "agreement"
     assert is_part_of(Terms(run), plan, 4)

@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sqlite3
 import time
+from contextlib import closing
 
 import dp_accounting
 import numpy as np
 import pytest
-from foedus import __version__
 from foedus.client_sdk.storage.local_buffers import restore_local_buffers, save_local_buffers
+from foedus.core.review_rules import ROUND_FINISHED
+from foedus.errors import Objection
 from foedus.privacy.accounting.run_account import read_account
-from foedus.protos.messages import Hello, Phase, Refusal, TaskOffer, Work
+from foedus.protos.messages import Phase, Refusal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.api import operator
+from foedus.server.config import ServerHome
+from foedus.server.hosting.backup.restore import RESTORED
 from foedus.server.rounds import dp_step
-from loopback import CODE, DAY, TASK, RawSite, loopback, plan, toy_model, update_bytes
+from foedus.server.storage.audit_log import append_event
+from loopback import DAY, RawSite, loopback, plan, toy_model, until, update_bytes
 
 CENTRAL_DP = {
     "privacy": {"unit": "site", "clip_norm": 9.0, "noise_multiplier": 1.0},
@@ -27,9 +33,7 @@ CENTRAL_DP = {
 
 async def connect(local, name, *tokens):
     site = local.site(name)
-    site.dial()
-    site.say(site_message_to_pb(Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), watermarks=tokens)))
-    await site.hear("welcome")
+    await site.connect(watermarks=tokens)
     return site
 
 
@@ -37,12 +41,12 @@ async def train(site, rounds):
     """Answer so many assignments, and return the watermark that preceded each."""
     tokens = []
     while len(tokens) < rounds:
-        message = await site.call.read()
-        if message.HasField("watermark"):
-            token = message.watermark.token
-        elif message.HasField("assignment"):
+        kind, body = await site.hear_any("watermark", "assignment")
+        if kind == "watermark":
+            token = body.token
+        else:
             tokens.append(token)
-            assert (await site.upload(message.assignment, update_bytes(1.0))).accepted
+            assert (await site.upload(body, update_bytes(1.0))).accepted
     return tokens
 
 
@@ -171,22 +175,38 @@ async def test_a_late_site_adds_the_lost_rounds_that_only_it_saw(tmp_path, monke
         assert len(released) == 4 + 3
 
 
-@pytest.mark.parametrize(("refusing", "expected"), [("a", "c"), ("ab", "lc")])
-async def test_only_a_majority_of_older_sites_can_skip_a_round(tmp_path, refusing, expected):
+@pytest.mark.parametrize(("is_restored", "expected"), [(False, "c"), (True, "lc")])
+async def test_refusals_skip_a_round_only_after_a_restore(tmp_path, is_restored, expected):
     async with loopback(tmp_path) as local:
-        sites = {name: local.site(name) for name in "abc"}
-        for site in sites.values():
-            await site.connect()
+        sites = {name: await connect(local, name) for name in "abc"}
         run = await local.submit(plan(rounds=3, cohort={"minimum": 3, "quorum": 1, "deadline_seconds": 60}))
-        for name in refusing:
-            await sites[name].hear("assignment")
-            reason = f"round 1 of run {run} was counted already, it is not trained again"
-            sites[name].say(site_message_to_pb(Refusal(Work(run, 1, Phase.TRAIN), "StaleRound", reason)))
-        while local.fed.participations.find(Work(run, 1, Phase.TRAIN), refusing[-1]).verdict == "asked":
-            await asyncio.sleep(0.01)
-        while expected == "lc" and (await sites["c"].hear("assignment")).work.round < 2:
+        for site in sites.values():
+            await site.hear("assignment")
+        if is_restored:
+            with local.fed.runs.store.transaction("a test") as db:
+                append_event(db, local.fed.clock.now(), RESTORED, {})
+        work = Work(run, 1, Phase.TRAIN)
+        refusal = Refusal(work, "StaleRound", "finished", objections=(Objection(ROUND_FINISHED, "finished"),))
+        for name in "a" if is_restored else "ab":
+            sites[name].say(site_message_to_pb(refusal))
+            await until(lambda name=name: local.fed.participations.find(work, name).verdict != "asked")
+        while is_restored and (await sites["c"].hear("assignment")).work.round < 2:
             pass
         assert states(local, run) == expected
+
+
+async def test_the_lost_rounds_of_a_retired_run_are_charged_and_its_plan_keeps_its_bytes(tmp_path):
+    run, tokens = await lose_rounds(tmp_path)
+    with closing(sqlite3.connect(ServerHome(tmp_path / "server").database)) as db, db:
+        db.execute(
+            "UPDATE runs SET plan_json = json_set(plan_json, '$.protection', 'groups', '$.secure.group_size', 8)"
+        )
+        ((stored,),) = db.execute("SELECT plan_json FROM runs")
+    async with loopback(tmp_path) as local:
+        await connect(local, "a", tokens[3])
+        found = local.fed.runs.find(run)
+        assert (found.state, found.plan_json, states(local, run)) == ("stopped", stored, "elll")
+        assert_epsilon(local, run, 4)
 
 
 async def test_one_seed_gives_independent_noise_for_different_updates(tmp_path, monkeypatch):

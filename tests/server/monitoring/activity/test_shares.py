@@ -51,11 +51,6 @@ async def test_all_views_include_a_site_that_was_never_asked(tmp_path):
     assert "Sites 2 of 4" in report
     assert "eve 0% 3 0 3 0 0 7 zoe expected 0% 0 0 0 0 0 Not reported" in page
 
-    message.ClearField("site_statuses")  # as from an older server
-    for part in (part for round in message.rounds for part in round.participations):
-        part.ClearField("counted_in")
-    assert {one.site: one.share for one in read_run(message).sites} == {"a": 2 / 3, "b": 1.0, "eve": 0.0}
-
 
 async def test_a_buffered_update_counts_in_the_round_that_aggregates_it(tmp_path):
     async with loopback(tmp_path) as local:
