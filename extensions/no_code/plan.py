@@ -4,13 +4,23 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, PositiveInt, model_validator
+from pydantic import Field, PositiveInt, WrapValidator, model_validator
 
 from ...core.columns.cells import to_key
 from ...core.columns.dictionary import Column, Dictionary
 from ...core.configuration import Settings
 from ...core.parameters import MAX_LIST_LENGTH
-from ...plan import SEED_LIMIT, AlgorithmPlan, ApprovalReference, ClipNorm, Name, Positive, Protection, Purpose
+from ...plan import (
+    SEED_LIMIT,
+    AlgorithmPlan,
+    ApprovalReference,
+    ClipNorm,
+    Name,
+    Positive,
+    Protection,
+    Purpose,
+    accept_registered,
+)
 from ..analytics.query import Category
 
 MAX_CLASSES = 256
@@ -142,7 +152,7 @@ class TabularPlan(Settings):
     privacy: TabularPrivacy | None = None
     rounds: Annotated[int, Field(gt=0, le=1_000_000)] = 50
     seed: Annotated[int, Field(ge=0, lt=SEED_LIMIT)] = 0
-    protection: Literal["auto", Protection] = "auto"
+    protection: Annotated[Literal["auto", Protection], WrapValidator(accept_registered)] = "auto"
     training: TabularTraining = TabularTraining()
     cohort: dict[str, Any] = Field(default_factory=dict)
     secure: dict[str, Any] = Field(default_factory=dict)

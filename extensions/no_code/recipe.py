@@ -144,7 +144,7 @@ def _choose_settings(
             hint="remove [algorithm]: each round takes one full-batch step, so there is no client drift to correct",
         )
     training = {"steps": 1, "batch_size": FULL_BATCH, "learning_rate": 1.0, "weight_decay": 1 / num_rows}
-    is_encrypted = plan.protection != "auto" and MODES[plan.protection].hides_model
+    is_encrypted = plan.protection in MODES and MODES[plan.protection].hides_model
     only_averages = own_server_step or is_encrypted
     adam = {"name": "fedadam", "learning_rate": 0.1, "beta1": 0.8}
     if plan.privacy is None and (plan.tabular.widths or only_averages or count_trainings(plan.algorithm) > 1):

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus import __version__
 from foedus.cli import root
 from foedus.client_sdk.diagnostics.pages.snapshot import read_snapshot
 from foedus.client_sdk.policy import Policy
@@ -226,7 +227,9 @@ async def test_a_query_is_signed_with_its_purpose_and_only_once(tmp_path):
     assert QUERY.digest == QUERY.model_copy(update={"purpose": "", "approval_reference": ""}).digest
     async with federation(tmp_path) as made, made.connect() as stub:
         signature = find_signer(stub).sign_query(QUERY, "{}")
-        request = operations_pb2.SubmitQueryRequest(query_json=QUERY.model_dump_json(), signature=signature)
+        request = operations_pb2.SubmitQueryRequest(
+            version=__version__, query_json=QUERY.model_dump_json(), signature=signature
+        )
         with pytest.raises(ProtocolError, match="valid signature of operator"):
             await typed(made.local.operator().SubmitQuery(request))
         id = (await stub.SubmitQuery(request)).id
@@ -293,7 +296,11 @@ async def test_a_study_of_other_sites_is_refused(tmp_path):
                 gate.admit(assignment)
         query = QUERY.model_copy(update={"sites": ("b", "c", "d")})
         text, signature = query.model_dump_json(), find_signer(stub).sign_query(query)
-        id = (await stub.SubmitQuery(operations_pb2.SubmitQueryRequest(query_json=text, signature=signature))).id
+        id = (
+            await stub.SubmitQuery(
+                operations_pb2.SubmitQueryRequest(version=__version__, query_json=text, signature=signature)
+            )
+        ).id
         gate.receive(StudyProposal(id, text, True, 3, "", made.fed.signatures.bundle(id)), str)
         with pytest.raises(SiteVeto, match="work from this site"):
             gate.admit_query(Question(Work(id, 1, Phase.QUERY), text, 3))

@@ -69,7 +69,7 @@ class RollbackGuard:
         for run in reversed(active):
             marks.send(session, run.id)
 
-    def record_refusal(self, _session: LiveSession, refusal: Refusal) -> None:
+    def record_refusal(self, session: LiveSession, refusal: Refusal) -> None:
         """Skip the open round if a site refuses it as finished and the server knows that it was restored."""
         fed, work = self._fed, refusal.work
         if not work.phase.trains or not refuses_finished_round(refusal):
@@ -83,6 +83,7 @@ class RollbackGuard:
         if num_lost >= run.plan.rounds - (0 if run.plan.gossip else num_lost):
             return  # more than the planned rounds cannot have been lost
         if _find_restore(fed, run) is not None:
+            log_event(log, "rollback_detected", logging.WARNING, run=run.id, round=work.round, site=session.site)
             self._skip(run, Loss(rounds[-1].number))
 
     def _recover(self, progress: Progress) -> Run | None:

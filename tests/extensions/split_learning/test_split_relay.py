@@ -25,8 +25,7 @@ SPLIT = {"cut": "1", "worker": "big"}
 async def connect(local, name, *features):
     site, offers = local.site(name), () if SPLIT_WORKER in features else (TaskOffer(TASK, CODE),)
     site.dial()
-    hello = Hello(__version__, offers, time.time(), features=frozenset(features))
-    site.say(site_message_to_pb(hello))
+    site.say(site_message_to_pb(Hello(__version__, offers, time.time(), features=frozenset(features))))
     await site.hear("welcome")
     return site
 

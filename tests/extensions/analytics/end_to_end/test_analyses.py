@@ -8,6 +8,7 @@ import time
 
 import pytest
 from analysis_federation import EXACT, LINEAR, LOGISTIC, analysis_trial, assert_pooled, make_query
+from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RunStateError
 from foedus.extensions.analytics.analyses.results import Result, Results
@@ -93,7 +94,7 @@ async def test_the_submitter_cancels_a_waiting_query(tmp_path):
     async with analysis_trial(tmp_path) as trial:
         own, other = (trial.local.enrol(name, "researcher") for name in ("rita", "ralf"))
         text = make_query(LINEAR, min_sites=3).model_dump_json()
-        id = (await own.SubmitQuery(operations_pb2.SubmitQueryRequest(query_json=text))).id
+        id = (await own.SubmitQuery(operations_pb2.SubmitQueryRequest(version=__version__, query_json=text))).id
         await wait_until(lambda: trial.local.fed.queries.find(id).step_json)
         assert "waiting for site-0, site-1, site-2 (not connected)" in (await show_query(own, id)).progress
         request = operations_pb2.QueryRequest(query=id)

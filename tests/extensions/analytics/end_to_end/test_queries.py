@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, MessageTooLarge, PolicyRefused, RoundFailed
 from foedus.extensions.analytics.answer import Answer, Answers
@@ -256,6 +257,6 @@ TOO_MANY = json.dumps({"name": "q", "questions": [TREE, TREE]})
 )
 async def test_what_is_no_query_is_refused_when_it_is_submitted(tmp_path, text, error, words):
     async with loopback(tmp_path) as local:
-        request = operations_pb2.SubmitQueryRequest(query_json=text)
+        request = operations_pb2.SubmitQueryRequest(version=__version__, query_json=text)
         with pytest.raises(error, match=words):
             await typed(local.operator().SubmitQuery(request))
