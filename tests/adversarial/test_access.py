@@ -45,21 +45,20 @@ from foedus.server.services import session
 from foedus.server.services.permissions import ALLOWED
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from histories import store_run
 from loopback import Credentials, RawSite, loopback, plan, typed, update_bytes
 
 pytestmark = pytest.mark.adversarial
 
 OWN_SCHEMAS = [one.name for one in pkgutil.iter_modules(v1.__path__) if one.name.endswith("_pb2")]
-SCHEMAS = (*(importlib.import_module(f"{v1.__name__}.{name}") for name in OWN_SCHEMAS), health_pb2, reflection_pb2)
+SCHEMAS = (*(importlib.import_module(f"{v1.__name__}.{name}") for name in OWN_SCHEMAS), health_pb2)
 METHODS = {
     f"/{service.full_name}/{method.name}": method
     for schema in SCHEMAS
     for service in schema.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-OPEN = {"reflection": True, "limits": {"calls_per_second": 1e6, "burst": 10**6}}
+OPEN = {"limits": {"calls_per_second": 1e6, "burst": 10**6}}
 DENIED = {"AccessDenied", "NotApproved"}
 
 
@@ -158,7 +157,7 @@ MEMBER = f"{STRANGER} Enrolment/Renew Enrolment/Locate Health/Check Health/Watch
 SITE = f"""{MEMBER} Enrolment/GetCandidates Session/Open Transfer/Download Transfer/FindResult Transfer/Upload
     Transfer/UploadStripe PeerExchange/Deliver Committee/Attend Committee/Link SplitLearning/Link
     Enrolment/BeginAttestation Enrolment/FinishAttestation"""
-VIEWER = f"""{MEMBER} ServerReflection/ServerReflectionInfo Status ListRuns ShowRun ListRounds WatchRun ShowProgress
+VIEWER = f"""{MEMBER} Status ListRuns ShowRun ListRounds WatchRun ShowProgress
     ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster SummariseRuns"""
 RESEARCHER = f"{VIEWER} SubmitRun ReviewRun DescribeTask SubmitQuery CancelQuery Transfer/UploadStripe"
 SUBMITTER = f"{RESEARCHER} ChangeRun ExtendRun AmendRun DeleteRun FetchModel"
@@ -264,15 +263,6 @@ async def test_a_method_that_is_not_in_the_table_is_for_nobody(tmp_path, path):
         operator = local.open(local.member("operator", "ada"))
         for channel in (operator, local.open(anonymous_caller(local))):
             assert await outcome(channel, path) == "AccessDenied"
-
-
-async def test_reflection_names_every_service(tmp_path):
-    async with loopback(tmp_path, **OPEN) as local:
-        stub = reflection_pb2_grpc.ServerReflectionStub(local.open(local.member("operator", "ada")))
-        call = stub.ServerReflectionInfo(iter([reflection_pb2.ServerReflectionRequest(list_services="")]))
-        reply = await call.read()
-        names = {service.name for service in reply.list_services_response.service}
-        assert names == {path.split("/")[1] for path in METHODS}
 
 
 async def test_forgetting_a_method_closes_it(tmp_path, monkeypatch):
@@ -510,9 +500,9 @@ async def test_keys_are_readable_by_their_owner_alone(tmp_path, folder):
 async def test_who_is_suspended_before_it_says_hello_has_no_session(tmp_path, monkeypatch):
     admitted, hello = asyncio.Event(), session._receive_hello
 
-    async def noted(requests):
+    async def noted(*arguments):
         admitted.set()
-        return await hello(requests)
+        return await hello(*arguments)
 
     monkeypatch.setattr(session, "_receive_hello", noted)
     async with loopback(tmp_path) as local:

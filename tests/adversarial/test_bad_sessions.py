@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import pytest
+from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.errors import (
     FoedusError,
@@ -14,7 +15,7 @@ from foedus.errors import (
     ProtocolError,
     RateLimited,
     StaleRound,
-    VersionMismatch,
+    UpgradeRequired,
 )
 from foedus.protos.messages import Hello, TaskOffer
 from foedus.protos.v1 import common_pb2, operations_pb2, session_pb2
@@ -23,12 +24,12 @@ from loopback import CODE, RawSite, loopback, plan, update_bytes
 
 pytestmark = pytest.mark.adversarial
 
-HELLO = site_message_to_pb(Hello("0.1.0", (TaskOffer("toy", CODE),), 0.0))
+HELLO = site_message_to_pb(Hello(__version__, (TaskOffer("toy", CODE),), 0.0))
 WORK = common_pb2.Work(run="abc", round=1, phase=1)
 
 
 def hello(**changes):
-    values = {"version": "0.1.0", "tasks": [session_pb2.TaskOffer(name="toy", code_sha256=CODE)], **changes}
+    values = {"version": __version__, "tasks": [session_pb2.TaskOffer(name="toy", code_sha256=CODE)], **changes}
     return session_pb2.SiteMessage(hello=session_pb2.Hello(**values))
 
 
@@ -49,9 +50,9 @@ def evaluation(work, sha256="ab" * 32, num_examples=1, **metrics):
 FIRST = {
     "heartbeat": (beat(), ProtocolError, "first message must be Hello"),
     "empty": (session_pb2.SiteMessage(), ProtocolError, "empty message"),
-    "too new": (hello(version="9.0.0"), VersionMismatch, "does not support"),
-    "no version": (hello(version=""), ProtocolError, "version is ''"),
-    "bad version": (hello(version="one"), VersionMismatch, "does not support"),
+    "too new": (hello(version="9.0.0"), UpgradeRequired, "the server must upgrade to 9.0"),
+    "no version": (hello(version=""), UpgradeRequired, "an unknown version"),
+    "bad version": (hello(version="one"), UpgradeRequired, "an unknown version"),
     "bad task": (
         hello(tasks=[session_pb2.TaskOffer(name="../x", code_sha256=CODE)]),
         ProtocolError,

@@ -8,6 +8,7 @@ import struct
 
 import numpy as np
 import pytest
+from foedus import __version__
 from foedus.errors import ConfigError, CorruptTransfer, MessageTooLarge, NotFound, ProtocolError, RunStateError
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
@@ -25,6 +26,7 @@ def model(tmp_path):
 def header(model, **changes):
     values = {
         "plan_json": plan().model_dump_json(),
+        "version": __version__,
         "model_bytes": len(model),
         "model_sha256": hashlib.sha256(model).hexdigest(),
         **changes,

@@ -8,17 +8,17 @@ import random
 import grpc
 import psutil
 import pytest
+from foedus import __version__
 from foedus.protos.v1 import enrolment_pb2, operations_pb2, session_pb2, transfer_pb2
 from google.protobuf import json_format
 from grpc_health.v1 import health_pb2
-from grpc_reflection.v1alpha import reflection_pb2
 from loopback import CODE, loopback, plan, update_bytes
 
 pytestmark = pytest.mark.adversarial
 
 METHODS = [
     (f"/{service.full_name}/{method.name}", method)
-    for schema in (enrolment_pb2, operations_pb2, session_pb2, transfer_pb2, health_pb2, reflection_pb2)
+    for schema in (enrolment_pb2, operations_pb2, session_pb2, transfer_pb2, health_pb2)
     for service in schema.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 ]
@@ -27,7 +27,7 @@ CALLS_EACH = 12
 MAX_GROWTH_BYTES = 150 << 20
 SAMPLES = {
     "SiteMessage": [
-        {"hello": {"version": "0.1.0", "tasks": [{"name": "toy", "codeSha256": CODE}], "unixSeconds": 1.0}},
+        {"hello": {"version": __version__, "tasks": [{"name": "toy", "codeSha256": CODE}], "unixSeconds": 1.0}},
         {"heartbeat": {"progress": 7}},
         {"refusal": {"work": {"run": "ab", "round": 1, "phase": 1}, "code": "SiteVeto", "reason": "no"}},
     ],
@@ -85,7 +85,7 @@ async def shout(channel, path, method, draw) -> grpc.StatusCode:
 @pytest.mark.slow
 async def test_noise_is_answered_and_harms_nobody(tmp_path, caplog):
     draw = random.Random(20_240_101)
-    settings = {"reflection": True, "limits": {"calls_per_second": 1e6, "burst": 10**6}}
+    settings = {"limits": {"calls_per_second": 1e6, "burst": 10**6}}
     async with loopback(tmp_path, **settings) as local:
         good = local.site("good")
         await good.connect()

@@ -5,15 +5,14 @@ from contextlib import asynccontextmanager
 
 import numpy as np
 import pytest
-from foedus import __version__
 from foedus.client_sdk.config import TaskEntry
 from foedus.errors import ConfigError, LayoutMismatch
 from foedus.models.interchange.schema import ModelSchema, TensorRule
-from foedus.protos.messages import Hello, TaskOffer, TaskSchema
+from foedus.protos.messages import TaskSchema
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.initial_model import choose_schema
 from foedus.server.api.operator import submit
-from loopback import CODE, TASK, loopback, plan, toy_model
+from loopback import TASK, loopback, plan, toy_model
 from real_sites import enrolled, start_site, stop_sites
 from safetensors.numpy import save_file
 
@@ -55,9 +54,7 @@ async def run_site(local, code=TASK_FILE, edit_policy=str):
 
 async def connect(local, name):
     site = local.site(name)
-    site.dial()
-    site.say(site_message_to_pb(Hello(__version__, (TaskOffer(TASK, CODE),), 0.0, describes_tasks=True)))
-    await site.hear("welcome")
+    await site.connect()
     return site
 
 
@@ -142,13 +139,18 @@ def test_each_digest_needs_its_own_majority():
     assert (schema.digests, others) == ({"pretrained": "0" * 64}, [])
 
 
-async def test_with_older_sites_only_a_float32_file_is_submitted(tmp_path):
+async def test_if_no_site_describes_the_task_only_a_float32_file_is_submitted(tmp_path):
+    async def refuse(site):
+        while await site.hear("schema_request"):
+            site.say(site_message_to_pb(TaskSchema(TASK, refusal="its model cannot be built")))
+
     async with loopback(tmp_path) as local:
-        await local.site("old").connect()
-        with pytest.raises(ConfigError, match="old: its version of foedus cannot describe a task") as raised:
+        refusing = asyncio.create_task(refuse(await connect(local, "anna")))
+        with pytest.raises(ConfigError, match="anna: its model cannot be built") as raised:
             await submit(local.operator(), plan(), save(tmp_path))
         assert "foedus task init" in raised.value.hint
         path, warned = save(tmp_path, {"w": np.ones(4, np.float32)}), []
         run = await submit(local.operator(), plan(), path, warn=warned.append)
         assert local.fed.blobs.path(run.initial_sha256).read_bytes() == path.read_bytes()
         assert "submitted unchecked" in warned[0]
+        refusing.cancel()

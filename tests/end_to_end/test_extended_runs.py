@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from foedus import __version__
 from foedus.cli import root
 from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.client_sdk.site import Site
@@ -20,7 +21,6 @@ from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.operator import extend
 from foedus.server.commands.run_format import describe_run
 from foedus.server.storage.audit_log import verify_audit_log
-from foedus.server.storage.noise import forget_secrets
 from foedus.server.storage.records import RunState
 from gossip_sites import gossip, gossiping
 from loopback import loopback, plan, typed, update_bytes
@@ -158,7 +158,11 @@ async def test_invalid_requests_change_nothing(tmp_path):
             before = await finish(local, run)
         for rounds in (0, 1_000_000):
             with pytest.raises(ConfigError, match="rounds"):
-                await typed(local.operator().ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=rounds)))
+                await typed(
+                    local.operator().ExtendRun(
+                        operations_pb2.ExtendRunRequest(run=run, rounds=rounds, version=__version__)
+                    )
+                )
         path = local.fed.blobs.path(local.fed.rounds.last(run).optimizer_sha256)
         state = path.read_bytes()
         path.unlink()
@@ -286,9 +290,6 @@ async def test_failed_run_keeps_its_noise_seeds_and_is_not_resumed_without_them(
         await local.server.runs.drain()
         local.fed.runs.move(run, RunState.FAILED, allowed=(RunState.RUNNING,), reason="another outage")
         assert local.fed.rounds.last(run).number == 3
-        with local.fed.runs.store.transaction("as release 0.1.0 did") as db:
-            forget_secrets(db, run)
-        assert "deleted the seeds" in str((await invoke(local, "resume", run)).exception)
 
 
 @pytest.mark.slow
@@ -317,7 +318,7 @@ async def test_dp_sgd_and_private_evaluation_keep_their_noise_and_report_the_tot
         noise = events[0]["noise_multiplier"]  # the batch is the whole dataset, so there is no amplification
         assert gaussian_epsilon(math.sqrt(2) / noise) == pytest.approx(target, abs=0.01)
         assert guarantee[key] == pytest.approx(gaussian_epsilon(math.sqrt(4) / noise), abs=0.01)
-    shown.ClearField("privacy_reports")  # as with sites of release 0.1.0
+    shown.ClearField("privacy_reports")  # as before any report arrives
     assert "ε = 2 at δ = 1e-05 for the first 2 rounds" in describe_run(shown)["privacy"]
 
 

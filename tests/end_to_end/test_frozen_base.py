@@ -1,6 +1,5 @@
 """A large frozen base is stored once and reaches a site at most once, over a loopback server and real sites."""
 
-import asyncio
 import hashlib
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -12,7 +11,7 @@ from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.rounds import download
 from foedus.client_sdk.training.frozen_source import list_seed_independent, with_own_base
 from foedus.errors import AccessDenied, BaseUnavailable, CorruptTransfer, MessageTooLarge, ServerUnreachable
-from foedus.models.modelfile import ModelFile, model_sha256, round_bytes, write_model
+from foedus.models.modelfile import ModelFile, round_bytes, write_model
 from foedus.server.api.operator import delete, extend, fetch, submit
 from foedus.server.monitoring.metrics import Metrics
 from loopback import loopback, plan, typed
@@ -59,7 +58,6 @@ async def finish(local, run, initial, rounds=2):
     await fetch(local.operator(), run, "last", local.folder / "last")
     fetched = ModelFile.open(local.folder / "last")
     np.testing.assert_allclose(fetched.read().trainable_D, reference(initial, [0], rounds), atol=1e-7)
-    # The operator's client of 0.1.0 accepts a whole file only if it has this digest.
     digest = fetched.round_digest() if fetched.omitted else hashlib.sha256(fetched.path.read_bytes()).hexdigest()
     assert shown.last_sha256 == shown.rounds[-1].model_sha256 == digest
     return fetched
@@ -194,6 +192,7 @@ async def test_unused_bases_are_collected(case):
         assert list_sizes(local.home.blobs) == []
 
 
+@pytest.mark.sample
 async def test_site_may_download_only_the_base_of_its_own_assignment(case):
     other = task_for(pretrained=save_pretrained(case.folder / "other.npy", 1)).initial(0)
     async with loopback(case.folder) as local:
@@ -206,31 +205,3 @@ async def test_site_may_download_only_the_base_of_its_own_assignment(case):
         assert await site.download(own) == initial.frozen["embedding"]
         with pytest.raises(AccessDenied):
             await site.download(foreign)
-
-
-@pytest.mark.sample
-async def test_older_site_gets_a_whole_file_that_the_server_never_stores(case):
-    initial = case.task.initial(0)
-    whole = write_model(case.folder / "whole", initial).path.read_bytes()
-    async with loopback(case.folder) as local:
-        site = local.site("old")
-        await site.connect()
-        run = await local.submit(plan(cohort={"count": 1}), initial)
-        order = await site.hear("assignment")
-        assert (order.model_sha256, order.model_bytes) == (model_sha256(initial), len(whole))
-        local.fed.whole_digests.clear()  # as after a restart
-        for offset in (0, 5, len(whole) - EMBEDDING_BYTES, len(whole) - 3, len(whole)):
-            assert await site.download(order.model_sha256, offset) == whole[offset:]
-        local.fed.whole_digests.clear()
-        assert (await site.upload(order, np.ones(release_frozen_task.NUM_TRAINED, np.float32).tobytes())).accepted
-        assert (await local.ended(run)).state == "finished"
-        assert max(list_sizes(local.home.blobs)) == EMBEDDING_BYTES
-
-
-async def test_older_site_is_told_to_upgrade_if_the_server_lacks_the_base(case):
-    async with loopback(case.folder) as local:
-        site = local.site("old")
-        await site.connect()
-        await start(local, case.task.initial(0), omit=["embedding"])
-        order = await asyncio.wait_for(site.hear("assignment"), 60)
-        assert order.task == "UPGRADE-foedus-for-models-that-name-their-frozen-base"

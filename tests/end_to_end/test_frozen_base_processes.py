@@ -1,4 +1,4 @@
-"""A large frozen base with real processes: every coordinator, sites of release 0.1.0, kills and backups."""
+"""A large frozen base with real processes: every coordinator, kills and backups."""
 
 import hashlib
 import shutil
@@ -14,7 +14,6 @@ from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
-from release import CURRENT, V0_1
 from release_federation import Federation
 from release_frozen_task import BOUND_BYTES, EMBEDDING_BYTES, reference, save_pretrained, task_for
 
@@ -32,7 +31,7 @@ MODES = {
 }
 KILL_IN_FETCH = """
 import os, sys
-from foedus.client_sdk.worker import SiteWorker
+from foedus.client_sdk.connection.worker import SiteWorker
 def add_progress(self, amount):
     self.progress += amount
     if self.progress > 2_000_000:
@@ -44,21 +43,21 @@ main()
 
 
 @contextmanager
-def federation_of(folder, versions, pretrained_seed=0):
-    """Enrol a site per version, without starting them."""
+def federation_of(folder, num_sites, pretrained_seed=0):
+    """Enrol the sites without starting them."""
     with Federation(folder) as federation:
         federation.start_server()
         pretrained = str(save_pretrained(folder / "pretrained.npy", pretrained_seed))
-        for index in range(len(versions)):
+        for index in range(num_sites):
             parameters = {"pretrained": pretrained, "index": index}
             home = federation.add_site(f"site-{index}", f"{release_frozen_task.__file__}:task_for", parameters)
             home.policy.write_text(home.policy.read_text() + '\n[peers]\n"*" = "any"\n')
         yield federation
 
 
-def start_all(federation, versions):
-    for index, version in enumerate(versions):
-        federation.start(index, version)
+def start_all(federation, num_sites):
+    for index in range(num_sites):
+        federation.start(index)
     federation.sign_roster()
 
 
@@ -106,52 +105,28 @@ def list_large_files(folder):
 
 
 @pytest.fixture(scope="module")
-def release():
-    return V0_1.export()
-
-
-@pytest.fixture(scope="module")
-def current_sites(tmp_path_factory):
-    with federation_of(tmp_path_factory.mktemp("current"), [CURRENT] * NUM_SITES) as federation:
-        start_all(federation, [CURRENT] * NUM_SITES)
-        yield federation
-
-
-@pytest.fixture(scope="module")
-def mixed_sites(tmp_path_factory, release):
-    versions = [release] + [CURRENT] * (NUM_SITES - 1)
-    with federation_of(tmp_path_factory.mktemp("mixed"), versions) as federation:
-        start_all(federation, versions)
+def federation(tmp_path_factory):
+    with federation_of(tmp_path_factory.mktemp("sites"), NUM_SITES) as federation:
+        start_all(federation, NUM_SITES)
         yield federation
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_base_neither_travels_nor_is_rewritten(current_sites, mode):
-    before = count_downloaded(current_sites)
-    run, initial = submit(current_sites, list(MODES).index(mode), **MODES[mode])
-    written = count_written(current_sites)
-    check_result(current_sites, run, initial, mode=mode)
-    assert count_downloaded(current_sites) - before < NUM_SITES * (ROUNDS + 1) * BOUND_BYTES
-    assert len(list_large_files(current_sites.folder / "server")) == 1
+def test_base_neither_travels_nor_is_rewritten(federation, mode):
+    before = count_downloaded(federation)
+    run, initial = submit(federation, list(MODES).index(mode), **MODES[mode])
+    written = count_written(federation)
+    check_result(federation, run, initial, mode=mode)
+    assert count_downloaded(federation) - before < NUM_SITES * (ROUNDS + 1) * BOUND_BYTES
+    assert len(list_large_files(federation.folder / "server")) == 1
     for index in range(NUM_SITES):  # a gossip site keeps one copy, from which it exports whole models
-        assert len(list_large_files(current_sites.home(index))) <= (mode == "gossip")
-    for name, total in count_written(current_sites).items():  # a copy of the base per round would exceed this
+        assert len(list_large_files(federation.home(index))) <= (mode == "gossip")
+    for name, total in count_written(federation).items():  # a copy of the base per round would exceed this
         assert total - written[name] < ROUNDS * EMBEDDING_BYTES, name
 
 
-@pytest.mark.parametrize("mode", ["synchronous", "asynchronous", "masks", "gossip"])
-def test_released_site_takes_part(mixed_sites, mode):
-    before = count_downloaded(mixed_sites)
-    run, initial = submit(mixed_sites, list(MODES).index(mode), **MODES[mode])
-    shown = check_result(mixed_sites, run, initial, mode=mode)
-    trained = {part.site for part in shown.rounds[-1].participations if part.verdict == "accepted"}
-    assert "site-0" in trained
-    if mode in ("synchronous", "asynchronous"):  # only the released site downloads whole models
-        assert count_downloaded(mixed_sites) - before < (ROUNDS + 2) * 1.1 * EMBEDDING_BYTES
-
-
 def test_fetch_resumes_after_a_kill(tmp_path):
-    with federation_of(tmp_path, [CURRENT], pretrained_seed=1) as federation:
+    with federation_of(tmp_path, 1, pretrained_seed=1) as federation:
         federation.start_site("site-0", [sys.executable, "-c", KILL_IN_FETCH])
         run, initial = submit(federation, 0, sites=1)
         assert federation.processes["site-0"].wait(120) == -9
@@ -167,7 +142,7 @@ def test_fetch_resumes_after_a_kill(tmp_path):
 
 
 def test_backup_holds_the_base(tmp_path):
-    with federation_of(tmp_path, [CURRENT], pretrained_seed=1) as federation:
+    with federation_of(tmp_path, 1, pretrained_seed=1) as federation:
         run, initial = submit(federation, 0, sites=1)
         federation.invoke("server", "backup", tmp_path / "backup", tmp_path / "server")
         federation.kill("server")

@@ -8,8 +8,6 @@ from committee_federation import Consortium
 from foedus.algorithms.tuning.run_structure import get_structure
 from foedus.client_sdk.config import TaskEntry
 from foedus.plan import Plan
-from foedus.server.coordinators import opening
-from reviewed_sites import list_charges
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -58,20 +56,3 @@ async def test_plan_cannot_state_a_structure(tmp_path):
         for structure in ("head=2,first=4", ""):
             with pytest.raises(grpc.RpcError, match=r"cannot set algorithm\.structure"):
                 await submit(world, privacy=privacy, algorithm={"name": "auto-tune", "structure": structure})
-
-
-@pytest.mark.parametrize("older", ["run", "server"])
-async def test_wrong_guess_is_refused_before_any_charge(tmp_path, monkeypatch, older):
-    async with Consortium(tmp_path) as world:
-        await enrol(world, ["", ""])
-        run = await submit(world)
-        if older == "server":
-            monkeypatch.setattr(opening, "settle_structure", lambda *_: None)
-        else:
-            with world.fed.runs.store.transaction("storing the run as release 0.4.0 does") as db:
-                db.execute("UPDATE runs SET structure = NULL")
-        await world.start(range(2))
-        ended = await wait_for_end(world, run)
-        assert ended.state == "failed"
-        assert "spare.weight" in ended.reason
-        assert not any(map(list_charges, world.homes.values()))

@@ -6,22 +6,20 @@ import committee_task
 import numpy as np
 import pytest
 import tuning_site
-from agreement_reference import VERSION_2, agree
+from agreement_reference import agree
 from committee_federation import Consortium, make_plan
+from foedus import __version__
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.protos.levels import CURRENT, Level
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import operations
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
-from foedus.server.compat.committee import describe_outdated
 from foedus.server.protection.committee import substitution
-from foedus.server.protection.committee.candidates import describe_missing_committee
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -86,40 +84,11 @@ async def test_updates_beyond_the_public_ranges_still_count_and_are_charged_once
             assert sum(isinstance(one, Charge) for one in open_ledger(home, LedgerSettings()).chain.entries()) == 3
 
 
-@pytest.mark.parametrize(
-    ("outdated", "excluded", "rule"), [(4, [], "trimmed-mean"), (3, ["s3"], "trimmed-mean"), (4, ["s4"], "agreement")]
-)
-async def test_only_a_party_to_the_run_causes_a_fallback(tmp_path, outdated, excluded, rule):
-    """Site s3 is a committee member, and s4 is not."""
-    async with Consortium(tmp_path) as world:
-        await world.set_up(5, range(4), started=())
-        await world.impersonate(outdated)
-        run = await submit_signed(world, cohort={"exclude": excluded})
-        plan, notices = world.fed.runs.find(run).plan, world.notices(run)
-        assert (plan.aggregator.name, "units" in plan.algorithm.options) == (rule, rule == "agreement")
-        assert (f"needs a newer foedus at s{outdated}" in notices["rule_selected"].text) == (rule != "agreement")
-        assert "signature_mismatch" not in notices
-        stored = world.fed.runs.find(run)
-        expected = (CURRENT, ()) if rule == "agreement" else (Level.V0_1, (f"s{outdated}",))
-        assert (stored.level, stored.must_upgrade) == expected
-
-
-async def test_a_site_with_only_version_1_neither_contributes_to_version_2_nor_computes_it(tmp_path):
-    first, second = (make_plan("agreement", aggregator={"parameters": one}).aggregator for one in ({}, VERSION_2))
-    async with Consortium(tmp_path) as world:
-        await world.set_up(4, range(4), started=())
-        await world.impersonate(3, features=("rule:agreement",))
-        assert not describe_outdated(world.fed, ["s3"], first)
-        assert "this version of the rule agreement: s3" in describe_outdated(world.fed, ["s3"], second)
-        assert "must upgrade" not in describe_missing_committee(world.fed, first)
-        assert "must upgrade" in describe_missing_committee(world.fed, second)
-
-
 @pytest.mark.parametrize("protection", ["none", "committee"])
-@pytest.mark.parametrize("version", [{}, {"version": 2, "rounds": 11}])
-async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protection, version):
+@pytest.mark.parametrize("parameters", [{"rounds": 5}, {"rounds": 11}])
+async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protection, parameters):
     """Site s4 reverses its updates. The second run is interrupted, and must still equal the first."""
-    plan = make_plan("agreement", 5, {"parameters": version}, protection=protection, cohort={"minimum": 5})
+    plan = make_plan("agreement", 5, {"parameters": parameters}, protection=protection, cohort={"minimum": 5})
     async with Consortium(tmp_path) as world:
         await world.set_up(5, range(4), scales={4: -2.0})
         first = await world.submit(plan)
@@ -130,13 +99,13 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         await world.start_server()
         world.sign(range(1, 5))
         async with operations(world.submitter) as stub:
-            await stub.ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=3))
+            await stub.ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=3, version=__version__))
         np.testing.assert_allclose((await world.finished(run)).trainable_D, expected.trainable_D, atol=1e-6)
 
         values, scores = committee_task.start_values(), np.zeros(5)
         for number in range(1, 6):
             steps = [committee_task.compute_step(values, i, number, -2.0 if i == 4 else 1.0) for i in range(5)]
-            step, _, scores = agree(steps, 1, [len(values)], scores, **version)
+            step, _, scores = agree(steps, 1, [len(values)], scores, **parameters)
             values = values + step
             assert [part.score for part in world.parts(run, number).values()] == pytest.approx(scores, abs=0.01)
         moved = np.linalg.norm(values - committee_task.start_values())
@@ -148,7 +117,7 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         text, page = format_run(shown), render(describe_run(shown))
         assert re.search(r"s0 +█████ +100%", text)
         assert world.parts(run, 5)["s4"].weight < 0.5 * world.parts(run, 5)["s0"].weight
-        if not version:  # version 2 reacts more slowly, and five rounds are too few for its warning
+        if parameters["rounds"] < 10:  # the scores of a long run react too slowly for a warning after five rounds
             assert re.search(r"s4 +..[▁-▄]{3} ", text)
             assert "s4 kept opposing" in text
             assert "s4 kept opposing" in page

@@ -2,11 +2,9 @@
 
 import asyncio
 import json
-from dataclasses import replace
 
 import committee_task
 import foedus
-import grpc
 import pytest
 import tuning_site
 from committee_federation import Consortium
@@ -14,7 +12,6 @@ from foedus.client_sdk.policy.ledger.balance import list_events
 from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import compute_privacy_loss
-from foedus.protos.levels import Level
 from peer_sites import EVERYBODY
 from reviewed_sites import list_charges
 
@@ -126,14 +123,3 @@ async def test_gossip_run_learns(tmp_path, keys):
         run = await run_with_restart(world, GOSSIP | keys)
         for home in world.homes.values():
             check_result(world, run, GossipStore(home.gossip).load_model(run))
-
-
-async def test_an_older_site_is_refused_before_any_charge(tmp_path):
-    async with Consortium(tmp_path) as world:
-        await set_up(world, EVERYBODY)
-        session = world.fed.sessions.get("s2")
-        session.hello = replace(session.hello, level=Level.V0_3)
-        for keys in (ASYNCHRONOUS, GOSSIP):
-            with pytest.raises(grpc.RpcError, match="at s2 lacks"):
-                await submit(world, keys)
-        assert not any(map(list_charges, world.homes.values()))

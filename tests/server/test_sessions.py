@@ -1,14 +1,14 @@
-"""Site sessions, rate limits and version checks, tested without a network connection."""
+"""Site sessions and rate limits, tested without a network connection."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
+from foedus import __version__
 from foedus.protos.messages import Hello, Outcome, Phase, Release, TaskOffer, Work
 from foedus.server.services.access import TokenBucket
 from foedus.server.services.permissions import ALLOWED
-from foedus.server.services.session import is_compatible
 from foedus.server.sessions import MAX_QUEUED, LiveSession, Sessions
 from foedus.simulations.virtual.loop import run_virtually
 from hypothesis import given
@@ -18,7 +18,9 @@ RELEASE = Release(Work("run", 1, Phase.TRAIN), Outcome.COUNTED)
 
 
 def session(site, *tasks):
-    return LiveSession(site, Hello("0.1.0", tuple(TaskOffer(t, "ab" * 32) for t in tasks), 0.0), since=0, last_seen=0)
+    return LiveSession(
+        site, Hello(__version__, tuple(TaskOffer(t, "ab" * 32) for t in tasks), 0.0), since=0, last_seen=0
+    )
 
 
 def drained(found):
@@ -120,29 +122,6 @@ class TestBucket:
             now += wait
             taken += bucket.take(now)
             assert taken <= burst + rate * now + 1e-6
-
-
-@pytest.mark.parametrize(
-    ("mine", "theirs", "accepted"),
-    [
-        ("1.2.3", "1.2.99", True),
-        ("1.2.3", "1.1.0", True),
-        ("1.2.3", "1.3.0", True),
-        ("1.2.3", "1.0.9", True),
-        ("0.3.0", "0.1.0", True),
-        ("1.2.3", "0.2.3", False),
-        ("1.2.3", "1.4.0", False),
-        ("1.2.3", "2.2.3", False),
-        ("0.1.0", "0.1.0.dev5", True),
-        ("0.1.0", "0.1", True),
-        ("1.2.3", "1", False),
-        ("1.2.3", "one.two", False),
-        ("1.2.3", "", False),
-        ("1.2.3", "...", False),
-    ],
-)
-def test_versions(mine, theirs, accepted):
-    assert is_compatible(mine, theirs) is accepted
 
 
 def test_every_method_that_is_allowed_to_strangers_is_known():

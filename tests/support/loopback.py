@@ -273,7 +273,10 @@ class RawSite:
                     if self.reviews and kind == "study_proposal" and body.asks_review:
                         review = StudyReview(body.run, hash_review(body.request_json, body.num_sites))
                         outgoing.put_nowait(site_message_to_pb(review))
-                    if kind != "ping" and not (self.reviews and kind in ("study_proposal", "study_end")):
+                    if self.reviews and kind == "review_request":
+                        review = StudyReview(body.id, hash_review(body.plan_json, body.num_sites))
+                        outgoing.put_nowait(site_message_to_pb(review))
+                    elif kind != "ping" and not (self.reviews and kind in ("study_proposal", "study_end")):
                         incoming.put_nowait((kind, body))
             if (status := await call.code()) is not grpc.StatusCode.OK:
                 metadata = await call.initial_metadata(), await call.trailing_metadata()

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus import __version__
 from foedus.client_sdk.config import RecordsEntry, format_records_toml
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.extensions.analytics.query import Query
@@ -54,7 +55,7 @@ class QueryTrial:
 
     async def submit(self, query: Query) -> str:
         """Its id."""
-        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
+        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), version=__version__)
         return (await self.local.operator().SubmitQuery(request)).id
 
     async def ended(self, id: str) -> operations_pb2.Query:

@@ -99,8 +99,7 @@ async def enrolled(local, name, operator=None, *, source=TASK, tasks=None, polic
 def sign_roster(local, operator: Ed25519PrivateKey, *, members=(), substitutes=(), submitters=None, roles=None) -> None:
     """List every active site's key. The committee is as named, or else the first six sites by name.
 
-    With exactly three sites, the server is the fourth member. ``roles`` overrides the role "site" by name, and False
-    signs no names or roles, as release 0.3.0 does.
+    With exactly three sites, the server is the fourth member. ``roles`` overrides the role "site" by name.
     """
     latest = local.fed.rosters.latest()
     sites = [Candidate(name, key) for name, key in sorted(local.fed.registry.signing_keys().items())]
@@ -110,13 +109,9 @@ def sign_roster(local, operator: Ed25519PrivateKey, *, members=(), substitutes=(
     proposal = propose_committee(operator, eligible, local.fed.identity.record.signing_key, request=request)
     roster = create_roster(operator, local.fed.config.federation, latest.version + 1 if latest else 1, keys)
     committee = create_committee_roster(operator, roster, proposal.candidates, proposal.selection)
-    named = b""
-    if roles is not False:
-        owners = [RosterMember(one.name, one.signing_key, Role((roles or {}).get(one.name, "site"))) for one in sites]
-        named = create_member_roster(operator, roster, owners).to_bytes()
-    listed = create_submitter_roster(
-        operator, roster.federation, roster.version, submitters or {}, has_members=bool(named)
-    )
+    owners = [RosterMember(one.name, one.signing_key, Role((roles or {}).get(one.name, "site"))) for one in sites]
+    named = create_member_roster(operator, roster, owners).to_bytes()
+    listed = create_submitter_roster(operator, roster.federation, roster.version, submitters or {}, has_members=True)
     local.fed.rosters.publish(roster.to_bytes(), committee.to_bytes(), listed.to_bytes() if submitters else b"", named)
 
 

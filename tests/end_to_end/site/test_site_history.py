@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
+from foedus import __version__
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.connection.ledger_keeper import LedgerKeeper, open_recovery
 from foedus.client_sdk.diagnostics.doctor import check_ledger
@@ -17,7 +18,7 @@ from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.policy.ledger.ledger import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.errors import ProtocolError
-from foedus.protos.messages import LEDGER_STATES, Hello, PrivacyReport, Welcome
+from foedus.protos.messages import Hello, PrivacyReport, Welcome
 from foedus.server.services import copies
 from foedus.server.services.site_messages import SessionHandler
 from foedus.server.services.views import member_to_pb
@@ -169,7 +170,7 @@ async def test_only_the_first_of_two_copies_trains(tmp_path):
 async def test_a_silent_session_is_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr(copies, "PING_SECONDS", 0.01)
     async with LoopbackFederation(tmp_path) as federation:
-        session = LiveSession("anna", Hello("0.3.0", (), 0.0, features=frozenset({LEDGER_STATES})), 0.0, 0.0)
+        session = LiveSession("anna", Hello(__version__, (), 0.0), 0.0, 0.0)
         federation.fed.sessions.open(session)
         await copies.refuse_copy(federation.fed, "anna", "ipv4:127.0.0.1:1")
         assert (session.outgoing.qsize(), session.last_copy) == (1, None)
@@ -179,7 +180,7 @@ async def test_a_reported_epsilon_never_falls(tmp_path, monkeypatch):
     async with LoopbackFederation(tmp_path) as federation:
         fed, id = federation.fed, await federation.local.submit(plan(privacy=DP_SGD))
         monkeypatch.setattr(type(fed.participations), "has_participated", lambda *_: True)
-        handler, session = SessionHandler(fed, None), LiveSession("anna", Hello("0.3.0", (), 0.0), 0.0, 0.0)
+        handler, session = SessionHandler(fed, None), LiveSession("anna", Hello(__version__, (), 0.0), 0.0, 0.0)
         handler.handle(session, PrivacyReport(id, 15, 3.3, 1.0, 1e-5, True, colluders=1, unmasked_epsilon=9.0))
         assert not fed.runs.list_notices(id)
         handler.handle(session, PrivacyReport(id, 16, 0.8, None, 1e-5, True))
@@ -190,7 +191,7 @@ async def test_a_reported_epsilon_never_falls(tmp_path, monkeypatch):
 
 async def test_a_session_that_answers_is_kept(tmp_path):
     async with LoopbackFederation(tmp_path) as federation:
-        session = LiveSession("anna", Hello("0.3.0", (), 0.0, features=frozenset({LEDGER_STATES})), 0.0, 0.0)
+        session = LiveSession("anna", Hello(__version__, (), 0.0), 0.0, 0.0)
         federation.fed.sessions.open(session)
         asyncio.get_running_loop().call_soon(session.answered.set)
         with pytest.raises(ProtocolError, match="another running copy of site anna"):
@@ -204,7 +205,7 @@ async def test_a_state_of_an_ended_session_is_not_sent(tmp_path):
     home.key.write_text("key")
     ledger = open_ledger(home, LedgerSettings())
     keeper = LedgerKeeper(home, open_recovery(home, "f", ledger), sent.append)
-    await keeper.begin_session(Welcome("0.3.0", "f", 0.0, 1.0, keeps_ledger_states=True))
+    await keeper.begin_session(Welcome(__version__, "f", 0.0, 1.0))
     for is_ended in (False, True):
         ledger.witness.publish()
         if is_ended:

@@ -19,7 +19,6 @@ from foedus.protos.wire import upload_header_from_pb
 from foedus.server.api import operator
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.flow_control.transfers import StripeMerger
-from foedus.server.services import permissions
 from loopback import loopback, plan, typed, until
 
 NUM_VALUES = 3_000_000
@@ -121,11 +120,8 @@ async def test_upload_resumes_without_stripes_after_one_breaks(tmp_path, stripe_
         np.testing.assert_array_equal(await read_model(local, assignment), values)
 
 
-@pytest.mark.parametrize("cause", ["budget", "older server"])
-async def test_upload_succeeds_when_its_stripes_are_refused(tmp_path, monkeypatch, cause):
-    if cause == "older server":
-        monkeypatch.delitem(permissions.ALLOWED, striping.UPLOAD_STRIPE)
-    limits = {"transfer_memory_bytes": 4 << 20} if cause == "budget" else {}
+async def test_upload_succeeds_when_its_stripes_are_refused(tmp_path):
+    limits = {"transfer_memory_bytes": 4 << 20}
     async with open_round(tmp_path, **limits) as (local, [site], assignment), connect(site, 4) as channel:
         assert (
             await upload(lambda: channel, make_payload(tmp_path, site, assignment, draw()), lambda _: None)

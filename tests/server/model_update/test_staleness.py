@@ -89,7 +89,6 @@ def test_an_asynchronous_plan_is_coherent(aggregator):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"protection": "groups"}, "fixed before training"),
         ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, "central DP"),
         ({"aggregator": {"name": "fltrust", "reference": "a"}}, "aggregator.reference needs a cohort"),
         ({"aggregator": {"name": "median", "f": 1}}, "may close with 1 updates"),

@@ -1,33 +1,19 @@
 """For which reviews a run waits before its first round. The sites' messages are scripted."""
 
 import asyncio
-import time
 
 import pytest
 from committee_federation import SkippingClock
-from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.errors import Objection
 from foedus.plan import Cohort, Plan
 from foedus.planning.effects import list_stated_keys
-from foedus.protos.messages import (
-    STUDIES,
-    STUDY_APPROVAL,
-    STUDY_REVIEW,
-    Hello,
-    StudyDecision,
-    StudyProposal,
-    StudyReview,
-    TaskOffer,
-)
+from foedus.protos.messages import STUDY_APPROVAL, StudyDecision, StudyProposal, StudyReview
 from foedus.protos.objections import hash_review
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.collection import Collector
 from foedus.server.rounds.required_sites import list_required
-from loopback import CODE, TASK, loopback, plan, until
-
-SHORT_ROUNDS = "short-rounds"  # by which a site of release 0.5.0 is known
-FEATURES = frozenset({STUDIES, STUDY_REVIEW, STUDY_APPROVAL, SHORT_ROUNDS})
+from loopback import TASK, loopback, plan, until
 
 
 class Sites:
@@ -48,10 +34,8 @@ class Sites:
 
     async def connect(self, lacks="", has_budget=True):
         for site in map(self.local.site, ("anna", "bert", "cleo")):
-            site.dial()
-            hello = Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), features=FEATURES - {lacks})
-            site.say(site_message_to_pb(hello))
-            await site.hear("welcome")
+            site.reviews = False
+            await site.connect(features=frozenset({STUDY_APPROVAL} - {lacks}))
             self.tasks.append(asyncio.create_task(self.answer(site, has_budget)))
 
     async def submit(self, rule, *, lacks="", has_budget=True, aggregator="mean", **cohort):
@@ -98,13 +82,11 @@ async def test_the_run_starts_without_the_site(sites, rule, options):
         ("review/failed", ""),
         ("labels/conflict", ""),
         ("budget/reserved", STUDY_APPROVAL),
-        ("budget/total", SHORT_ROUNDS),
     ],
 )
 async def test_the_run_waits_and_asks_again(sites, rule, lacks):
     fed, run = sites.local.fed, await sites.submit(rule, lacks=lacks)
     assert f"'foedus run amend {run} --remove-site cleo'" in fed.runs.find(run).reason
-    assert ("too old to tell" in fed.runs.find(run).reason) == (lacks == SHORT_ROUNDS)
     sites.objections = ()
     fed.clock.skipped += 11
     fed.feed.publish("roster_published")  # wakes the run
@@ -122,37 +104,6 @@ async def test_a_run_that_no_administrator_approves_gives_up(sites):
 async def test_no_command_is_offered_if_the_rule_needs_the_site(sites):
     run = await sites.submit("review/failed", aggregator="median")
     assert sites.local.fed.runs.find(run).reason.endswith("Only 2 of the 3 sites that the run needs can take part now")
-
-
-async def submit_before_an_older_site(local, **cohort):
-    """Return a run that needs the current release, which only cleo lacks. No site approves studies."""
-    run = await local.submit(plan(cohort=Cohort(**cohort), evaluation={"every": 2, "first": True}))
-    sites = {name: local.site(name) for name in ("cleo", "anna", "bert")}
-    for name, site in sites.items():
-        await connect(site, {STUDIES} if name == "cleo" else {STUDIES, SHORT_ROUNDS})
-    return run, sites["cleo"]
-
-
-async def connect(site, features):
-    site.dial()
-    site.say(
-        site_message_to_pb(Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), features=frozenset(features)))
-    )
-    await site.hear("welcome")
-
-
-async def test_the_run_waits_for_the_upgrade_of_a_site(sites):
-    fed = sites.local.fed
-    run, cleo = await submit_before_an_older_site(sites.local)
-    await until(lambda: "cleo (its foedus is too old" in fed.runs.find(run).reason)
-    assert fed.rounds.last(run) is None
-    await connect(cleo, {STUDIES, SHORT_ROUNDS})
-    assert sorted((await until(lambda: fed.rounds.last(run))).available) == ["anna", "bert", "cleo"]
-
-
-async def test_a_plan_with_a_minimum_starts_without_an_older_site(sites):
-    run, _ = await submit_before_an_older_site(sites.local, minimum=2)
-    assert sorted((await until(lambda: sites.local.fed.rounds.last(run))).available) == ["anna", "bert"]
 
 
 def test_a_saved_plan_does_not_state_the_default_minimum():

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Hello, Phase, TimedTransfer, Work
 from foedus.server.collection import Collection, Collector
@@ -55,7 +56,7 @@ async def test_sites_are_counted_by_state_and_operators_are_not(fed: Any) -> Non
 
 
 async def test_last_seen_is_the_sessions_or_else_the_registrys(fed: Any) -> None:
-    fed.sessions.open(LiveSession("a", Hello("0.1.0", (), 0.0), since=900.0, last_seen=950.0))
+    fed.sessions.open(LiveSession("a", Hello(__version__, (), 0.0), since=900.0, last_seen=950.0))
     await observe_sites(fed)
     assert value(fed, "foedus_site_last_seen_timestamp_seconds", site="a") == 950
     assert value(fed, "foedus_site_last_seen_timestamp_seconds", site="b") == 700

@@ -1,19 +1,16 @@
 """Small models and updates travel inside control messages, under the same checks as streamed ones."""
 
-import time
 from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus import __version__
 from foedus.errors import CorruptTransfer, ProtocolError
 from foedus.protos.bounds import MAX_INLINE_BYTES
-from foedus.protos.messages import INLINE_MODELS, Hello, InlineReceipt, PublishedRoster, TaskOffer
+from foedus.protos.messages import InlineReceipt, PublishedRoster
 from foedus.protos.v1 import session_pb2
-from foedus.protos.wire import site_message_to_pb
 from foedus.server.rounds.assignments import list_outstanding
 from foedus.server.services import session, transfer
-from loopback import CODE, TASK, loopback, plan, update_bytes
+from loopback import loopback, plan, update_bytes
 from real_sites import enrolled, serving
 
 ONE_SITE = {"count": 1}
@@ -66,23 +63,18 @@ async def test_real_site_streams_an_update_that_gets_no_receipt(tmp_path, monkey
     assert (shown.state, numbers) == ("finished", [1])
 
 
-async def test_only_sites_with_the_feature_get_an_inline_model_and_only_once(tmp_path):
+async def test_a_site_gets_an_inline_model_only_once(tmp_path):
     async with loopback(tmp_path) as local:
-        old, new = local.site("old"), local.site("new")
-        await old.connect()
-        new.dial()
-        hello = Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), reads_round_files=True)
-        new.say(site_message_to_pb(replace(hello, features=frozenset({INLINE_MODELS}))))
-        await new.hear("welcome")
-        await local.submit(plan(rounds=2, evaluation={"every": 1}))
-        training = await new.hear("assignment")
-        assert training.model_content == await new.download(training.model_sha256)
-        assert not (await old.hear("assignment")).model_content
-        live = local.fed.sessions.get("new")
+        site = local.site("a")
+        await site.connect()
+        await local.submit(plan(cohort=ONE_SITE))
+        training = await site.hear("assignment")
+        assert training.model_content == await site.download(training.model_sha256)
+        live = local.fed.sessions.get("a")
         assert live.inline_sha256 == training.model_sha256
-        (assignment,) = list_outstanding(local.fed, "new")
+        (assignment,) = list_outstanding(local.fed, "a")
         live.send(assignment)
-        assert not (await new.hear("assignment")).model_content
+        assert not (await site.hear("assignment")).model_content
 
 
 async def test_inline_update_is_checked_like_a_streamed_one(tmp_path):
