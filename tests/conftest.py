@@ -39,5 +39,5 @@ settings.load_profile("repeatable")
 
 @pytest.fixture
 def without_review(monkeypatch):
-    """Make a server in this process ask for no review, like a released or dishonest one. Sites must still refuse."""
-    monkeypatch.setattr("foedus.server.studies.proposals.STUDY_REVIEW", "a feature that no site has")
+    """Make a server in this process ask for no review, like a dishonest one. Sites must still refuse."""
+    monkeypatch.setattr("foedus.server.studies.proposals.describe_missing_features", lambda *_: "a feature")

@@ -352,7 +352,7 @@ async def test_max_rounds_of_a_site_counts_all_rounds(tmp_path):
     [
         {"evaluation": {"protection": "masks"}},
         {"coordinator": "asynchronous", "buffer": {"size": 5}},
-        {"secure": {"clip_norm": 4, "scale": 256, "noise": "skellam", "noise_multiplier": 1}},
+        {"secure": {"clip_norm": 4, "noise": "skellam", "noise_multiplier": 1}},
     ],
     ids=["synchronous", "asynchronous", "distributed-dp"],
 )
