@@ -46,7 +46,8 @@ PROTECTIONS: tuple[Protection, ...] = ("none", "masks", "committee")
 STORED = object()  # the validation context of ``read_stored_plan``
 
 
-def _accept_registered(value: object, handler: ValidatorFunctionWrapHandler, info: ValidationInfo) -> object:
+def accept_registered(value: object, handler: ValidatorFunctionWrapHandler, info: ValidationInfo) -> object:
+    """Validate the name of a mode. It may be a registered one, and in stored settings a retired one."""
     if isinstance(value, str) and value in RETIRED_MODES:
         if info.context is STORED:
             return value
@@ -57,11 +58,11 @@ def _accept_registered(value: object, handler: ValidatorFunctionWrapHandler, inf
     return value if isinstance(value, str) and value in MODES else handler(value)
 
 
-RegisteredProtection = Annotated[Protection, WrapValidator(_accept_registered)]  # also the modes of ``register_mode``
+RegisteredProtection = Annotated[Protection, WrapValidator(accept_registered)]  # also the modes of ``register_mode``
 if TYPE_CHECKING:  # validation resolves "auto", so code that reads a plan never sees it
     _ProtectionOrAuto = Protection
 else:
-    _ProtectionOrAuto = Annotated[Literal["auto", Protection], WrapValidator(_accept_registered)]
+    _ProtectionOrAuto = Annotated[Literal["auto", Protection], WrapValidator(accept_registered)]
 
 AGREEMENT = "agreement"  # the rule for updates with DP-SGD noise
 ROBUST = "robust"  # the aggregator.name that submission replaces by a rule

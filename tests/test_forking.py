@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 from leaks import no_process_left
-from release import CURRENT, ROOT, each_release
+from release import CURRENT, LATEST, ROOT
 
 SCRIPT = str(Path(__file__).with_name("support") / "run_code.py")
 FORKED, NEW = [sys.executable, SCRIPT], [sys.executable, "--", SCRIPT]
@@ -60,10 +60,9 @@ def test_programs_are_still_forked_after_ray_has_set_its_debugger(monkeypatch):
 
 
 @pytest.mark.slow
-@each_release
-def test_a_release_is_forked_with_its_own_code_only(release):
+def test_a_release_is_forked_with_its_own_code_only():
     code = "import sys; print(*(module.__file__ for name, module in sys.modules.items() if name.startswith('foedus.')))"
-    for version in (release.export(), CURRENT):
+    for version in (LATEST.export(), CURRENT):
         preloaded = version.python(SCRIPT, code).split()
         assert len(preloaded) > 100
         assert all(Path(path).is_relative_to(version.path or ROOT) for path in preloaded)

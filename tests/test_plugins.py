@@ -93,7 +93,7 @@ def test_a_sample_keeps_a_few_cases_of_slow_sweeps_but_all_that_guard_state_or_p
     pytester.makepyfile(
         test_a=slow + "".join(map(sweep.format, ["test_one", "test_two", guard])) + "def test_plain(): pass",
         test_b="import pytest\n" + sweep.format("test_fast"),
-        **{"tests/compatibility/test_c": slow + sweep.format("test_stored")},
+        **{"tests/upgrades/test_c": slow + sweep.format("test_stored")},
     )
 
     def draw(seed):

@@ -113,6 +113,8 @@ def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
         signed_plan = _read_plan(first.request, study)
     except ConfigError:
         return "the signed plan cannot be read"
+    if signed_plan.retired != study.settings.retired:  # the comparison below cannot see retired keys
+        return f"{_DIFFERS} a retired key"
     keys = list_unsigned_keys(signed_plan, changes, study.settings)
     return f"{_DIFFERS} {', '.join(keys[:_MAX_LISTED_KEYS])}" if keys else ""
 

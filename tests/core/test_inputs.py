@@ -19,7 +19,7 @@ from foedus.errors import ConfigError
 from foedus.extensions.analytics.query import Query
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
-from foedus.planning.resolver import prepare_plan
+from foedus.planning.resolver import resolve
 from foedus.protos.invitation import Invitation, read_invitation
 from foedus.server.commands.roster_signing import read_roster_key
 from foedus.server.config import ServerConfig
@@ -98,9 +98,9 @@ def test_errors_name_the_cause(tmp_path, old, new, expected):
 
 
 def test_count_too_large_for_an_assignment_is_refused_at_submission():
-    assert prepare_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32 - 1}"))).training.batch_size == 2**32 - 1
+    assert resolve(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32 - 1}"))).plan.training.batch_size == 2**32 - 1
     with pytest.raises(ConfigError, match=r"training\.batch_size is 4294967296"):
-        prepare_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32}")))
+        resolve(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32}")))
 
 
 def test_limits_ignore_strings_comments_and_long_arrays():

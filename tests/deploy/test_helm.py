@@ -31,7 +31,7 @@ EVERYTHING = {
     "addresses": ["192.0.2.1:30443", "[2001:db8::1]:30444"],
     "image": {"repository": "foedus", "tag": "1.10", "pullPolicy": "Always", "pullSecrets": [{"name": "registry"}]},
     "service": {"type": "NodePort", "annotations": [{"example.org/zone": "a"}, {"example.org/zone": "b"}]},
-    "extraConfig": 'log_level = "debug"\n[limits]\nburst = 500\n',
+    "extraConfig": 'log_level = "debug"\n[limits]\ncalls_per_second = 500\n',
     "drainSeconds": 300,
     "separateNodes": False,
     "networkPolicy": {"metricsFrom": [{"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}]},

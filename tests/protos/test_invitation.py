@@ -25,8 +25,7 @@ def unpacked(invitation=INVITATION) -> dict:
     return json.loads(zlib.decompress(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))))
 
 
-def test_other_addresses_are_invisible_to_the_parser_of_the_release():
-    """Release 0.1.0 uses plain ``json.loads``, and rejects unknown keys."""
+def test_other_addresses_repeat_the_key_of_the_address():
     invitation = replace(INVITATION, other_addresses=("b.example.org:8443", "[::1]:1"))
     assert Invitation.decode(invitation.encode()) == invitation
     assert unpacked(invitation) == unpacked()

@@ -14,7 +14,7 @@ HALF_LIFE_COMMITS = 40
 # of matches, because a file that every test imports says little about any of them.
 SAME_FILE, USES, SAME_FOLDER, WORD_IN_PATH, WORD_IN_TEXT, FEDERATION = 2.0, 1.0, 0.5, 0.5, 0.5, 0.1
 FEDERATION_PACKAGES = ("server", "client_sdk", "planning", "protos", "core")
-FEDERATION_TESTS = ("tests/end_to_end/", "tests/faults/", "tests/adversarial/", "tests/compatibility/")
+FEDERATION_TESTS = ("tests/end_to_end/", "tests/faults/", "tests/adversarial/", "tests/upgrades/")
 COMMON_WORDS = {"test", "tests", "support", "client", "sdk", "server", "init", "main", "conftest", "docs", "and", "the"}
 
 _IMPORT = re.compile(r"^\s*(?:from ([\w.]+) import (\([^)]*\)|.*)|import ([\w.]+))", re.MULTILINE)

@@ -19,7 +19,7 @@ YOUNG_OBJECTS = 10_000  # net allocations between garbage collections, as in a s
 MEMORY_FOLDER = Path("/dev/shm")
 MEMORY_BYTES = 4 << 30
 # Modules of these folders start processes or federations. They run first, so that short ones fill the end of the run.
-LONG_FOLDERS = ("faults", "examples", "templates", "docs", "deploy", "compatibility", "end_to_end", "simulations")
+LONG_FOLDERS = ("faults", "examples", "templates", "docs", "deploy", "upgrades", "end_to_end", "simulations")
 
 USES_MEMORY = pytest.StashKey[bool]()
 
