@@ -40,6 +40,7 @@ from ..connection.ledger_keeper import require_no_gap
 from ..connection.renewal import describe_expiry
 from ..policy import Policy, check_membership
 from ..policy.code_approval import list_changed_tasks, load_policy
+from ..policy.ledger.split_change import describe_split_change
 from ..rounds.budget import open_ledger
 from ..rounds.loading import NO_CLUSTER, load_tasks
 from ..rounds.readiness import require_gpu, require_storage, require_writable
@@ -292,7 +293,10 @@ def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
         chain = open_ledger(home, place).chain
         entries = chain.entries()
         require_no_gap(home)
-        return Finding("ledger", True, f"intact, {len(entries)} entries")
+        detail = f"intact, {len(entries)} entries"
+        if change := describe_split_change(chain):
+            detail = f"warning: {change}; the ledger is {detail}"
+        return Finding("ledger", True, detail)
     except FoedusError as error:
         return fail_check("ledger", error)
 

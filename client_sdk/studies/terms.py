@@ -25,6 +25,7 @@ from ...planning.assignments import plan_assignment
 from ...planning.resolver import resolve
 from ...privacy.committee.limits import resolve_quorum
 from ...privacy.committee.protocol.descriptor import RoundDescriptor
+from ...privacy.committee.protocol.job import PROTOCOL_VERSION
 from ...protos.messages import Assignment, CommitteeOffer, Peers, Phase
 from ...stored_plans import read_stored_plan
 from .entries import Proposal
@@ -265,7 +266,8 @@ def _derive_assignment(plan: Plan, asked: Assignment) -> Assignment:
         target = take_values(asked.evaluation, ASSIGNMENT, "evaluation")
         expected = replace(expected, evaluation=expected.evaluation.model_copy(update=target))
     if asked.committee is not None and plan.protection == "committee" and asked.work.phase is Phase.TRAIN:
-        expected = replace(expected, committee=CommitteeOffer(**take_values(asked.committee, ASSIGNMENT, "committee")))
+        offer = CommitteeOffer(version=PROTOCOL_VERSION, **take_values(asked.committee, ASSIGNMENT, "committee"))
+        expected = replace(expected, committee=offer)
     return replace(expected, peers=_derive_peers(plan, asked), chosen_compression=_derive_codec(plan, asked))
 
 

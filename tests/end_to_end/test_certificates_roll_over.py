@@ -7,7 +7,6 @@ import time
 
 import numpy as np
 import pytest
-from foedus.privacy.pki import certificates
 from foedus.privacy.pki.certificates import expires
 from loopback import loopback, plan
 from peer_sites import connected, peer_trial
@@ -32,18 +31,15 @@ async def test_work_goes_on_after_every_certificate_has_expired(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_site_that_was_enrolled_when_none_was_dialled_is_dialled_and_goes_on_so(tmp_path, monkeypatch):
-    """Its certificate is renewed at once, for one that serves other sites, and later while it listens."""
+async def test_a_site_that_listens_is_still_dialled_after_its_certificate_is_renewed(tmp_path):
     (tmp_path / "state").write_bytes(b"a model")
-    monkeypatch.setattr(certificates, "peer_name", lambda _site: "before.example")
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",), certificate_seconds=4) as trial:
-        monkeypatch.undo()
         began, home = time.time(), trial.homes["berlin"]
-        assert not certificates.serves_peers(home.certificate.read_bytes())
+        first = home.certificate.read_bytes()
         async with connected(home) as berlin, connected(trial.homes["anna"]) as anna:
             while time.time() < began + 5:
                 await asyncio.sleep(0.1)
-            assert certificates.serves_peers(home.certificate.read_bytes())
+            assert expires(first) < time.time() < expires(home.certificate.read_bytes())
             exchange = await trial.exchange(anna, berlin)
             await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
             assert [arrival.sender for arrival in berlin.peer_transport.arrived(exchange)] == ["anna"]

@@ -1,8 +1,8 @@
 """Run a site that kills itself at the step that ``HOME.order`` names: ``python killed_site.py HOME``.
 
-"MASKED" kills it once that stage of secure aggregation is stored, but before the reply is sent. "writing deal" kills it
-before that share file is renamed. ``HOME.steps`` lists these steps for the latest session. The changes of an
-algorithm's state in round 2, such as "adopt", are steps too. The prefix "before " selects the moment before a step.
+"MASKED" kills it once that stage of secure aggregation is stored, but before the reply is sent. ``HOME.steps`` lists
+these steps for the latest session. The changes of an algorithm's state in round 2, such as "adopt", are steps too. The
+prefix "before " selects the moment before a step.
 """
 
 import asyncio
@@ -10,13 +10,11 @@ import json
 import os
 import signal
 import sys
-from contextlib import contextmanager
 from pathlib import Path
 
 from eager_sites import hurry, serve
 from foedus.client_sdk.connection.worker import SiteWorker
 from foedus.client_sdk.storage.outbox import Outbox
-from foedus.client_sdk.storage.secagg_files import SecAggFiles
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.client_sdk.storage.state_store import StateStore
 from foedus.core import logs
@@ -24,7 +22,7 @@ from foedus.protos.messages import Outcome
 
 HOME = Path(sys.argv[1])
 ORDER, STEPS = Path(f"{HOME}.order"), Path(f"{HOME}.steps")
-real_save, real_create = SecAggStore.save, SecAggFiles.create
+real_save = SecAggStore.save
 
 
 def obey(step):
@@ -42,13 +40,6 @@ def save(store, state, before):
     obey(f"before {state.stage.name}")
     real_save(store, state, before)
     record(state.stage.name)
-
-
-@contextmanager
-def create(files, sid, name):
-    with real_create(files, sid, name) as file:
-        yield file
-        record(f"writing {name}")
 
 
 def watch(owner, name, applies):
@@ -70,7 +61,7 @@ def in_round_two(_run, round, *_):
 
 
 if __name__ == "__main__":
-    SecAggStore.save, SecAggFiles.create = save, create
+    SecAggStore.save = save
     watch(StateStore, "select", lambda one: one.work.round == 2 and any(HOME.glob("state/*/.*/groups.json")))
     watch(Outbox, "adopt", in_round_two)
     watch(Outbox, "record_receipt", in_round_two)

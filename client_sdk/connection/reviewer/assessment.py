@@ -29,7 +29,7 @@ from ....protos.objections import AWAITS_APPROVAL, hash_review
 from ....stored_plans import read_stored_plan
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
-from ...policy.history import read_model_uses
+from ...policy.history import read_model_uses, review_initial_model
 from ...policy.ledger.entries import Charge, Entry, Use
 from ...policy.ledger.forecast import BudgetState, read_budget
 from ...policy.ledger.reservations import Reservation
@@ -100,6 +100,7 @@ class Assessor:
         task = self._find_task(policy, plan.task)
         request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
+        objections += review_initial_model(self.budgets.home, message.model_sha256, message.id)
         if message.queries_json:
             objections += extensions.analytics.review_statistics(self.budgets, policy, message)
         traits = self._read_traits(task, policy, plan, control)
@@ -119,6 +120,7 @@ class Assessor:
         request = self._build_request(task, plan, run, message.num_sites, message.model_sha256, message.rounds_done)
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
+        objections += review_initial_model(self.budgets.home, message.model_sha256, run)
         traits = self._read_traits(task, policy, plan, control)
         if traits.unit is not None:
             save_unit(self.budgets.home, run, traits.unit, task.code_sha256)
@@ -208,6 +210,7 @@ class Assessor:
         budget = self._read_budget(policy, request, earlier)
         if budget.limits.limited or plan.example_privacy is not None:
             ledger.witness.require_no_gap()
+        ledger.require_split(request.name_use(policy), budget.limits)
         decision = ColumnStore(self.budgets.home, request.run).read().decision
         priced = self.budgets.studies.describe_priced_plan(request.run, plan)
         terms_sha256 = _hash_terms(priced, request, budget, objections, decision)

@@ -55,10 +55,6 @@ class PeerIdentity:
                 return private
         raise NotFound("the message is encrypted with a key that this site no longer has")
 
-    def list_public_keys(self) -> list[bytes]:
-        """Return the public halves of the stored keys."""
-        return [public_key(self._read(created)) for created in self._keys()]
-
     def erase_expired(self) -> None:
         """Delete the keys that are two weeks old."""
         with storage_errors(f"erasing keys in {self._folder}"):

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.cli import root
-from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.config import SiteConfig, TaskEntry
 from foedus.client_sdk.connection.enrolment import join
 from foedus.client_sdk.diagnostics import doctor
 from foedus.client_sdk.diagnostics.doctor import examine
@@ -86,7 +86,7 @@ async def test_a_well_site_has_nothing_to_mend(federation, home):
     named = by_name(findings)
     assert set(named) == {
         "configuration", "task heart", "policy", "ledger", "kernel", "disk", "key", "certificate", "secure sums",
-        "clock", "network", "server", "requirements of heart"
+        "clock", "network", "server", "version", "requirements of heart"
     }  # fmt: skip
     assert "20 trainable values" in named["task heart"].detail
     assert "3 examples" in named["task heart"].detail
@@ -130,15 +130,13 @@ async def test_a_home_without_certificate(home):
     assert all(finding.hint for finding in findings if finding.name == "certificate")
 
 
-async def test_everything_wrong_at_once_is_all_reported(federation, home):
+async def test_everything_wrong_at_once_is_all_reported(federation, home, monkeypatch):
     fed = federation()
     async with fed.running() as address:
         await enrolled(fed, home, address)
     home.key.chmod(0o644)
     (home.path / "heart.py").write_text("import nothing_of_this_name")
-    home.config.write_text(home.config.read_text() + "keep_free_bytes = 1000000000000000000\n")
-    text = home.config.read_text().splitlines()
-    home.config.write_text("\n".join([text[-1], *text[:-1]]))
+    monkeypatch.setattr(SiteConfig, "keep_free_bytes", 10**18)
     findings = await examine(home, SystemClock())
     assert bad(findings) == {"task heart", "policy", "disk", "key", "network", "server"}
     assert all(finding.hint for finding in findings if not finding.ok and finding.name != "task heart")

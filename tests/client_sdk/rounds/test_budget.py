@@ -6,12 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.policy.ledger.split_mode import declare_mode
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.task import TrainingJob
-from foedus.errors import BudgetExhausted, SiteVeto, StoreError
+from foedus.errors import BudgetExhausted, SiteVeto
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, PoissonSampledGaussian
 from foedus.protos.messages import Phase, UploadHeader
@@ -84,10 +83,3 @@ def test_examples_that_are_gone_when_training_begins_make_it_dearer(tmp_path):
     site.charge_training(site.plan_use(task, job(PRIVATE), Phase.TRAIN, "none"), task, job(PRIVATE), "none")
     (entry,) = site.ledger.chain.entries()
     assert entry.use.events == (frequent,)
-
-
-def test_a_task_that_was_loaded_under_another_mode_is_refused(tmp_path):
-    site = accounts(tmp_path / "a", "")
-    declare_mode(site.ledger.chain, site.home.key, "secret", 1e9)
-    with pytest.raises(StoreError, match="restart the site"):
-        site.plan_use(TASK, job(), Phase.TRAIN, "none")

@@ -109,12 +109,13 @@ def test_only_the_last_evaluation_has_counts_whatever_the_epsilon(layout, protec
 
 @pytest.mark.parametrize(("epsilon", "has_auc"), [(8.0, True), (2.0, True), (1.8, False)])
 @pytest.mark.parametrize("round", [1, 3])
-def test_a_plan_of_0_4_keeps_the_metrics_of_its_curve(round, epsilon, has_auc):
-    plans = fit(), fit(without_short_rounds=["old"])
-    results = [evaluate(plan, round, [], epsilon, pooled_metrics=PooledMetrics("binary")) for plan in plans]
-    current, earlier = (EvaluationPrivacy.model_validate_json(one.privacy_json).bounds.keys() for one in results)
-    assert current == earlier
-    assert ({"auc", "f1"} <= current) == has_auc
+def test_the_curve_has_pooled_metrics_if_equal_shares_would_give_them(round, epsilon, has_auc):
+    plan = fit()
+    equal = plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"favour_last": False})})
+    results = [evaluate(one, round, [], epsilon, pooled_metrics=PooledMetrics("binary")) for one in (plan, equal)]
+    favoured, unfavoured = (EvaluationPrivacy.model_validate_json(one.privacy_json).bounds.keys() for one in results)
+    assert favoured == unfavoured
+    assert ({"auc", "f1"} <= favoured) == has_auc
 
 
 def test_the_noisy_curve_of_small_sites_raises_no_warning():

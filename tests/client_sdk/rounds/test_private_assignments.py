@@ -33,9 +33,6 @@ privacies = st.builds(
     clip_norm=positive,
     delta=st.floats(1e-12, 0.5),
     clipping=st.sampled_from(["flat", "per-layer", "adaptive"]),
-    quantile=st.floats(0.01, 0.99),
-    clip_learning_rate=positive,
-    clipper=st.sampled_from(["auto", "foedus", "hooks", "functorch", "ghost"]),
 )
 
 

@@ -1,6 +1,5 @@
 """A site whose storage mounts late. The tests replace the mount table, and rename a folder to unmount it."""
 
-import os
 import shutil
 import socket
 import sys
@@ -16,7 +15,6 @@ from foedus.client_sdk.storage import mounts
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.core.clock import SystemClock
 from foedus.core.configuration import load
-from foedus.core.supervision import service
 from foedus.errors import ConfigError, FoedusError
 from foedus.web.serving import share_link
 
@@ -60,24 +58,21 @@ def configure(home, text=""):
 
 
 def fail_start(home):
-    with pytest.raises(FoedusError) as failure, service.allow_restart():
+    with pytest.raises(FoedusError) as failure:
         Site.from_home(home.path, isolate=False)
     return failure.value.exit_status
 
 
-def test_missing_code_keeps_its_released_status_and_error_code(home, tmp_path):
+def test_missing_code_is_an_error_of_the_configuration(home, tmp_path):
     configure(home)
     (tmp_path / "count.py").unlink()
-    with pytest.raises(ConfigError) as failure, service.allow_restart():
+    with pytest.raises(ConfigError) as failure:
         Site.from_home(home.path, isolate=False)
     assert (failure.value.exit_status, failure.value.code) == (2, "ConfigError")
 
 
-@pytest.mark.parametrize(("read_pid", "status"), [(os.getpid, 1), (os.getppid, 2)])
-def test_a_missing_home_is_retried_only_for_the_main_process_of_a_unit(tmp_path, monkeypatch, read_pid, status):
-    monkeypatch.setenv("SYSTEMD_EXEC_PID", str(read_pid()))
-    monkeypatch.setattr(service, "RETRY_SECONDS", 0)
-    assert fail_start(SiteHome(tmp_path)) == status
+def test_a_missing_home_is_not_created(tmp_path):
+    assert fail_start(SiteHome(tmp_path)) == 2
     assert not list(tmp_path.iterdir())
 
 

@@ -11,10 +11,8 @@ import pytest
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.state import Stage
-from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Work
-from masked_sessions import MODEL, federation
-from sketched_sums import sketch_server, sketched
+from masked_sessions import MODEL, federation, server, session
 
 TEN = federation(10)
 ELSEWHERE = Work("another", 1, Phase.TRAIN)
@@ -27,12 +25,13 @@ def store(tmp_path: Path) -> Iterator[SecAggStore]:
     made.close()
 
 
-def states_of(site: bytes, *phases: SumPhase):
-    """A site's state in a session of sketches, once each phase is over."""
-    run = sketch_server(TEN, sketched(TEN))
-    for phase in phases:
-        run.to(phase)
-        yield run, run.sites[site].state
+def states_of(site: bytes, *stages: Stage):
+    """Yield a masking session and a site's state in it, at each of these stages."""
+    run = server(TEN, session(TEN))
+    for step in (run.offer, run.send, run.send, run.mask, run.send, run.send):
+        step()
+        if run.sites[site].state.stage in stages:
+            yield run, run.sites[site].state
 
 
 def test_what_is_sent_is_remembered_before_it_is_known_what_it_is_summed_with(
@@ -40,14 +39,13 @@ def test_what_is_sent_is_remembered_before_it_is_known_what_it_is_summed_with(
 ) -> None:
     """What it has acknowledged is not known to be summed: not before it has seen that others have too."""
     before = None
-    for run, state in states_of(TEN.ids[0], SumPhase.DEALS, SumPhase.PRODUCTS, SumPhase.ACKS, SumPhase.SUMS):
+    for run, state in states_of(TEN.ids[0], Stage.MASKED, Stage.ACKED, Stage.REVEALED):
         store.save(state, before)
         before = state
         again = SecAggStore.open(tmp_path)  # as a site that was killed now, and is started again
         (training,) = again.trainings(MODEL.hex(), ELSEWHERE)
         again.close()
-        assert bool(run.collection.weights) is (state.stage in (Stage.ACKED, Stage.REVEALED))
-        known = frozenset(run.collection.weights) if state.stage is Stage.REVEALED else None
+        known = frozenset(run.collection.masked) if state.stage is Stage.REVEALED else None
         assert training == ModelUse("spring", 3, run.described.colluders, known)
     assert known is not None
     assert store.trainings(MODEL.hex(), Work("spring", 3, Phase.TRAIN)) == ()
@@ -55,7 +53,7 @@ def test_what_is_sent_is_remembered_before_it_is_known_what_it_is_summed_with(
 
 
 def test_the_end_of_a_round_forgets_none_of_it(store: SecAggStore) -> None:
-    (_, state), *_ = states_of(TEN.ids[0], SumPhase.DEALS)
+    (_, state), *_ = states_of(TEN.ids[0], Stage.MASKED)
     store.save(state, None)
     store.forget("spring", 3)
     store.forget("spring", 9)
@@ -64,13 +62,13 @@ def test_the_end_of_a_round_forgets_none_of_it(store: SecAggStore) -> None:
 
 
 def test_who_has_sent_nothing_has_not_trained(store: SecAggStore) -> None:
-    (_, state), *_ = states_of(TEN.ids[0], SumPhase.SHARES)
+    (_, state), *_ = states_of(TEN.ids[0], Stage.SHARES_SENT)
     store.save(state, None)
     assert store.trainings(MODEL.hex(), ELSEWHERE) == ()
 
 
 def test_another_attempt_is_another_training_of_the_same_round(store: SecAggStore) -> None:
-    (_, state), *_ = states_of(TEN.ids[0], SumPhase.DEALS)
+    (_, state), *_ = states_of(TEN.ids[0], Stage.MASKED)
     store.save(state, None)
     again = replace(state, descriptor=replace(state.descriptor, attempt=2))
     store.save(again, state)
@@ -79,7 +77,7 @@ def test_another_attempt_is_another_training_of_the_same_round(store: SecAggStor
     assert first.work == ("spring", 3)
 
 
-def test_a_sum_that_an_older_foedus_noted_when_it_was_acknowledged_is_not_known(tmp_path: Path) -> None:
+def test_a_sum_that_schema_3_noted_when_it_was_acknowledged_is_not_known(tmp_path: Path) -> None:
     SecAggStore.open(tmp_path).close()
     with sqlite3.connect(tmp_path / "sums.sqlite") as db:
         db.execute("INSERT INTO trainings VALUES ('spring', 1, 1, 'aa', 2, ?)", (b"".join(TEN.ids),))

@@ -16,12 +16,14 @@ from foedus.core.configuration import Settings, validate
 from foedus.errors import FoedusError
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.plan import Compression, HeadSchedule, Plan
+from foedus.planning.assignments import count_examples_per_weight
 from foedus.planning.resolver import resolve
 from foedus.planning.staleness import tabulate_staleness_weights
 from foedus.privacy.committee.protocol.descriptor import Stage
+from foedus.privacy.committee.protocol.job import PROTOCOL_VERSION
 from foedus.privacy.evaluation import session_fields
 from foedus.privacy.secagg.crypto.roster import Roster
-from foedus.privacy.secagg.planning.fallback import replace_mode, shrink_plan
+from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.planning.session import choose_masking_parameters
 from foedus.protos.messages import Assignment, CommitteeOffer, CountedUpdate, ModelPatch, Peers, Phase, Work
 from foedus.server.protection.session.descriptor import build_descriptor, build_integer_descriptor
@@ -47,17 +49,17 @@ def make_plan(num_sites=8, **keys):
 
 def assign(plan, phase=Phase.TRAIN, **changes):
     assignment = Assignment(Work("r1", 2, phase), "trial", "toy", MODEL, 100, MODEL, plan.training, 8, 10, 120.0, 0)
-    return replace(assignment, protection=plan.protection, privacy=plan.example_privacy, evaluation_every=1, **changes)
+    planned = {"evaluation_every": 1, "examples_per_weight": count_examples_per_weight(plan)}
+    return replace(assignment, protection=plan.protection, privacy=plan.example_privacy, **planned | changes)
 
 
-def open_session(plan, num_sites=8, quorum=None, weights=1, **options):
+def open_session(plan, num_sites=8, quorum=None, **options):
     """Return the descriptor that the server builds."""
     ids = tuple(bytes([index]) * 16 for index in range(num_sites))
     quorum = quorum or (plan.fewest_updates if plan.buffer else plan.cohort.quorum or num_sites)
     round = SimpleNamespace(run="r1", number=2, attempt=1, quorum=quorum, base_sha256=MODEL)
     staleness = {id: 1024 - 100 * (id[0] % 3) for id in ids if plan.buffer}
-    assignment = assign(plan, examples_per_weight=weights)
-    return build_descriptor(plan, round, assignment, LAYOUT, ROSTER, ids, staleness, **{"version": 4} | options)
+    return build_descriptor(plan, round, assign(plan), LAYOUT, ROSTER, ids, staleness, **options)
 
 
 def open_pooling(num_sites=8, colluders=2, least=5):
@@ -83,11 +85,13 @@ def list_assignments(committee):
     auto = make_plan(protection="none", compression={"name": "auto"}, algorithm={"name": "scaffold"})
     sparse = make_plan(protection="none", compression={"name": "top-k", "fraction": 0.1})
     split = make_plan(protection="none", split={"cut": "4"})
-    offer = CommitteeOffer(committee.describe(robust.aggregator, LAYOUT).to_bytes(), b"roster", b"members", 2)
+    offer = CommitteeOffer(
+        committee.describe(robust.aggregator, LAYOUT).to_bytes(), b"roster", b"members", PROTOCOL_VERSION
+    )
     extras = {"counted": CountedUpdate(1, MODEL), "patches": (ModelPatch(MODEL, MODEL, 3),), "model_content": b"m"}
     peers = Peers(gossip.gossip, 1, (b"card",), frozenset("a"), True, frozenset({("a", "b")}), gossip.aggregator)
     return [
-        (pooled, assign(pooled, evaluation=pooled.evaluation, examples_per_weight=1, **extras)),
+        (pooled, assign(pooled, evaluation=pooled.evaluation, **extras)),
         (pooled, assign(pooled, Phase.EVALUATE, evaluation=pooled.evaluation)),
         (buffered, assign(buffered, staleness=tabulate_staleness_weights(buffered.buffer))),
         (robust, assign(robust, committee=offer)),
@@ -214,8 +218,6 @@ def test_every_field_of_an_assignment_is_bound_or_listed(committee):
     with_schedule = set_field(private, "privacy.head_schedule", schedule)
     accepted = change_every_field(cases, find_excess, [with_schedule])
     adaptations = {
-        "examples_per_weight": lambda _, new: new in (0, 1),  # equal weights, or the plan's
-        "evaluation_every": lambda _, new: new == 0,  # an older server
         "committee": lambda _, new: new is None,  # the contributor then refuses
         "peers.evaluates": lambda _, new: not new,
         "chosen_compression": lambda _, new: new is None,
@@ -231,11 +233,10 @@ def test_every_field_of_a_session_is_bound_or_listed():
         make_plan(compression={"name": "int8"}, secure={"clip_norm": 2.0}),
         make_plan(**BUFFER),
         make_plan(privacy={"unit": "example", "noise": "shared", "target_epsilon": 2.0}, training={"steps": 1}),
-        make_plan(protection="sketch", aggregator={"name": "multi-krum", "f": 1}),
     ]
     accepted = change_every_field([(plan, open_session(plan)) for plan in plans], find_session_excess)
     adaptations = dict.fromkeys(("colluders", "min_sites", "min_survivors"), lambda old, new: new > old)
-    adaptations["narrow"] = lambda _, new: new is None  # the format of release 0.2.0
+    adaptations["narrow"] = lambda _, new: new is None  # wider words reveal nothing more
     assert not list_unexplained(accepted, server_values.SESSION, adaptations)
 
 
@@ -286,7 +287,8 @@ def test_committee_keeps_the_rules_parameters_and_quorum(committee):
 
     def check(**changes):
         return find_excess(
-            plan, assign(plan, committee=CommitteeOffer(replace(honest, **changes).to_bytes(), b"", b""))
+            plan,
+            assign(plan, committee=CommitteeOffer(replace(honest, **changes).to_bytes(), b"", b"", PROTOCOL_VERSION)),
         )
 
     assert check() == check(min_updates=7) == ""
@@ -299,7 +301,7 @@ def test_committee_keeps_the_rules_parameters_and_quorum(committee):
     [
         {},
         {"aggregator": {"weighting": "uniform"}},
-        {"secure": {"clip_norm": 2.0, "examples_per_weight": 10, "colluders": 0}},
+        {"secure": {"clip_norm": 2.0, "colluders": 0}},
         {"secure": {"clip_norm": 1.0, "noise": "skellam", "noise_multiplier": 1.0}},
         {"privacy": {"unit": "example", "noise": "shared", "target_epsilon": 2.0}, "training": {"steps": 1}},
         {"compression": {"name": "auto"}},
@@ -316,27 +318,24 @@ def test_every_adaptation_of_an_honest_server_is_accepted(keys):
         variants = [adapted]
         if plan.adapts_words:
             variants += [adapted.model_copy(update={"compression": Compression(name=one)}) for one in ("bf16", "int8")]
-        formats = ({"version": 3}, {"version": 4}, {"outdated": ["old"]})
-        weights = ({}, {"equal_weights": True}, {"equal_weights": True, "weights": 0})
-        for variant, quorum, format, weight in product(variants, {plan.fewest_updates, size}, formats, weights):
-            assert find_session_excess(plan, open_session(variant, size, quorum, **format, **weight)) == ""
+        for variant, quorum, equal_weights in product(variants, {plan.fewest_updates, size}, (False, True)):
+            assert find_session_excess(plan, open_session(variant, size, quorum, equal_weights=equal_weights)) == ""
             num_checked += 1
-    assert num_checked > 100
+    assert num_checked >= 16
 
 
 def test_smaller_round_after_an_abort_is_accepted():
     masks = make_plan(12, cohort={"minimum": 10, "quorum": 10})
-    assert find_session_excess(masks, open_session(shrink_plan(masks, spoilers=4, resting=0), 8), 12) == ""
-    sketch = make_plan(24, protection="sketch", aggregator={"name": "multi-krum", "f": 2})
-    shares = shrink_plan(replace_mode(sketch, "shares"), spoilers=2, resting=6)
-    assert find_session_excess(sketch, open_session(shares, 16)) == ""
-    assert "byzantine 1 instead of 2" in find_session_excess(sketch, open_session(shares, 24))
+    smaller = make_plan(8, cohort={"minimum": 6, "quorum": 6})
+    assert find_session_excess(masks, open_session(smaller, 8), 12) == ""
 
 
-def test_groups_are_derived_like_masks():
-    plan = make_plan(20, protection="groups", aggregator={"name": "median"}, secure={"colluders": 1})
-    assert find_session_excess(plan, open_session(plan, 20)) == ""
-    assert "another regroups" in find_session_excess(plan, open_session(with_secure(plan, regroup="round"), 20))
+@pytest.mark.parametrize("mode", [mode for mode in Mode if mode is not Mode.MASKS])
+def test_session_of_a_retired_mode_is_refused(mode):
+    plan = make_plan()
+    assert (
+        find_session_excess(plan, set_field(open_session(plan), "mode", mode)) == f"the protection {mode.name.lower()}"
+    )
 
 
 def test_run_that_only_evaluates_never_trains():

@@ -22,7 +22,7 @@ from foedus.planning.resolver import resolve
 from foedus.privacy.events import PoissonSampledGaussian
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
-from foedus.protos.messages import Assignment, Evaluation, Heartbeat, Phase, Refusal, StudyProposal, TaskSchema, Work
+from foedus.protos.messages import Evaluation, Heartbeat, Phase, Refusal, StudyProposal, TaskSchema, Work
 from studied_site import StudiedSite
 
 WORK = Work("r1", 1, Phase.TRAIN)
@@ -98,18 +98,6 @@ def test_a_later_proposal_cannot_probe_the_epsilon(tmp_path):
     for plan in (make_plan(target_epsilon=1.001 * exact), make_plan("none", noise_multiplier=4.0)):
         propose(budgets, plan)
         assert budgets.summarise_runs("r1", 1) == [before]
-
-
-def test_a_server_that_sends_no_plan_gets_at_most_the_target(tmp_path):
-    budgets, _ = make_site(tmp_path)
-    budgets.charge(replace(make_use(437, 4.0), run="old"))
-    target = 1.001 * budgets.ledger.chain.entries()[-1].epsilon
-    plan = make_plan(target_epsilon=target)
-    work, digest = Work("old", 1, Phase.TRAIN), "cd" * 32
-    assignment = Assignment(work, "a", "toy", digest, 100, digest, plan.training, 6, 3, 120.0, 0)
-    budgets.studies.admit(replace(assignment, protection="masks", privacy=plan.example_privacy))
-    (statement,) = budgets.summarise_runs("old", 1)
-    assert target - 1e-6 < statement.guarantee.training_epsilon <= target
 
 
 def test_repeated_messages_add_no_entries_even_after_a_restart(tmp_path):

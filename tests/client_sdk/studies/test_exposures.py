@@ -23,7 +23,6 @@ from foedus.errors import ConfigError, SiteVeto
 from foedus.plan import Plan
 from foedus.planning.assignments import plan_assignment
 from foedus.planning.resolver import resolve
-from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.protos.messages import Peers, Phase, StudyProposal, Work
 from studied_site import PLAN, POLICY, StudiedSite
 
@@ -84,16 +83,16 @@ def accept(site, mode, run="r1"):
     ],
 )
 def test_own_noise_lifts_only_the_default_size_of_a_sum(policy, epsilon, fewest):
-    limits = parse(policy).for_training("heart", Mode.MASKS, dp_sgd=True, epsilon=epsilon)
+    limits = parse(policy).for_training("heart", dp_sgd=True, epsilon=epsilon)
     assert (limits.count_needed(), limits.min_survivors, limits.colluders(fewest)) == (fewest, fewest, 1)
 
 
 def test_a_small_sum_needs_local_noise_and_the_stated_number_of_honest_sites():
     policy, honest = parse(SECURE), parse(SECURE + "[secure]\nmin_honest = 3")
-    assert policy.for_training("heart", Mode.MASKS).count_needed() == 5
-    assert policy.for_training("heart", Mode.MASKS, noised=True, dp_sgd=True, epsilon=1).count_needed() == 5
+    assert policy.for_training("heart").count_needed() == 5
+    assert policy.for_training("heart", noised=True, dp_sgd=True, epsilon=1).count_needed() == 5
     assert policy.for_metrics("heart").count_needed() == 5
-    assert honest.for_training("heart", Mode.MASKS, dp_sgd=True).count_needed() == 4
+    assert honest.for_training("heart", dp_sgd=True).count_needed() == 4
     for size in (3, 4):
         assert not review_plan(policy, make_plan({"cohort": {}}, size), size)
 

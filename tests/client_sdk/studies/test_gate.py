@@ -16,8 +16,9 @@ from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.job import build_refusal
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
-from foedus.client_sdk.studies.entries import parse_entry
+from foedus.client_sdk.studies.entries import Proposal, parse_entry
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
+from foedus.client_sdk.studies.record import StudyRecord
 from foedus.core.configuration import validate
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt, SiteVeto
 from foedus.extensions.analytics.query import Query
@@ -25,6 +26,7 @@ from foedus.extensions.analytics.steps import add_units_step
 from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.statistics import gather_statistics
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, Gossip, LocalTraining, Plan
+from foedus.planning.assignments import count_examples_per_weight
 from foedus.planning.outline import NOMINAL_LAYOUT, outline_round
 from foedus.planning.resolver import resolve
 from foedus.privacy import epsilon
@@ -89,7 +91,8 @@ def assign(plan, **changes):
         Work("r1", 1, Phase.TRAIN), plan.name, plan.task, MODEL, 100, MODEL, plan.training, 6, plan.rounds, 120.0, 0
     )
     assignment = replace(assignment, protection=plan.protection, privacy=plan.example_privacy, algorithm=plan.algorithm)
-    return assignment_from_pb(assignment_to_pb(replace(assignment, **changes)))
+    planned = {"evaluation_every": plan.evaluation.every, "examples_per_weight": count_examples_per_weight(plan)}
+    return assignment_from_pb(assignment_to_pb(replace(assignment, **planned | changes)))
 
 
 def use(round, run="r1", event=Gaussian(noise_multiplier=5.0)):  # noqa: B008
@@ -98,7 +101,7 @@ def use(round, run="r1", event=Gaussian(noise_multiplier=5.0)):  # noqa: B008
 
 def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
     site, plan = make_site(tmp_path), make_plan()
-    with pytest.raises(SiteVeto, match="has not sent its plan"):
+    with pytest.raises(SiteVeto, match="has no plan"):
         site.gate.admit(assign(plan))
     study = site.propose(plan)
     assert (study.state, study.requested_epsilon, study.budget_share) == ("waiting", 2.0, 0.25)
@@ -112,7 +115,6 @@ def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
             call()
         sent = build_refusal(Work("r1", 1, Phase.TRAIN), refusal.value)
         assert not is_permanent(sent)
-        assert not is_permanent(replace(sent, objections=()))  # as a server of release 0.3.0 reads it
     assert site.approve(plan).epsilon == 2.0
     site.gate.admit(assign(plan))
 
@@ -181,13 +183,25 @@ def test_site_without_approval_works_as_before_and_notes_the_deviation(tmp_path)
     assert list_studies(site.home)[0].deviation == "the protection none"
 
 
-def test_limit_on_submitters_refuses_unsigned_and_undescribed_work(tmp_path):
+def test_limit_on_submitters_refuses_unsigned_work(tmp_path):
     site, plan = make_site(tmp_path, 'submitters = ["alice"]\n' + TASK), make_plan()
-    for _ in ("without a proposal", "with an unsigned one"):
-        with pytest.raises(SiteVeto, match="needs a verified submitter"):
-            site.gate.admit(assign(plan))
-        study = site.propose(plan)
-    assert "not signed" in study.objection
+    assert "not signed" in site.propose(plan).objection
+    with pytest.raises(SiteVeto, match="needs a verified submitter"):
+        site.gate.admit(assign(plan))
+
+
+@pytest.mark.parametrize("is_stored", [False, True], ids=["unknown", "stored without a plan"])
+def test_work_without_a_proposal_is_refused_under_any_policy(tmp_path, is_stored):
+    site = make_site(tmp_path, TASK)
+    if is_stored:
+        record = StudyRecord(site.home)
+        with record.held():
+            record.append(Proposal(study="r1", run="r1", kind="training", name="trial", unix_seconds=1.0, task="toy"))
+    with pytest.raises(SiteVeto, match="has no plan"):
+        site.gate.admit(assign(make_plan()))
+    with pytest.raises(SiteVeto, match="has no plan"):
+        site.gate.admit_query(Question(Work("r1", 1, Phase.QUERY), QUERY.model_dump_json(), 6))
+    assert len(list_studies(site.home)) == is_stored
 
 
 def test_sum_of_fewer_sites_than_approved_is_refused(tmp_path):
@@ -568,7 +582,7 @@ def test_unsigned_plan_keeps_the_noise_of_its_first_rounds(tmp_path):
         site.gate.admit(assign(plan, rounds=9))
 
 
-def test_proposal_of_release_0_3_0_keeps_its_digest():
+def test_proposal_that_was_stored_without_later_fields_keeps_its_digest():
     text = (
         b'{"approval_reference":"","changed_by":"","code_sha256":"","dataset":"","entry":"Proposal","is_verified":false,'
         b'"kind":"training","name":"n","num_sites":0,"purpose":"","request_json":"","run":"r","signed_rounds":0,'

@@ -41,7 +41,6 @@ ENCODED = (
 )
 SERVER_KINDS = {
     *(Kind.OFFER, Kind.KEY_LIST, Kind.DELIVER, Kind.SURVIVORS, Kind.ACK_LIST, Kind.READY_LIST, Kind.RANGES),
-    *(Kind.DEALS, Kind.BOXES, Kind.SELECT, Kind.PROOFS),
 }
 DP_SGD = {"privacy": {"unit": "example", "target_epsilon": 8.0}}
 

@@ -35,7 +35,6 @@ SHARED = {"privacy": {"unit": "example", "target_epsilon": 2.0, "noise": "shared
 UNVERIFIED = {
     "is_verified": False,
     "unverified_reason": "not signed",
-    "fallback": "It falls back.",
     "changed_by": "bob",
 }
 # The policy, the plan, the proposal, what the summary must say in this order, and what it must not say.
@@ -182,7 +181,7 @@ async def test_no_fact_is_lost_and_no_exposure_needs_a_click(tmp_path, name):
         *study.conflicts,
         *study.cautions,
     ]
-    for text in (*urgent, study.server_seat, study.fallback, study.objection, study.deviation):
+    for text in (*urgent, study.server_seat, study.objection, study.deviation):
         assert text in to_text(page.partition('id="decision"')[0])
         assert text in shown.partition("\nDecision\n")[0]
     assert "basis" not in study.to_json()

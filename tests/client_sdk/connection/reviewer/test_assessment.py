@@ -3,10 +3,10 @@
 import asyncio
 import json
 import math
-import shutil
 import time
 from contextlib import closing, nullcontext
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -18,7 +18,6 @@ from foedus.algorithms.private_training.selection import select_private_training
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.connection.reviewer import task_facts
 from foedus.client_sdk.connection.reviewer.assessment import Assessor
-from foedus.client_sdk.connection.reviewer.older_servers import find_obstacle_at_0_3
 from foedus.client_sdk.connection.reviewer.reviewer import Reviewer
 from foedus.client_sdk.dpsgd.batching import physical_batch
 from foedus.client_sdk.policy.consent import declare_equal_rows
@@ -38,7 +37,7 @@ from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.liaison import StudyLiaison
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.review_notes import remove_notes
-from foedus.client_sdk.studies.surveys import SurveyStore, read_site_rules
+from foedus.client_sdk.studies.surveys import read_site_rules
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks import torch_layers, torch_timing
 from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
@@ -48,14 +47,16 @@ from foedus.client_sdk.tasks.typical import is_common
 from foedus.client_sdk.training.loading import CPU
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters
-from foedus.errors import BudgetExhausted, CannotLearn, Corrupt
+from foedus.errors import BudgetExhausted, CannotLearn, ConfigError, Corrupt, SiteVeto
 from foedus.plan import Plan
+from foedus.planning.assignments import plan_assignment
 from foedus.planning.resolver import resolve
 from foedus.privacy.accounting.accountant import epsilon
 from foedus.privacy.events import Gaussian, NoiselessRelease, PoissonSampledGaussian
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
-from foedus.protos.messages import LayerReport, Phase, ReviewRequest, StudyProposal
+from foedus.protos.messages import LayerReport, Phase, ReviewRequest, StudyDecision, StudyProposal, Work
+from foedus.stored_plans import read_stored_plan
 from reviewed_sites import list_charges, list_reserving, make_rows, make_task, write_policy
 from scipy.optimize import brentq
 from scipy.stats import laplace, norm
@@ -120,7 +121,6 @@ class Site:
 def site(tmp_path):
     home = SiteHome(tmp_path)
     home.create()
-    SurveyStore(home).create()
     home.config.write_text('name = "anna"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
     key, authority = certificates.new_authority("f", time.time(), 7200)
     request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
@@ -462,7 +462,7 @@ def compute_reserved(site):
     return compute_spent(held.list_outstanding([]), DatasetSettings())
 
 
-@pytest.mark.parametrize("approved", [None, 16.0], ids=["default", "default-of-0.4.0"])
+@pytest.mark.parametrize("approved", [None, 16.0], ids=["default", "sum-of-both"])
 def test_disjoint_records_cost_the_larger_target(site, approved):
     site.configure(approves=True, max_epsilon=8.0, unit="person")
     site.review(with_private_metrics())
@@ -614,35 +614,14 @@ def test_the_approval_page_shows_renumbering_or_asks(site, labels, is_aligned):
     assert any("renumber_targets" in question for question in study.questions) == is_aligned
 
 
-@pytest.mark.parametrize(("release", "num_units"), [("0.3.0", 100), ("0.4.0", 60)])
-def test_a_task_of_an_earlier_release_keeps_its_result_until_the_answer(site, release, num_units):
+def test_a_stored_list_of_inherited_tasks_exempts_none_from_the_survey(site):
     site.configure(make_repeating_task())
-    shutil.rmtree(site.home.surveys)
-    if release == "0.4.0":
-        (site.home.path / "ledger").mkdir(0o700, exist_ok=True)
-        (site.home.path / "ledger/records.key").write_text(json.dumps({"secret": CODE, "keeps_public_splits": False}))
-    SurveyStore(site.home).create()
-    plan = with_noise(2.0, training=SAMPLED, evaluation={"every": 0})
-    assert site.review(plan).accepts
-    assert count_reserved_units(site) == num_units
+    site.home.surveys.mkdir(exist_ok=True)
+    (site.home.surveys / "inherited.json").write_text(json.dumps({"pins": {"risk": ["any", CODE]}}))
+    assert site.review(with_noise(2.0, training=SAMPLED, evaluation={"every": 0})).accepts
+    assert count_reserved_units(site) == 60
     assert "--equal-rows" in list_studies(site.home)[0].questions[0]
-    write_policy(site.home, {"datasets": {"risk": {"max_epsilon": 8.0}}}, code_sha256=CODE)  # another approval
     assert read_site_rules(site.home.path, "risk").assumes_copies
-
-
-@pytest.mark.parametrize("case", ["linear", "network", "local-noise", "started", "no-budget"])
-def test_only_a_new_linear_model_with_shared_noise_waits_for_a_newer_server(site, case):
-    task = make_task()
-    if case == "network":
-        task = make_task(model=lambda: torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Linear(4, 2)))
-    limits = {"delta": 1e-5} if case == "no-budget" else {}
-    site.configure(task, approves=True, **limits)
-    if case == "started":
-        site.charge("training", Gaussian(noise_multiplier=20), run="r1")
-    privacy = {"tune": "auto", "target_epsilon": 8, "noise": "local" if case == "local-noise" else "shared"}
-    plan = make_plan(privacy=privacy, training={}, protection="masks")
-    proposal = StudyProposal("r1", plan.model_dump_json(), False, 4)
-    assert bool(find_obstacle_at_0_3(site.assessor, proposal, NO_CONTROL)) == (case == "linear")
 
 
 def test_only_a_job_pays_for_records(site):
@@ -941,3 +920,59 @@ def test_the_time_is_estimated_without_a_search_for_the_noise(monkeypatch, timed
         seconds = torch_timing.estimate_training_seconds(task, job, None)
     events = [event for number in range(1, 5) for event in method.calibrate(100, number).events]
     assert seconds == pytest.approx(1000 * sum(event.sampling_probability * event.steps for event in events))
+
+
+STORED_PLAN = Path(__file__).with_name("plan_of_0_7.json").read_text()  # with privacy.clipper and a rule's version
+
+
+def review_text(site, text, **fields):
+    proposal = StudyProposal("r1", text, False, 8, asks_review=True, model_sha256=MODEL, **fields)
+    site.budgets.studies.receive(proposal, lambda _: CODE)
+    return site.assessor.review_proposal(proposal, NO_CONTROL)
+
+
+def start_stored_run(site):
+    """Approve the stored plan, reserve its cost and charge its first round. Return the study."""
+    site.configure(approves=True)
+    site.home.roster_key.write_text("ab" * 32)
+    review_text(site, STORED_PLAN)
+    (study,) = list_studies(site.home)
+    approve_study(site.home, "r1", study.sha256, accept_exposure=True)
+    assert review_text(site, STORED_PLAN).accepts
+    site.train(read_stored_plan(STORED_PLAN), [1])
+    return study
+
+
+def test_a_stored_run_keeps_its_approval_and_reservation_without_its_retired_keys(site):
+    study = start_stored_run(site)
+    held, record = site.budgets.ledger.find_reservation("f", "r1"), site.home.studies.read_bytes()
+    assert held.terms_sha256 == "dd3345a23bcc1a3aa90d0aaf7bd0138ad3878870991324630e6dc28180b6f489"  # as 0.7.0 stores
+    text = read_stored_plan(STORED_PLAN).model_dump_json()
+    assert "clipper" not in text
+    assert review_text(site, text, rounds_done=1).accepts
+    assert site.budgets.ledger.find_reservation("f", "r1") == held
+    assert site.budgets.studies.list_decisions() == [StudyDecision("r1", StudyProposal.hash(text), "approved", "")]
+    assert [(one.state, one.sha256) for one in list_studies(site.home)] == [("running", study.sha256)]
+    assert site.home.studies.read_bytes().startswith(record)
+
+
+@pytest.mark.parametrize(
+    ("setting", "retired"),
+    [('"protection":"committee"', f'"protection":"{mode}"') for mode in ("groups", "sketch", "shares")]
+    + [('"version":3', '"version":2')],
+)
+def test_a_retired_run_keeps_its_charges_and_loses_its_reservation(site, setting, retired):
+    start_stored_run(site)
+    charges, plan = list_charges(site.home), read_stored_plan(STORED_PLAN)
+    for text in (STORED_PLAN.replace(setting, retired), STORED_PLAN):  # another plan does not revive it
+        assert rules(review_text(site, text, rounds_done=1)) == ["study/retired"]
+        assert (list_charges(site.home), list_reserving(site.home)) == (charges, [])
+        with pytest.raises(SiteVeto, match="no longer supports"):
+            site.budgets.studies.admit(plan_assignment(plan, Work("r1", 2, Phase.TRAIN)))
+        with pytest.raises(SiteVeto, match="no longer supports"):
+            site.budgets.studies.disclose("r1", 1, "update", 4, MODEL)
+        (study,) = list_studies(site.home)
+        assert (study.state, study.outcome, study.spent_epsilon > 0) == ("done", "retired", True)
+        assert "no longer supports" in dict(list_facts(study))["refused"]
+        with pytest.raises(ConfigError, match="no longer supports"):
+            approve_study(site.home, "r1", study.sha256, accept_exposure=True)

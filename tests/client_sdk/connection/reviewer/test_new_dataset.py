@@ -28,7 +28,6 @@ from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.entries import Proposal
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.record import StudyRecord
-from foedus.client_sdk.studies.surveys import SurveyStore
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt
 from foedus.plan import Evaluation, LocalTraining
 from foedus.privacy.events import Gaussian
@@ -45,7 +44,6 @@ class Site:
     def __init__(self, folder, monkeypatch, limits="", **kinds):
         self.home, self.tables, self.tasks, self.num_runs = SiteHome(folder), {}, {}, 0
         self.home.create()
-        SurveyStore(self.home).create()
         self.home.config.write_text('name = "north"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
         policy = 'default_dataset = "first"\napprove_studies = false\n'
         for name, kind in kinds.items():
@@ -192,7 +190,7 @@ def test_a_review_pays_for_nobody(open_site):
 def test_patients_are_remembered_after_their_split_is_deleted(open_site, is_upgraded):
     site = open_site(death="people")
     site.study("death")
-    if is_upgraded:  # earlier releases stored only the splits
+    if is_upgraded:  # a stored ledger may have only the splits
         shutil.rmtree(site.folder / "members/paid")
     for number in range(1, MAX_KEPT + 2):
         site.export(range(1000 * number, 1000 * number + 60))

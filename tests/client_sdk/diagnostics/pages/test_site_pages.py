@@ -11,14 +11,9 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.diagnostics.pages.rendering import BudgetChart, draw_budget
-from foedus.client_sdk.studies import intake
-from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import Budget, BudgetPoint, read_record_sha256
 from foedus.core.output import format_time
 from foedus.errors import ConfigError, Corrupt
-from foedus.protos.levels import Level
-from foedus.protos.messages import StudyProposal
-from foedus.protos.wire import server_message_from_pb, server_message_to_pb
 from studied_site import EXACT, StudiedSite
 
 
@@ -151,17 +146,3 @@ async def test_bad_decisions_are_explained_and_not_recorded(tmp_path):
         site.home.policy.write_text("approve_studies = 3\n")
         status, _, text = await dashboard.request("/views/studies")
         assert (status, "policy.toml" in text) == (400, True)
-
-
-async def test_a_fallback_comes_first_and_its_names_stay_text(tmp_path, monkeypatch):
-    monkeypatch.setattr(intake, "identify_submitter", lambda *_: intake.UNSIGNED)  # the site is not enrolled
-    site = StudiedSite(tmp_path)
-    plan = json.dumps({"name": "n", "task": "t", "rounds": 2, "training": {"steps": 1}})
-    for run, names in (("old", ("<i>north\x1b",)), ("new", ())):
-        sent = server_message_to_pb(StudyProposal(run, plan, False, 4, level=Level.V0_4, must_upgrade=names))
-        StudyGate(site.home).receive(server_message_from_pb(sent), lambda _: "ab" * 32)
-    async with site.open_dashboard() as dashboard:
-        _, _, page = await dashboard.request("/views/studies/old")
-    first = page.partition("<dt>")[2].partition("</dd>")[0]
-    assert all(text in first for text in ("Fallback", "foedus 0.4.0", "&lt;i&gt;north  must upgrade"))
-    assert not site.find("new").fallback

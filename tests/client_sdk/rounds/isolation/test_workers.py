@@ -15,6 +15,7 @@ from multiprocessing.shared_memory import SharedMemory
 import numpy as np
 import psutil
 import pytest
+from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.rounds.isolation import hangs, site_tasks
 from foedus.client_sdk.rounds.isolation.call import Control, Interrupted
 from foedus.client_sdk.rounds.isolation.site_tasks import SiteWorkers, call_task, read_layout, refresh_task, view_tasks
@@ -290,8 +291,9 @@ def test_a_call_does_not_wait_for_another(bench, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_idle_worker_exits_through_its_exit_handlers(new_bench, tmp_path):
-    bench = new_bench(settings="worker_idle_seconds = 0.5")
+def test_an_idle_worker_exits_through_its_exit_handlers(new_bench, tmp_path, monkeypatch):
+    monkeypatch.setattr(SiteConfig, "worker_idle_seconds", 0.5)
+    bench = new_bench()
     bench.train(f"import atexit; atexit.register(os.mkdir, {str(tmp_path / 'bye')!r})")
     until((tmp_path / "bye").exists)
     assert bench.train().num_examples == 10
@@ -352,13 +354,14 @@ def test_a_worker_runs_only_the_code_whose_digest_was_checked(bench, caplog):
 
 
 @pytest.mark.slow
-def test_an_import_error_is_shown_at_start_but_later_stays_in_the_log(new_bench, tmp_path, caplog):
+def test_an_import_error_is_shown_at_start_but_later_stays_in_the_log(new_bench, tmp_path, caplog, monkeypatch):
     source = ARRAYS + f"if os.path.exists({str(tmp_path / 'away')!r}): raise OSError('patient Z')"
     (tmp_path / "away").touch()
     with pytest.raises(ConfigError, match="patient Z"):
         new_bench(source=source)
     (tmp_path / "away").unlink()
-    bench = new_bench(source=source, settings="worker_idle_seconds = 0")
+    monkeypatch.setattr(SiteConfig, "worker_idle_seconds", 0)
+    bench = new_bench(source=source)
     (tmp_path / "away").touch()
     with pytest.raises(TaskFailed, match=r"(?m)^the task could not be loaded; see the site's log for details$"):
         bench.train()
@@ -411,7 +414,8 @@ def test_imports_see_the_original_environment_and_calls_the_current_one(new_benc
     monkeypatch.setenv("OWN", "1")
     read = "int(os.environ['SHARD']) * 10 + int(os.path.basename(os.getcwd()))"
     source = f"{ARRAYS}IMPORTED = {read}\nos.environ['OWN'] = '7'"
-    bench = new_bench(source=source, settings=f"worker_idle_seconds = {idle_seconds}")
+    monkeypatch.setattr(SiteConfig, "worker_idle_seconds", idle_seconds)
+    bench = new_bench(source=source)
     monkeypatch.chdir(tmp_path / "2")
     monkeypatch.setenv("SHARD", "2")
     metrics = bench.train(f"metrics.update(imported=IMPORTED, called={read}, own=int(os.environ['OWN']))").metrics

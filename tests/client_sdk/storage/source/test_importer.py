@@ -204,7 +204,7 @@ def run(kind, method):
 """
 LOAD = """
 import sys, pathlib
-from foedus.client_sdk.task_source import load_attribute
+from foedus.client_sdk.tasks.entry import load_attribute
 print(load_attribute(sys.argv[1], pathlib.Path("study"))(*sys.argv[2:]))
 """
 

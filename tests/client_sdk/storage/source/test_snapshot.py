@@ -93,7 +93,7 @@ def test_digest_of_a_nested_package_runs_nothing_and_covers_its_parents(write):
     assert code_sha256("clinic.heart.task:task", folder) == released
     write({"clinic/__init__.py": "import neighbour\n1 / 0", "neighbour.py": "1 / 0"})
     code = read_code("clinic.heart.task:task", folder)
-    assert code.entry_sha256 == released != code.sha256
+    assert code.sha256 != released
     assert {"clinic/__init__.py", "neighbour.py"} < {file.name for file in code.files.values()}
     assert "clinic" not in sys.modules
 
