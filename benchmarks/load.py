@@ -5,7 +5,6 @@ connections, but a hundred share a process and their task costs nothing. A first
 is measured. CPU time covers all threads, heartbeats and five status calls a second.
 
     python benchmarks/load.py --sites 10 100 1000
-    python benchmarks/load.py --sites 1000 --releases 0.3.0 0.4.0
     python benchmarks/load.py --sites 1000 --database URL --storage URL
 """
 
@@ -20,7 +19,6 @@ from typing import Any
 
 from support.load.cost import measure_cost
 from support.load.federation import open_federation
-from support.releases import RELEASES, run_with_release
 from support.report import make_parser, print_json, publish, table
 from support.timing import machine
 
@@ -36,13 +34,6 @@ def measure(options: argparse.Namespace, cache: Path) -> list[dict[str, Any]]:
         with open_federation(num_sites, cache=cache, values=options.values, backend=backend) as federation:
             rows.append(measure_cost(federation, rounds, options.protection))
     return rows
-
-
-def measure_release(release: str, options: argparse.Namespace, cache: Path) -> list[dict[str, Any]]:
-    """Run this benchmark with the server and the sites of a release, exported from the git history."""
-    command = [__file__, f"--cache={cache.absolute() / release}", "--sites", *map(str, options.sites)]
-    command += [f"--{key}={value}" for key in ("rounds", "values", "protection") if (value := getattr(options, key))]
-    return run_with_release(release, command)
 
 
 def format_rows(rows: list[dict[str, Any]]) -> str:
@@ -74,16 +65,12 @@ def main() -> None:
     parser.add_argument("--database", metavar="URL", help="an empty PostgreSQL database")
     parser.add_argument("--storage", metavar="URL", help="an empty S3 bucket or prefix")
     parser.add_argument("--cache", type=Path, help="a folder that keeps enrolled homes for later runs")
-    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=[], help="also measure these releases")
     options = parser.parse_args()
-    if (options.database or options.storage) and (len(options.sites) > 1 or options.releases):
-        parser.error("a database or bucket serves one federation: give one number to --sites, and no --releases")
+    if (options.database or options.storage) and len(options.sites) > 1:
+        parser.error("a database or bucket serves one federation: give one number to --sites")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # stops the server and removes the homes
     with tempfile.TemporaryDirectory(prefix="foedus-load-") as scratch:
-        cache = options.cache or Path(scratch)
-        rows = measure(options, cache)
-        for release in options.releases:
-            rows += measure_release(release, options, cache)
+        rows = measure(options, options.cache or Path(scratch))
     publish(options, "load-services" if options.database or options.storage else "load", format_rows(rows))
     if options.json:
         params = {key: getattr(options, key) for key in ("sites", "rounds", "values", "protection")}

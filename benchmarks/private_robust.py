@@ -41,7 +41,7 @@ RECORDS_PER_SITE, ATTACKER_RECORDS = 400, 500
 class Case(NamedTuple):
     """One run. ``attack`` may also be "none", "rare", or "absent" for the honest sites alone.
 
-    ``version`` is that of the rule "agreement", or 0 for the default. ``committee`` selects a real federation.
+    ``committee`` selects a real federation.
     """
 
     problem: str
@@ -52,7 +52,6 @@ class Case(NamedTuple):
     rule: str
     attack: str
     rounds: int | str = "auto"
-    version: int = 0
     committee: bool = False
 
 
@@ -108,13 +107,6 @@ def deal_with_referrals(records: Records, num_sites: int, seed: int, rare: int) 
     return [(records[0][part], records[1][part]) for part in parts]
 
 
-def choose_parameters(case: Case) -> dict[str, Any] | None:
-    """Return the parameters of the rule "agreement", if the case names its version."""
-    if not case.version:
-        return None
-    return {"version": case.version, "rounds": case.rounds}
-
-
 def train_model(case: Case, tasks: dict[str, Task]) -> Model:
     """Return the last model of a simulation, or of a run with a real server and committee."""
     plan: dict[str, Any] = {
@@ -128,8 +120,6 @@ def train_model(case: Case, tasks: dict[str, Task]) -> Model:
     if case.rule != "mean":
         plan["protection"] = "auto"
         plan["aggregator"] = {"name": case.rule, "f": case.f}
-    if case.version:
-        plan["aggregator"] |= {"name": "agreement", "parameters": choose_parameters(case)}
     if not case.committee:
         return foedus.simulate(tasks, plan).model
     initial = next(iter(tasks.values())).initial(case.seed)
@@ -168,8 +158,7 @@ def build_attacker(case: Case, problem: Problem, honest: list[Task]) -> Task:
         "stealthy": {"strategy": "stealthy"},
         "frame": {"strategy": "frame"},
     }
-    parameters = choose_parameters(case)
-    return Informed(own, colluders=honest, num_attackers=case.f, rule_parameters=parameters, **options[case.attack])
+    return Informed(own, colluders=honest, num_attackers=case.f, **options[case.attack])
 
 
 def measure(case: Case, sources: Sources, mnist: str = "mnist") -> float:
@@ -208,26 +197,20 @@ def main() -> None:
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
     parser.add_argument("--rule", default="robust")
     parser.add_argument("--rounds", type=parse_rounds, default="auto")
-    parser.add_argument("--version", type=int, choices=(2, 3), default=0, help="of the rule agreement; needs --rounds")
     parser.add_argument("--committee", action="store_true", help="run the attacks over a real server and committee")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
     parser.add_argument("--mnist", default="mnist", help="the folder of MNIST")
     parser.add_argument("--out", type=Path, required=True)
     options = parser.parse_args()
-    if options.version and options.rounds == "auto":
-        parser.error("--version needs --rounds, such as 31")
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
     options.out.touch()
     known = {Case(*row[:-1]): row[-1] for row in map(json.loads, options.out.read_text().splitlines())}
 
     def average(setting: tuple[str, int, int, float], rule: str, attack: str) -> float:
-        version = 0 if rule == "mean" else options.version
         committee = options.committee and attack in ATTACKS
-        cases = [
-            Case(*setting, seed, rule, attack, options.rounds, version, committee) for seed in range(options.seeds)
-        ]
+        cases = [Case(*setting, seed, rule, attack, options.rounds, committee) for seed in range(options.seeds)]
         for case in (case for case in cases if case not in known):
             known[case] = measure(case, Sources(options.notes, options.out.parent), options.mnist)
             with options.out.open("a") as file:

@@ -6,10 +6,8 @@ Steps are timed in median CPU seconds, interleaved with Flower's SecAgg+ primiti
 
 - masks: expand and add the same number of AES-256-CTR keystreams;
 - masked upload: also draw the rounding randomness and hash the vector once;
-- server sum: also read every masked vector; for selected updates, remove one mask from each;
+- server sum: also read every masked vector;
 - upload size: a plain float32 update.
-
-The "shares" rows secret-share whole updates of the same size with the widest possible packing.
 
 The "committee" rows give the costs of the busiest member in both stages of a round, with f = 1. Their baseline is a
 plain numpy implementation of the same protocol, in threads. Figures "with links" come from four member processes, and
@@ -46,11 +44,9 @@ from support.secagg_session import (
     record_session,
     time_server_phases,
 )
-from support.shares import share_workloads
 from support.timing import Timing, Workload, machine, peak_mb, time_interleaved
 
 DROPOUTS = 3  # sites that drop out after sharing their keys
-SELECTED = 0.8  # fraction of updates that a rule selects from their sketches
 
 Rows = list[dict[str, Any]]
 
@@ -62,7 +58,7 @@ def main() -> None:
     parser.add_argument("--d", type=lambda text: int(float(text)), default=10**6, help="parameters per update")
     parser.add_argument("--repeats", type=int, default=5, help="number of measurements")
     parser.add_argument("--without-peers", action="store_true", help="skip other libraries")
-    parser.add_argument("--only", choices=("masks", "committee"), help="run one part; masks includes shares")
+    parser.add_argument("--only", choices=("masks", "committee"), help="run one part")
     parser.add_argument("--growth", type=int, nargs="*", default=[7, 20, 100], help="sites for the committee's growth")
     options = parser.parse_args()
     if options.n < 6:
@@ -87,17 +83,16 @@ def _measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
 def measure_steps(n: int, d: int, repeats: int, with_peers: bool) -> Rows:
     """Time each protocol step and measure the upload size."""
     update_D = np.random.default_rng(0).normal(size=d).astype(np.float32)
-    group, chosen = make_group(n, d), round(SELECTED * n)
+    group = make_group(n, d)
     full, with_dropouts = (
         record_session(group, update_D),
         record_session(group, update_D, dropouts=min(DROPOUTS, n - group.descriptor.needed_survivors)),
     )
     ours = {
         **_site_workloads(full, update_D),
-        **_server_workloads(full, with_dropouts, chosen),
-        **share_workloads(group.descriptor),
+        **_server_workloads(full, with_dropouts),
     }
-    baselines = _baseline_workloads(group.descriptor.num_words, n, chosen)
+    baselines = _baseline_workloads(group.descriptor.num_words, n)
     peers = flower_workloads(update_D, n, group.descriptor.threshold) if with_peers else {}
     names = [*ours, *(f"limit: {name}" for name in baselines), *(f"peer: {name}" for name in peers)]
     timings = time_interleaved(
@@ -162,15 +157,10 @@ def _site_workloads(session: Session, update_D: npt.NDArray[np.float32]) -> dict
     }
 
 
-def _server_workloads(full: Session, with_dropouts: Session, num_chosen: int) -> dict[str, Workload]:
-    """Return the server's unmasking workloads: for all sites, after dropouts, and for a selected subset."""
+def _server_workloads(full: Session, with_dropouts: Session) -> dict[str, Workload]:
+    """Return the server's unmasking workloads: for all sites, and after dropouts."""
     gone = f", {len(full.rows) - len(with_dropouts.rows)} sites gone"
     opened = {"": recover_masks(full.collection), gone: recover_masks(with_dropouts.collection)}
-    sites = sorted(full.rows)
-    chosen = sites[:num_chosen]
-    # Between a selected site and one that is not, the masks do not cancel.
-    left = len(chosen) * (1 + len(sites) - len(chosen))
-    selected = RecoveredMasks(tuple(chosen), tuple(_seeds(left)), (), ())
 
     def make_sum(session: Session, opening: RecoveredMasks) -> Workload:
         rows = [(site, session.rows[site]) for site in opening.survivors]
@@ -181,11 +171,10 @@ def _server_workloads(full: Session, with_dropouts: Session, num_chosen: int) ->
         f"server: open{gone}": lambda: recover_masks(with_dropouts.collection),
         "server: add up": make_sum(full, opened[""]),
         f"server: add up{gone}": make_sum(with_dropouts, opened[gone]),
-        f"server: add up, {num_chosen} selected": make_sum(full, selected),
     }
 
 
-def _baseline_workloads(num_words: int, n: int, chosen: int) -> dict[str, Workload]:
+def _baseline_workloads(num_words: int, n: int) -> dict[str, Workload]:
     """Return baseline workloads that do only the unavoidable AES, addition and hashing work."""
     buffer = make_keystream_buffer()
     chunk_size = KEYSTREAM_BYTES // 4
@@ -198,8 +187,8 @@ def _baseline_workloads(num_words: int, n: int, chosen: int) -> dict[str, Worklo
         for size in sizes:
             stream.read_into(buffer, 4 * size)
 
-    def masks(count: int = n) -> None:
-        for _ in range(count):
+    def masks() -> None:
+        for _ in range(n):
             expand()
             for size in sizes:
                 np.add(sum_B[:size], chunk_B[:size], out=sum_B[:size])
@@ -209,16 +198,15 @@ def _baseline_workloads(num_words: int, n: int, chosen: int) -> dict[str, Worklo
         expand()
         hashlib.sha256(row_D.data).digest()
 
-    def add(count: int = n) -> None:
-        masks(count)
-        for _ in range(count):
+    def add() -> None:
+        masks()
+        for _ in range(n):
             np.add(total_D, row_D, out=total_D)
 
     return {
         "masks": masks,
         "masked upload": upload,
         "server: add up": add,
-        f"server: add up, {chosen} selected": lambda: add(chosen),
     }
 
 

@@ -32,7 +32,6 @@ from foedus.simulations.local import LocalFederation
 from opacus.accountants.utils import get_noise_multiplier
 from safetensors.torch import load_file
 from support.flower import find_binaries, run_app
-from support.releases import RELEASES, run_with_release
 from support.report import make_parser, make_row, print_json, publish, table
 from support.site_links import SERVER, SiteLinks
 from support.timing import machine
@@ -63,7 +62,6 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=100, help="each site's bandwidth in each direction, in Mbit/s")
     parser.add_argument("--rtt-ms", type=float, default=40, help="round-trip time between a site and the server")
     parser.add_argument("--without-peer", action="store_true", help="skip Flower")
-    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=[], help="also measure these releases")
     options = parser.parse_args()
     if not options.without_peer and find_binaries() is None:
         parser.error("Flower is not installed: run 'make flower', or pass --without-peer")
@@ -74,20 +72,10 @@ def main() -> None:
         for row in rows:
             row.update(peer=peer["name"], ratio_to_peer=row["seconds"] / peer["seconds"])
         rows.append(peer)
-    for release in options.releases:
-        rows += run_with_release(release, [__file__, *list_release_arguments(options)])
     cells = [[row["name"], *(form.format(row[key]) if key in row else "" for _, key, form in COLUMNS)] for row in rows]
     publish(options, "whole-study", table(["", *(heading for heading, _, _ in COLUMNS)], cells))
     if options.json:
         print_json("whole_study", vars(options), machine(), rows)
-
-
-def list_release_arguments(options: argparse.Namespace) -> list[str]:
-    """Return the arguments that repeat foedus's rows."""
-    arguments = ["--without-peer", f"--mbit={options.mbit}", f"--rtt-ms={options.rtt_ms}", "--modes", *options.modes]
-    if options.rounds:
-        arguments.append(f"--rounds={options.rounds}")
-    return arguments
 
 
 def count_child_seconds() -> float:

@@ -1,14 +1,13 @@
 """Benchmark whole rounds of real sites, each behind its own slow link, and compare them with `foedus plan check`.
 
     python benchmarks/wide_area.py --modes plain masks robust --page docs/results/secure-aggregation.md
-    python benchmarks/wide_area.py --releases 0.3.0 0.4.0 --modes plain masks robust
     python benchmarks/wide_area.py --direct --modes trimmed-mean
     python benchmarks/wide_area.py --mb 100 --modes trimmed-mean --tasks transfer --rounds 1 --reset-seconds 60
 
 The server and the sites run as processes with mutual TLS and default settings, without evaluation. The task "transfer"
 does no training. The task "dp-sgd" trains a classifier with automatic settings at ε = 8. A row is the median round
 after the first. The difference between the two tasks' plain rounds counts as training. Ratios leave it out, and refer
-to the task "transfer". Each release runs the rule that "robust" selects in it, which the JSON result names.
+to the task "transfer".
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ from foedus.client_sdk.tasks.entry import load_task
 from foedus.models.modelfile import Model
 from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
-from support.releases import RELEASES, run_with_release
 from support.report import make_parser, make_row, print_json, publish, table
 from support.rounds import status_mb
 from support.site_links import SERVER, SiteLinks
@@ -67,8 +65,6 @@ def main() -> None:
     parser.add_argument("--server-mbit", type=float, default=1e6, help="the server's bandwidth")
     parser.add_argument("--direct", action="store_true", help="let the members listen, and so bypass the relay")
     parser.add_argument("--reset-seconds", type=float, help="close two members' connections at this interval")
-    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=[], help="also measure these releases")
-    parser.add_argument("--without-prediction", action="store_true", help="skip `foedus plan check`")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"  # all sites share this machine
     rows = []
@@ -79,27 +75,12 @@ def main() -> None:
                 times[task, mode] = row["seconds"]
                 print(f"{row['name']}: {row['seconds']:.2f} s", file=sys.stderr, flush=True)
                 rows.append(row | compare(times, task, mode))
-    for release in options.releases:
-        rows += run_with_release(release, [__file__, *list_release_arguments(options)])
     cells = [
         [row["name"], *(form.format(row[key]) if row.get(key) else "" for _, key, form in COLUMNS)] for row in rows
     ]
     publish(options, "wide-area", table(["", *(heading for heading, _, _ in COLUMNS)], cells))
     if options.json:
         print_json("wide_area", vars(options), machine(), rows)
-
-
-def list_release_arguments(options: argparse.Namespace) -> list[str]:
-    """Return the arguments that repeat the measurement with a release. Release 0.3.0 predicts no times."""
-    arguments = ["--without-prediction"]
-    for key in ("mb", "tasks", "modes"):
-        arguments += [f"--{key}", *map(str, getattr(options, key))]
-    for key in ("sites", "rounds", "mbit", "rtt_ms", "server_mbit", "reset_seconds"):
-        if getattr(options, key) is not None:
-            arguments.append(f"--{key.replace('_', '-')}={getattr(options, key)}")
-    if options.direct:
-        arguments.append("--direct")
-    return arguments
 
 
 def compare(times: dict[tuple[str, str], float], task: str, mode: str) -> dict[str, float]:
@@ -135,7 +116,7 @@ def measure(options: argparse.Namespace, mb: float, task: str) -> Iterator[tuple
             row = make_row(
                 f"{mb:g} MB, {task}, {mode}",
                 end - start,
-                predicted_seconds=None if options.without_prediction else predict_seconds(options, plan, initial),
+                predicted_seconds=predict_seconds(options, plan, initial),
                 rule=federation.client.status(federation.client.runs()[-1]).plan["aggregator"]["name"],
                 site_mb=max(links.count_sent(name, start, end) for name in names) / 1e6,
                 server_mb=links.count_sent(SERVER, start, end) / 1e6,

@@ -162,7 +162,7 @@ def test_missing_images_are_named_with_where_they_are(tmp_path: Path) -> None:
 
 def test_masks_are_measured() -> None:
     measured = rows("secure", "--n", "7", "--d", "3000", "--only", "masks")
-    for name in ("masks", "masked upload", "server: add up", "server: add up, 6 selected"):
+    for name in ("masks", "masked upload", "server: add up"):
         row = measured[name]
         assert row["ratio_to_limit"] == pytest.approx(row["seconds"] / row["limit_seconds"])
     # Of masks, keys and shares, the words are all that grows with the model.
@@ -170,8 +170,6 @@ def test_masks_are_measured() -> None:
     assert 0 < sent["bytes"] - sent["limit_bytes"] < 2500
     # Of seven sites five must stay.
     assert {"server: open, 2 sites gone", "server: add up, 2 sites gone"} <= measured.keys()
-    for name in ("shares: deal", "shares: prove", "shares: answer products", "shares: server, the sum"):
-        assert measured[name]["peak_mb"] > 0
 
 
 def test_protected_rounds_are_measured_against_plain_ones(tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ class LoadFederation(LocalFederation):
         if self.processes.pop("init").wait():
             raise SystemExit(f"foedus server init failed: {self.log('init')[-2000:]}")
         make_roster_key(self.roster_key)
-        self.configure(limits={"calls_per_second": 1e6, "burst": 1_000_000})
+        self.configure(limits={"calls_per_second": 1e6})
         self.start_server()
         task = TaskEntry(entry=f"{HERE / self.task}:make_task", parameters={"values": self.values})
         roster_key = read_roster_key(self.roster_key).public_key().public_bytes_raw()
