@@ -4,6 +4,7 @@ import time
 from contextlib import asynccontextmanager
 
 import grpc
+from foedus import __version__
 from foedus.errors import NotApproved, TokenRefused
 from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.anonymous import anonymous_authority_pem
@@ -59,6 +60,9 @@ class Federation(enrolment_pb2_grpc.EnrolmentServicer):
         return enrolment_pb2.RenewReply(
             certificate_pem=self.issue(request.request_pem.encode(), *self.certify_as).decode()
         )
+
+    async def Locate(self, request, context):  # noqa: N802
+        return enrolment_pb2.LocateReply(version=__version__)
 
     async def health(self, request, context):
         await self._note(context)
