@@ -13,7 +13,7 @@ from foedus.aggregators.registry import list_rules
 from foedus.algorithms.registry import list_algorithms
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
-from foedus.plan import Gossip, Plan, Protection
+from foedus.plan import PROTECTIONS, Gossip, Plan
 from foedus.planning.check.nearest import apply_changes
 from foedus.planning.resolver import resolve
 from foedus.planning.review import review_as_strict_site
@@ -108,7 +108,7 @@ def draw_plan(rng):
         **draw(COORDINATORS, rng.choice([BUFFERS, GOSSIP, GOSSIP])),
         **rng.choice(PRIVACY),
         "aggregator.name": draw(["mean", "robust"], list_rules()),
-        "protection": draw(["auto", "none"], get_args(Protection)),
+        "protection": draw(["auto", "none"], [*PROTECTIONS, "homomorphic"]),
         "algorithm.name": draw([None], ALGORITHMS),
         "sites": rng.randint(3, 7),
     }
