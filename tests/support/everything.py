@@ -85,7 +85,7 @@ def main():
     options = parser.parse_args()
     checks = Checks(ROOT, options.resume or UNCHANGED, options.seed, options.arguments)
     if checks.steps.checkout is None:
-        return "make test-all needs a clone with its history, because it runs the earlier releases"
+        return "make test-all needs a clone with its history, because it runs the previous release"
     try:
         return run_all(checks)
     except GitError as error:

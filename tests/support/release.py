@@ -1,8 +1,9 @@
-"""Run programs with the code of a release, exported from the git history, or with the current code."""
+"""The releases whose state is recorded, and a way to run a release's code from the git history."""
 
 import atexit
 import io
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -43,7 +44,7 @@ CURRENT = Version()
 
 @dataclass(frozen=True)
 class Release:
-    """A released version, and the files that ``tests/compatibility/record.py`` recorded from it."""
+    """A released version, and the files that ``tests/upgrades/record.py`` recorded from it."""
 
     name: str
     commit: str
@@ -51,7 +52,7 @@ class Release:
 
     @property
     def recorded(self):
-        return ROOT / "tests" / "compatibility" / "releases" / self.name
+        return ROOT / "tests" / "upgrades" / "releases" / self.name
 
     def is_in_history(self):
         """Return whether the commit is available. Shallow clones and source archives lack it."""
@@ -80,6 +81,14 @@ class Release:
         assert Path(imported.strip()).is_relative_to(folder), imported
         return version
 
+    def extract_sites(self, folder):
+        """Extract the sites' homes of every archive into ``folder/ARCHIVE``."""
+        for path in self.recorded.glob("*.tar.xz"):
+            with tarfile.open(path) as archive:
+                archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # added in Python 3.11.4
+                members = [member for member in archive if re.match(r"([\w-]+/)?site-\d", member.name)]
+                archive.extractall(folder / path.name.removesuffix(".tar.xz"), members)  # noqa: S202
+
     def read_snapshot(self, name):
         """Read lines of the form ``item<TAB>description``. The description is optional."""
         text = (self.recorded / f"{name}.tsv").read_text(encoding="utf-8")
@@ -96,5 +105,7 @@ V0_3 = Release("0.3.0", "97678bea", 32)
 V0_4 = Release("0.4.0", "0b34b6ae", 39)
 V0_5 = Release("0.5.0", "966a7a26", 41)
 V0_6 = Release("0.6.0", "b1126e35", 42)
-RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6)}
+V0_7 = Release("0.7.0", "196cd283", 42)
+RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)}
+LATEST = V0_7
 each_release = pytest.mark.parametrize("release", RELEASES.values(), ids=RELEASES)

@@ -1,4 +1,4 @@
-"""A network with held-out records, for compatibility tests of the quickstart's plan and of adapted models."""
+"""A network with held-out records, for recordings of the quickstart's plan and of adapted models."""
 
 import foedus
 import torch

@@ -4,7 +4,7 @@ import os
 import time
 
 from foedus.cli import main
-from foedus.clock import SystemClock
+from foedus.core.clock import SystemClock
 
 START_OF_2020 = 1_577_836_800
 

@@ -1,25 +1,21 @@
-"""Drive a federation whose processes may run different versions of foedus.
+"""Drive a federation of processes through the command line.
 
-This module also runs under the release, so it uses only the released command line and Python API.
+The recorders in ``tests/upgrades`` also import this module under the release that they record.
 """
 
 import csv
 import json
 import shutil
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.modelfile import ModelFile
-from foedus.server.config import ServerHome
+from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
-from release import CURRENT, Version
 
 TASK = Path(__file__).with_name("release_task.py")
-CREATE_DATABASE = "import pathlib, sys, foedus.server.database as db; db.Store(pathlib.Path(sys.argv[1])).close()"
 QUERY = """
 name = "ages"
 questions = [
@@ -78,17 +74,12 @@ def reference_scaffold(*, rounds, seed, steps=4, rate=0.05):
     return w_D
 
 
-@dataclass
 class Federation(LocalFederation):
     """A local federation of sites named ``site-0``, ``site-1`` and so on."""
 
-    operator_version: Version = CURRENT  # runs the commands
-
     def invoke(self, *arguments):
         env = {"FOEDUS_OPERATOR": str(self.operator), "FOEDUS_ROSTER_KEY": str(self.roster_key)}
-        if self.operator_version is CURRENT:
-            return invoke(*arguments, env=env)
-        return self.operator_version.python("-m", "foedus", *arguments, cwd=self.folder, env=env)
+        return invoke(*arguments, env=env)
 
     def json(self, *arguments):
         return json.loads(self.invoke(*arguments, "--json").splitlines()[-1])["data"]
@@ -96,17 +87,13 @@ class Federation(LocalFederation):
     def home(self, index):
         return self.folder / f"site-{index}"
 
-    def enrol(self, index, version=CURRENT, task=TASK):
+    def enrol(self, index, task=TASK):
         home = self.home(index)
         home.mkdir(mode=0o700)
         shutil.copy(task, home / "toy.py")
         invitation = self.json("server", "invite", home.name, "--approved")["invitation"]
         entry = f"{home.resolve()}/toy.py:task_for"
-        join = ("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}")
-        if version is CURRENT:
-            invoke(*join)
-        else:
-            version.python("-m", "foedus", *join, cwd=home)
+        invoke("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}")
         config = home / "site.toml"
         config.write_text(config.read_text().replace(entry, "toy.py:task_for"))  # the home can now be moved
         with (home / "policy.toml").open("a") as policy:
@@ -115,28 +102,14 @@ class Federation(LocalFederation):
             columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
             self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
 
-    def add_table(self, index, version=CURRENT):
+    def add_table(self, index):
         """Register a table in which ``cost`` is 100 + 2 ``days``, plus 30 in the ward "surgery"."""
         home = self.home(index)
         rows = [(20 + (7 * row + index) % 60, ("medicine", "surgery")[row % 3 == 0]) for row in range(400)]
         lines = (f"{days},{ward},{100 + 2 * days + 30 * (ward == 'surgery')}\n" for days, ward in rows)
         (home / "costs.csv").write_text("days,ward,cost\n" + "".join(lines))
-        add = (
-            "site",
-            "data",
-            "add",
-            (home / "costs.csv").resolve(),
-            "--columns",
-            "days,ward,cost",
-            "--home",
-            home.resolve(),
-        )
-        if version is CURRENT and self.operator_version is CURRENT:
-            self.json(*add)  # describe_json.py records this output
-        elif version is CURRENT:
-            invoke(*add)
-        else:
-            version.python("-m", "foedus", *add, cwd=home)
+        options = ("--columns", "days,ward,cost", "--home", home.resolve())
+        self.json("site", "data", "add", (home / "costs.csv").resolve(), *options)
         for path in home.glob("*.toml"):  # the home can now be moved
             path.write_text(path.read_text().replace(f"{home.resolve()}/", ""))
 
@@ -152,19 +125,8 @@ class Federation(LocalFederation):
         with out.open(encoding="utf-8-sig") as file:
             return [float(row["predicted_cost"]) for row in csv.DictReader(file)][:10]
 
-    def start(self, index, version=CURRENT):
-        self.environment = version.environment
+    def start(self, index):
         self.start_site(self.home(index).name)
-        self.environment = {}
-
-    def start_released_server(self, version):
-        home = ServerHome(self.folder / "server")
-        home.database.unlink()  # a release cannot open the current schema
-        version.python("-c", CREATE_DATABASE, home.database)
-        version.python("-m", "foedus", "server", "operator", home.folder)
-        self.environment = version.environment
-        self.start_server()
-        self.environment = {}
 
     def approve(self, run, site):
         """Approve a run once a site has received it."""
@@ -188,16 +150,6 @@ class Federation(LocalFederation):
             f"cohort = {{ minimum = {sites}, quorum = {sites} }}\n{settings}\n"
         )
         return self.json("run", "submit", plan)["id"]
-
-    def check_signed_run(self, seed):
-        """Finish a signed, masked run among five sites, which the current ``site-1`` must verify. Return its id."""
-        self.json("roster", "sign", "--yes", "--submitter", "operator")
-        run = self.submit_plan(f'purpose = "A test"\napproval_reference = "1"\n{MASKS}', sites=5, rounds=2, seed=seed)
-        self.finish(run)
-        np.testing.assert_allclose(self.last_model(run), reference_model(range(5), rounds=2, seed=seed), atol=1e-4)
-        study = self.json("site", "studies", "show", run, "--home", self.home(1))
-        assert (study["submitter"], study["is_verified"], study["purpose"]) == ("operator", True, "A test")
-        return run
 
     def finish(self, run):
         """Wait for a run to finish and return its status."""

@@ -1,4 +1,4 @@
-"""A NumPy task with a large frozen base. It also runs under release 0.1.0.
+"""A NumPy task with a large frozen base.
 
 The base has many small tensors, so that a header per tensor would exceed the traffic bound. Every frozen value affects
 the update, so a wrong base gives a wrong model.
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import foedus
 import numpy as np
-from foedus.layout import Role  # the name in 0.1.0
+from foedus.models.layout import Role
 
 NUM_TRAINED = 1000
 NUM_LAYERS = 500

@@ -1,4 +1,4 @@
-"""A classifier for compatibility tests of DP-SGD. Each of a site's 200 people has two examples."""
+"""A classifier for recordings of DP-SGD. Each of a site's 200 people has two examples."""
 
 import foedus
 import torch

@@ -1,4 +1,4 @@
-"""A network on raw columns, for compatibility tests of ``Standardize``, head-only models and new datasets.
+"""A network on raw columns, for recordings of ``Standardize``, head-only models and new datasets.
 
 The file ``first-patient`` beside a site's copy of this module selects the site's patients.
 """

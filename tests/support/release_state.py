@@ -5,18 +5,70 @@ import re
 import sys
 import time
 from contextlib import closing
+from dataclasses import dataclass
 
 import pytest
 import release_clock
+from foedus.core.protections import RETIRED_MODES
+from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
-from foedus.server.storage.database.migrations import MIGRATIONS
-from foedus.server.storage.database.postgres import VERSION_TABLE
 from foedus.simulations import local
-from release import CURRENT
+from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, Release
 
 FIGURE = r"[εδ] = [\d.e-]+"
 DECIMAL = r"\d+\.\d+"
 REWORDED_NOTICES = ("algorithm", "dp_sgd_tuning", "secagg_not_protected")  # not stored: they follow from the plan
+RETIRED_PLAN_KEYS = {
+    "secure": (
+        "scale max_word_bits examples_per_weight group_size regroup wrong_holders dropouts strict packing fallback"
+    ),
+    "privacy": "quantile clip_learning_rate clipper",
+}
+
+
+@dataclass(frozen=True)
+class Recording:
+    """A federation in one of a release's archives. See ``tests/upgrades/releases/README.md``."""
+
+    release: Release
+    archive: str
+    folder: str
+
+    @property
+    def is_retired(self):
+        """Whether its runs can be read, but not continued."""
+        return self.release not in since(V0_7) or self.folder in RETIRED_MODES
+
+    def __str__(self):
+        return f"{self.release.name}-{self.folder or self.archive}"
+
+
+def since(first):
+    releases = list(RELEASES.values())
+    return releases[releases.index(first) :]
+
+
+RECORDINGS = [
+    Recording(release, archive, folder)
+    for releases, archive, folders in (
+        ([V0_1], "homes", [""]),
+        (since(V0_2), "homes", ["committee-sqlite", "committee-postgres", "scaffold-sqlite", "scaffold-postgres"]),
+        (since(V0_3), "studies", ["homomorphic", "tuned"]),
+        ([V0_4], "splits", ["agreement"]),
+        (since(V0_5), "automatic", ["automatic"]),
+        (since(V0_6), "scaled", ["measuring", "head", "plain"]),
+        (since(V0_7), "modes", ["masks", "committee"]),
+        ([V0_7], "modes", ["groups", "sketch", "shares"]),
+    )
+    for release in releases
+    for folder in folders
+]
+
+
+def each_recording(*names, retired=None):
+    """Parametrize a test with the recordings that have one of these archives or folders, or with all."""
+    chosen = [one for one in RECORDINGS if not names or {one.archive, one.folder} & set(names)]
+    return pytest.mark.parametrize("recording", [one for one in chosen if retired in (None, one.is_retired)], ids=str)
 
 
 def set_clock_after_kill(federation, monkeypatch):
@@ -26,14 +78,25 @@ def set_clock_after_kill(federation, monkeypatch):
     monkeypatch.setattr(local, "FOEDUS", [sys.executable, release_clock.__file__])
 
 
+def open_database(federation, **options):
+    home = ServerHome(federation.folder / "server")
+    return closing(open_store(home, home.read_config(), **options))
+
+
 def read_reported(federation):
-    return json.loads((federation.folder / "reported.json").read_text())
+    path = federation.folder / "reported.json"
+    return json.loads(path.read_text()) if path.exists() else {}  # 0.1.0 has none
 
 
 def assert_includes(current, released, path="$"):
     """Check that JSON output has every value that the release printed. It may have more keys."""
     if isinstance(released, dict):
         for key, value in released.items():
+            if ".plan." in path and key in RETIRED_PLAN_KEYS.get(path.rpartition(".")[2], "").split():
+                continue
+            if key == "defaulted" and path.endswith(".plan.secure"):
+                assert set(current[key]) == set(value) - {"examples_per_weight"}, path
+                continue
             if key == "text" and released.get("code") in REWORDED_NOTICES:
                 continue
             if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
@@ -54,41 +117,21 @@ def assert_includes(current, released, path="$"):
         assert current == (pytest.approx(released) if isinstance(released, float) else released), path
 
 
-def assert_migration_keeps_rows(home, release):
-    config = home.read_config()
-
-    def read_rows(store, columns):
-        selects = {table: f"SELECT {', '.join(names)} FROM {table}" for table, names in columns.items()}  # noqa: S608
-        return {table: sorted(map(tuple, store.query(sql)), key=repr) for table, sql in selects.items()}
-
-    with closing(open_store(home, config, read_only=True)) as old:
-        assert old.backend.read_version() == release.schema
-        firsts = {table: old.query(f"SELECT * FROM {table} LIMIT 1") for table in old.list_tables()}  # noqa: S608
-        columns = {table: rows[0].keys() for table, rows in firsts.items() if rows and table != VERSION_TABLE}
-        before = read_rows(old, columns)
-    assert {"runs", "rounds", "participations", "events", "members", "rosters"} <= before.keys()
-    with closing(open_store(home, config)) as new:
-        assert new.backend.read_version() == len(MIGRATIONS)
-        assert read_rows(new, columns) == before
-
-
 def list_uses(entries, purpose):
     uses = [entry["use"] for entry in entries if entry["entry"] == "Charge"]
     return [use for use in uses if use["purpose"] == purpose]
 
 
-def finish_study(federation, server=CURRENT, first_site=CURRENT, rounds=3, killed_in=None):
+def finish_study(federation, rounds=3, killed_in=None):
     """Finish the interrupted run, and check that it needed no new approval and charged each round once.
 
     By default, the run was killed in the round before its last.
     """
     reported = read_reported(federation)
     run = reported["run"]
-    federation.environment = server.environment
     federation.start_server()
     assert federation.show(run).state == "running"
-    federation.start(0, first_site)
-    for index in federation.sites[1:]:
+    for index in federation.sites:
         federation.start(index)
     shown = federation.finish(run)
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import safetensors.numpy
-from foedus.client_sdk.home import SiteHome
-from foedus.modelfile import ModelFile
+from foedus.client_sdk.storage.home import SiteHome
+from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import read_roster_key
 from release_federation import COMMITTEE, MASKS, Federation, invoke
 from scraping import wait_for

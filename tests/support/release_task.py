@@ -1,6 +1,5 @@
-"""A task and records for compatibility tests. One step moves the model halfway to a target that depends on the site."""
+"""A toy task and its records. One step moves the model halfway to a target that depends on the site."""
 
-import sys
 from pathlib import Path
 
 import foedus
@@ -8,9 +7,6 @@ import numpy as np
 
 
 def task_for(*, index):
-    if "up" in sys.argv:  # lets tests check which version the site runs
-        print(f"imported {foedus.__file__}", flush=True)
-
     def train(arrays, job):
         with Path(__file__).with_name("trained-rounds").open("a") as file:
             file.write(f"{job.round}\n")

@@ -9,7 +9,7 @@ from tiers import find_tier, keep_only, name_function, name_module
 CASES = 2
 # Stored state and privacy accounting: every case runs.
 NEVER_SAMPLED = (
-    "tests/compatibility/",
+    "tests/upgrades/",
     "tests/client_sdk/cluster/state/",
     "tests/client_sdk/dpsgd/test_operator_sweep.py",
     "tests/client_sdk/dpsgd/test_sensitivity.py",

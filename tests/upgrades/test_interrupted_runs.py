@@ -1,0 +1,106 @@
+"""The current code finishes the runs that a release left in mid-round, unless they are retired.
+
+See ``write_homes.py`` and ``write_modes.py`` for the recordings.
+"""
+
+import numpy as np
+import pytest
+from release import V0_2
+from release_federation import INTERRUPTED, reference_committee, reference_model, reference_scaffold
+from release_state import each_recording, finish_study, open_database, read_reported, set_clock_after_kill
+
+pytestmark = pytest.mark.slow
+
+SITES = range(5)
+NAMES = [f"site-{index}" for index in SITES]
+REFERENCES = {"committee": reference_committee, "scaffold": reference_scaffold}
+
+
+def resume(federation, sites=SITES):
+    """Start the server and the sites, and return the interrupted run."""
+    federation.start_server()
+    (run,) = (run["id"] for run in federation.json("run", "ls") if run["state"] == "running")
+    for index in sites:
+        federation.start(index)
+    return run
+
+
+def check_finishes(federation, name):
+    ledgers = [federation.json("ledger", "export", "--home", federation.home(index)) for index in SITES]
+    shown = federation.finish(run := resume(federation))
+    models = [REFERENCES[name](rounds=number, seed=INTERRUPTED[name]["seed"]) for number in range(1, 5)]
+    np.testing.assert_allclose(federation.last_model(run), models[-1], atol=1e-4)
+    federation.json("server", "audit", federation.folder / "server")
+
+    assert dict(shown.site_statuses) == dict.fromkeys(NAMES, "member")
+    best = np.argmin([model_D[0] for model_D in models])  # the task's loss
+    assert best == {"scaffold": 0, "committee": 3}[name], "one best model precedes the upgrade"
+    assert shown.best_sha256 == shown.rounds[best].model_sha256
+    for index, before in zip(SITES, ledgers, strict=True):
+        assert (federation.home(index) / "trained-rounds").read_text().split() == list("121234"), "no round twice"
+        assert federation.json("ledger", "export", "--home", federation.home(index))[: len(before)] == before
+        federation.json("ledger", "verify", "--home", federation.home(index))
+
+
+@each_recording("homes", retired=False)
+@pytest.mark.sample("0.7.0-committee-sqlite")
+def test_interrupted_run_finishes(federation, recording, monkeypatch):
+    set_clock_after_kill(federation, monkeypatch)
+    check_finishes(federation, recording.folder.partition("-")[0])
+
+
+@each_recording("committee-sqlite", "scaffold-sqlite", retired=False)
+def test_interrupted_run_finishes_from_a_backup(unpack, recording, monkeypatch):
+    federation = unpack(recording, from_backup=True)
+    set_clock_after_kill(federation, monkeypatch)
+    check_finishes(federation, recording.folder.partition("-")[0])
+
+
+@each_recording("committee-sqlite", "scaffold-sqlite", retired=False)
+def test_interrupted_run_finishes_years_later(federation, recording):
+    """Every stored deadline has passed, and the sites have replaced their exchange keys."""
+    check_finishes(federation, recording.folder.partition("-")[0])
+
+
+@each_recording("modes", retired=False)
+def test_private_study_finishes_within_its_reservation(federation, monkeypatch):
+    set_clock_after_kill(federation, monkeypatch)
+    shown = finish_study(federation)
+    with open_database(federation, read_only=True) as store:
+        attempts = store.query("SELECT DISTINCT attempt FROM rounds WHERE run = ?", shown.id)
+    assert len(attempts) == 1, "round 2 continues with the stored uploads"
+    for guarantee in federation.json("run", "show", shown.id)["privacy_by_site"].values():
+        assert guarantee["training_epsilon"] == pytest.approx(3.0, rel=0.02)
+
+
+@each_recording("scaffold-sqlite", "scaffold-postgres", retired=False)
+def test_runs_can_be_amended_and_extended(federation, monkeypatch):
+    set_clock_after_kill(federation, monkeypatch)
+    (earlier,) = read_reported(federation)["runs"]
+    run = resume(federation, range(4))
+    federation.json("run", "amend", run, "--remove-site", "site-4")
+    shown = federation.finish(run)
+    assert shown.site_statuses["site-4"] == "removed"
+    assert {part.site for part in shown.rounds[-1].participations} == set(NAMES[:4])
+    federation.start(4)
+    federation.json("run", "extend", earlier, "--rounds", 2)
+    federation.finish(earlier)
+    np.testing.assert_allclose(federation.last_model(earlier), reference_model(SITES, rounds=4, seed=2), atol=1e-5)
+    federation.json("server", "audit", federation.folder / "server")
+
+
+@each_recording("committee-sqlite")
+def test_tabular_model_predicts_and_a_new_run_adds_to_the_budget(federation, recording):
+    reported = read_reported(federation)
+    _, tabular = reported["runs"]
+    federation.start_server()
+    for index in SITES:
+        federation.start(index)
+    assert federation.predict(tabular) == pytest.approx(reported["predictions"])
+    if recording.release is V0_2:
+        federation.json("server", "sites", "revoke", "site-5", "--yes")  # or submission would wait for it
+    federation.wait_for_sites(len(SITES))
+    federation.finish(federation.submit_tabular())
+    before, after = reported["ledgers"][0][0], federation.json("ledger", "show", "--home", federation.home(0))[0]
+    assert (after["dataset"], len(after["runs"])) == ("tables", 2)
+    assert before["price"]["epsilon"] < after["price"]["epsilon"] <= 2 * before["price"]["epsilon"]
