@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from .core.configuration import validate_json
+from .core.configuration import Settings, validate_json
 from .core.protections import RETIRED_MODES
 from .errors import ConfigError
 from .plan import AGREEMENT, NUMBER_FORMAT_KEYS, STORED, Buffer, ExamplePrivacy, Plan, SecureAggregation
 
-_TABLES = {"secure": SecureAggregation, "buffer": Buffer, "privacy": ExamplePrivacy}
+_TABLES: dict[str, type[Settings]] = {"secure": SecureAggregation, "buffer": Buffer, "privacy": ExamplePrivacy}
 
 
 def read_stored_plan(text: str, source: str = "the plan") -> Plan:

@@ -9,24 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ...errors import ConfigError, FoedusError, StoreError
+from ...errors import StoreError
 from ..files import write_private
-from ..output import echo, format_time
-
-RETRY_SECONDS = 30.0  # the unit of release 0.4.0 gives up after 10 starts in 300 seconds
-
-
-@contextmanager
-def allow_restart() -> Iterator[None]:
-    """Under systemd, exit with status 1 in place of 2, after which the unit of release 0.4.0 would not restart."""
-    try:
-        yield
-    except ConfigError as error:
-        if not _is_unit():
-            raise
-        echo(f"the site is not ready, and exits in {RETRY_SECONDS:.0f} s to be restarted: {error}", err=True)
-        time.sleep(RETRY_SECONDS)
-        raise FoedusError(str(error), hint=error.hint) from error
+from ..output import format_time
 
 
 @contextmanager
