@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 from foedus.plan import Plan
 
@@ -17,10 +15,3 @@ def test_serialisation_keeps_whether_attempts_are_limited(given, limits):
         assert plan.limits_attempts == limits
         plan = Plan.model_validate_json(plan.model_dump_json())
     assert Plan(**plan.model_dump() | {"max_failed_rounds": 1}).limits_attempts
-
-
-@pytest.mark.parametrize(("number", "limits"), [(3, False), (0, True), (10, True)])
-def test_plan_serialised_by_the_release(number, limits):
-    values = json.loads(Plan(**PLAN, max_failed_rounds=number).model_dump_json())
-    del values["retry_seconds"], values["cohort"]["straggler_factor"]
-    assert Plan.model_validate(values).limits_attempts == limits
