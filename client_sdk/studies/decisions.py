@@ -44,8 +44,8 @@ def approve_study(
         accept_columns: Accept columns that differed grossly from the model's scale in the latest comparison.
     """
     study = find_study(list_studies(home), id)
-    if study.is_retired:
-        raise ConfigError(study.objection, hint="the researcher must submit a new study")
+    if study.retired:
+        raise ConfigError(study.retired, hint="the researcher must submit a new study")
     if not study.sha256:
         raise ConfigError(f"study {study.id} cannot be approved, because the site has no readable plan for it")
     if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):

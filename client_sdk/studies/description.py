@@ -9,7 +9,7 @@ from ...algorithms.private_training.selection import select_private_training
 from ...core import extensions
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import DICTIONARY
-from ...core.protections import Access
+from ...core.protections import RETIRED_MODES, Access
 from ...errors import ConfigError
 from ...plan import Plan
 from ...planning.assignments import count_examples_per_weight
@@ -181,7 +181,7 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
         if terms.query.analyses and terms.query.noise is None:
             learns["server, at worst"] = "single records, by subtracting two results or by crafting its requests"
         return learns
-    if plan.retired:
+    if plan.protection in RETIRED_MODES:
         return {"unknown": plan.retired}
     try:
         learns = describe_disclosure(outline_round(plan, max(num_sites, count_sites_needed(plan)), NOMINAL_LAYOUT))

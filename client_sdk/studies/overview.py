@@ -16,6 +16,7 @@ from ...algorithms.personalised import find_personal
 from ...core import extensions
 from ...core.class_names import parse_names
 from ...core.configuration import load
+from ...core.protections import RETIRED_MODES
 from ...errors import ConfigError, NotFound
 from ...planning.epsilon_meaning import FITS_NOTHING, explain_epsilon
 from ...planning.notices.robustness import check_discarded_updates
@@ -98,7 +99,7 @@ class Study:
         is_verified: Whether the site has verified the submitter's signature.
         changed_by: The operators who have amended or extended it.
         objection: Why the site refuses the study, whatever the administrator decides.
-        is_retired: Whether its plan has settings that this version no longer supports, so that it cannot continue.
+        retired: Why this version of foedus cannot run its plan, or "".
         exposures: Who can read the site's update beyond what its policy allows. An approval must accept that.
         server_seat: Who can read the update because the server is on the committee, if it is.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
@@ -147,7 +148,7 @@ class Study:
     unverified_reason: str = ""
     changed_by: tuple[str, ...] = ()
     objection: str = ""
-    is_retired: bool = False
+    retired: str = ""
     exposures: dict[str, str] = field(default_factory=dict, hash=False)
     server_seat: str = ""
     conflicts: tuple[str, ...] = ()
@@ -385,7 +386,7 @@ def _describe_retired(study: Study, history: History, subject: Proposal, files: 
     """Describe a study that this version cannot run. It has ended here, even if the server has not said so."""
     ended = replace(history, outcomes={run: outcome or "retired" for run, outcome in history.outcomes.items()})
     study = _describe(study, ended, subject, files)
-    return replace(study, objection=reason, waiting_reason="", is_retired=True)
+    return replace(study, retired=reason, objection="" if history.is_done else reason, waiting_reason="")
 
 
 def _describe(study: Study, history: History, subject: Proposal, files: SiteFiles) -> Study:
@@ -488,7 +489,7 @@ def _quote_source(home: SiteHome, history: History, latest: Proposal) -> tuple[s
 
 
 def _list_cautions(terms: Terms, num_sites: int) -> tuple[str, ...]:
-    if terms.plan is None or terms.plan.retired:
+    if terms.plan is None or terms.plan.protection in RETIRED_MODES:
         return ()
     return tuple(notice.text for notice in check_discarded_updates(terms.plan, num_sites))
 

@@ -1,6 +1,5 @@
 """Sites whose certificates have expired return with one approval, in real processes driven by the command line."""
 
-import shutil
 import time
 
 import numpy as np
@@ -9,17 +8,11 @@ from click.testing import CliRunner
 from expiry import expire
 from foedus.cli import root
 from foedus.errors import CertificateExpired
-from release import V0_1
 from release_federation import MASKS, Federation, invoke, reference_model
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 KEPT = ("key.pem", "signing.pem", "roster-key.pub", "policy.toml", "site.toml")
-
-
-@pytest.fixture(scope="module")
-def release():
-    return V0_1.export()
 
 
 def until(condition, seconds=120):
@@ -37,10 +30,10 @@ def identity(home):
     return {name: (home / name).read_bytes() for name in KEPT}
 
 
-def join_again(federation, index, join=invoke):
+def join_again(federation, index):
     federation.invoke("server", "sites", "revoke", f"site-{index}", "--yes")
     invitation = federation.json("server", "invite", f"site-{index}", "--approved")["invitation"]
-    join("site", "join", invitation, "--home", str(federation.home(index)))
+    invoke("site", "join", invitation, "--home", str(federation.home(index)))
 
 
 def test_a_waiting_masked_run_finishes_after_one_approval(tmp_path):
@@ -100,42 +93,14 @@ def test_everything_expires_while_the_server_is_down(tmp_path):
         np.testing.assert_allclose(federation.last_model(run), reference_model([0], rounds=1, seed=1), atol=1e-5)
 
 
-def test_with_a_released_server_the_site_joins_again_in_place(tmp_path, release):
+def test_a_revoked_site_joins_again_in_place(tmp_path):
     with Federation(tmp_path) as federation:
-        config = (tmp_path / "server" / "server.toml").read_text()
-        shutil.rmtree(tmp_path / "server")  # the release cannot open a current database
-        init = (
-            "server",
-            "init",
-            "server",
-            "--federation",
-            federation.name,
-            "--address",
-            f"127.0.0.1:{federation.port}",
-        )
-        release.python("-m", "foedus", *init, cwd=tmp_path)
-        (tmp_path / "server" / "server.toml").write_text(config)
-        federation.environment = release.environment
         federation.start_server()
         federation.enrol(0)
-        home = federation.home(0)
-        expire(tmp_path / "server", home)
-        before = identity(home)
-        federation.start(0)
-        until(lambda: "the server's version cannot renew it" in federation.log("site-0"))
-        join_again(federation, 0)
-        until(lambda: listed(federation, 0)["connected"])
-        assert identity(home) == before
-
-
-def test_a_released_site_joins_again_in_place(tmp_path, release):
-    with Federation(tmp_path) as federation:
-        federation.start_server()
-        federation.enrol(0, release)
         roster, home = federation.sign_roster(), federation.home(0)
         expire(tmp_path / "server", home)
         before = identity(home)
-        join_again(federation, 0, lambda *words: release.python("-m", "foedus", *words, cwd=home))
-        federation.start(0, release)
+        join_again(federation, 0)
+        federation.start(0)
         until(lambda: listed(federation, 0)["connected"])
         assert (identity(home), federation.sign_roster()) == (before, roster)

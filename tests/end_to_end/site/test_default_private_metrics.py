@@ -152,7 +152,7 @@ async def test_a_retry_of_a_failed_evaluation_is_not_charged(tmp_path, monkeypat
     assert len(list_events(trial.homes[0])) == 1
 
 
-async def test_an_older_server_gets_no_noisy_metrics(tmp_path, monkeypatch):
+async def test_a_server_that_omits_the_schedule_of_evaluations_gets_no_metrics(tmp_path, monkeypatch):
     assign, refusals = SiteWorker.assign, []
     monkeypatch.setattr(SiteWorker, "assign", lambda self, one: assign(self, replace(one, evaluation_every=0)))
     monkeypatch.setattr(SiteWorker, "_reply", lambda _self, message: record(refusals, message))

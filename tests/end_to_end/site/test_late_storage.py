@@ -78,7 +78,7 @@ async def test_the_site_spends_nothing_until_its_records_are_back(tmp_path, monk
                 with pytest.raises(ConfigError, match="not mounted"):
                     site = start_site(home)
             else:
-                shutil.rmtree(home.path / "mounts", ignore_errors=True)  # as in a home of release 0.4.0
+                shutil.rmtree(home.path / "mounts", ignore_errors=True)  # as in a home without a record of its mounts
                 site = start_site(home, isolate=reads == "listed")
                 await until(lambda: CAUSES[reads] in local.fed.runs.find(run).reason, 200)
                 assert "TaskFailed" in local.fed.runs.find(run).reason  # a ConfigError would soon end the run
