@@ -14,8 +14,11 @@ MAX_UPLOADED_VALUES = 60_000_000  # by one site in a whole run, unless that leav
 
 
 def add_rule_rounds(plan: Plan) -> Plan:
-    """Tell the rule "agreement" the length of the run, unless the plan states ``aggregator.parameters.rounds``."""
-    if plan.aggregator.name != AGREEMENT or "rounds" in plan.aggregator.parameters:
+    """Tell the rule "agreement" the length of a run with automatic settings, unless the plan states one.
+
+    A hand-tuned plan keeps the scores of a short run. With its rounds, it lost more of a class that only one site has.
+    """
+    if not plan.is_tuned or plan.aggregator.name != AGREEMENT or "rounds" in plan.aggregator.parameters:
         return plan
     return _set_rule_rounds(plan)
 

@@ -125,9 +125,9 @@ def test_a_time_limit_can_be_unset_while_sites_are_missing():
 
 
 def test_a_stored_plan_keeps_a_rule_without_rounds():
-    """The sites have approved that rule, and the scores that the server has stored belong to it."""
-    privacy = {"unit": "example", "target_epsilon": 8.0}
-    values = store(5, rounds=20, aggregator={"name": "robust"}, privacy=privacy).model_dump()
+    """The sites have approved the rule in that form."""
+    privacy = {"tune": "auto", "target_epsilon": 8.0}
+    values = store(5, rounds=6, aggregator={"name": "robust"}, privacy=privacy).model_dump()
     values["aggregator"]["parameters"] = {}
     stored = Plan.model_validate(values)
     assert amend_plan(stored, WITHOUT_D, 4, LAYOUT).plan.aggregator == stored.aggregator

@@ -110,10 +110,11 @@ HAND_TUNED = {"privacy": {"unit": "example", "target_epsilon": 8}, "training": {
 
 @pytest.mark.parametrize("rounds", [6, 20])
 @pytest.mark.parametrize("rule", ["robust", "agreement"])
-@pytest.mark.parametrize("keys", [{}, HAND_TUNED], ids=["automatic", "hand-tuned"])
-def test_agreement_gets_the_rounds_of_every_plan(keys, rule, rounds):
-    plan = resolve(make_plan(rounds=rounds, aggregator={"name": rule}, **keys), 4, LAYOUTS["network"]()).plan
-    assert (plan.aggregator.name, plan.aggregator.parameters) == ("agreement", {"rounds": rounds})
+def test_agreement_gets_its_rounds_only_with_automatic_settings(rule, rounds):
+    keys, layout = {"rounds": rounds, "aggregator": {"name": rule}}, LAYOUTS["network"]()
+    automatic, by_hand = (resolve(make_plan(**keys, **more), 4, layout).plan.aggregator for more in ({}, HAND_TUNED))
+    assert (automatic.name, automatic.parameters) == ("agreement", {"rounds": rounds})
+    assert (by_hand.name, by_hand.parameters) == ("agreement", {})
 
 
 def test_agreement_keeps_the_rounds_that_its_plan_states():
