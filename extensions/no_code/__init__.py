@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from .model import TabularModel
     from .onnx_graph import write_tabular_graph
     from .plan import Tabular, TabularPlan
-    from .recipe import TABULAR_LEVELS, draft_plan
+    from .recipe import draft_plan
     from .review import require_acceptance, review_tabular
     from .simulation import simulate_tabular
     from .site.learner import TabularLearner

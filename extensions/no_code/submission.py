@@ -263,7 +263,5 @@ def _has_plan(run: operations_pb2.Run, plan: Plan) -> bool:
     amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in run.notices)
     ignored = set(AMENDED_TABLES) if amended else None
     stored, wanted = (one.model_dump(exclude=ignored) for one in (read_stored_plan(run.plan_json), plan))
-    for one in (stored, wanted):  # it follows from the plan's rounds, and a stored run may lack it
-        one.get("aggregator", {}).get("parameters", {}).pop("rounds", None)
     asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
     return stored == wanted and asked >= needed  # the run may also list checks

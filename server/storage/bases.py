@@ -133,11 +133,6 @@ def hash_whole(file: ModelFile) -> str:
     return hash_blocks(_whole_blocks(file))
 
 
-def write_whole(file: ModelFile, path: Path) -> WrittenFile:
-    """Write the whole file of a stored model, or raise Corrupt if a frozen tensor is damaged."""
-    return _write(path, _whole_blocks(file))
-
-
 def _whole_blocks(file: ModelFile) -> Iterator[bytes]:
     yield header(file.layout)
     for tensor in file.layout.tensors:
