@@ -25,7 +25,7 @@ from progress import Progress
 
 ROOT = Path(__file__).resolve().parents[2]
 # Imported once for all runs of pytest. foedus is not among them, because each run must import its own fault.
-LIBRARIES = ("dp_accounting", "grpc", "opacus", "pandas", "pydantic", "torch._dynamo")
+LIBRARIES = ("dp_accounting", "grpc", "pandas", "pydantic", "torch._dynamo")
 NOT_SOURCE = ("benchmarks", "build", "deploy", "dist", "docs", "tests")
 PROGRESS = Path("build/progress/mutations.jsonl")
 
@@ -54,12 +54,6 @@ MUTATIONS = {
         "not members.is_signed_by(",
         "False and members.is_signed_by(",
     ),
-    "groups-omit-sites": Mutation(
-        "groups.group_sizes", "test_sums_of_every_group", "size + (index < remainder)", "size"
-    ),
-    "groups-ignore-colluders": Mutation(
-        "_require_groups", "test_policy_assumes_worst_case_colluders_per_group", "policy.require_sum(group)", "pass"
-    ),
     "sites-risks-unchecked": Mutation(
         "assess_counts", "test_a_site_with_wrong_risks_is_named", "len(pooled.risk_curves) == 1", "False"
     ),
@@ -78,97 +72,6 @@ MUTATIONS = {
         "test_an_outage_leaves_each_record_counted_once",
         "_probe(examples, check, rule) == probes",
         "True",
-    ),
-    "groups-fail-together": Mutation(
-        "GroupServer.close",
-        "test_a_dealer_whose_shares_do_not_open_costs_its_group_and_is_named",
-        "self.lost[index] = to_rejection(error)",
-        "raise",
-    ),
-    "groups-mask-another-update-after-restart": Mutation(
-        "masking.mask",
-        "test_a_restarted_site_masks_only_the_same_update_for_its_group",
-        "digest != state.masked_digest",
-        "False",
-    ),
-    "sketch-sums-unselected-updates": Mutation(
-        "SharingServer._select",
-        "test_the_sum_of_the_selected_is_exact_and_everybody_is_judged",
-        "masked = weights if",
-        "masked = candidates.sites if",
-    ),
-    "sketch-sums-too-few": Mutation(
-        "share_phases._handle_selection",
-        "test_a_selection_that_does_not_hide_an_update_is_refused",
-        "require_effective_size(",
-        "(",
-    ),
-    "sketch-not-compared-with-sum": Mutation(
-        "unmask_selected",
-        "test_a_poisoned_update_behind_an_honest_sketch_is_found_out_and_the_round_lost",
-        "raise _mismatch_error(count)",
-        "pass",
-    ),
-    "sketch-lost-after-restart": Mutation(
-        "share_sketch",
-        "test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked",
-        "Step(state, sharing.deal)",
-        "Step(state)",
-    ),
-    "shares-ignore-weights": Mutation(
-        "stream_sum_share",
-        "test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_of_weights",
-        "weights[site]",
-        "1",
-    ),
-    "shares-reveal-a-second-sum": Mutation(
-        "share_phases._handle_key_list",
-        "test_site_refuses_retry_after_acknowledging_a_selection",
-        "require_single_unmasking(",
-        "(",
-    ),
-    "shares-without-norm-proof": Mutation(
-        "_check_dealers",
-        "test_two_colluders_that_wrap_around_are_refused_by_the_proof",
-        "if dealing.width:",
-        "if False:",
-    ),
-    "shares-change-after-restart": Mutation(
-        "require_same_deal", "test_what_cannot_be_made_again_as_it_was_signed_does_not_leave"
-    ),
-    "groups-change-during-a-run": Mutation("join._require_same_group", "test_a_site_stays_in_its_group_for_a_run"),
-    "frozen-session-unchecked": Mutation(
-        "SumPolicy.require_parameters",
-        "test_unsafe_sketch_session_is_refused",
-        "extensions.frozen_modes.require_frozen_session(self, session)",
-        "pass",
-    ),
-    "sketch-of-another-update": Mutation(
-        "share_sketch",
-        "test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked",
-        "hash_input(words_D) != sharing.update_digest",
-        "False",
-    ),
-    "sketch-opens-unsigned-share": Mutation(
-        "share_phases._decrypt_shares",
-        "test_a_box_that_is_not_the_one_dealt_is_refused",
-        "share.digest != deals[dealer].digests[state.site]",
-        "False",
-    ),
-    "shares-accept-unequal-weights": Mutation(
-        "share_phases._handle_selection",
-        "test_updates_that_do_not_weigh_the_same_are_not_summed",
-        "member.policy.require_weights(",
-        "(",
-    ),
-    "shares-reveal-without-agreement": Mutation(
-        "share_phases._handle_acks", "test_two_selections_are_never_both_summed", "require_agreement(", "("
-    ),
-    "shares-exceed-clip-norm": Mutation(
-        "share_verification._find_invalid",
-        "test_unclipped_update_is_excluded_by_its_squared_norm",
-        "find_implausible(gram_NN, bound ** 2, 0)",
-        "()",
     ),
     "expressions-without-consent": Mutation(
         "QueryPolicy._check_expressions",
@@ -236,7 +139,10 @@ MUTATIONS = {
         "True",
     ),
     "restarted-member-rejoins": Mutation(
-        "RunningJob.attach", "test_a_restarted_member_cannot_rejoin_its_job", "instance != member.instance", "False"
+        "RunningJob.attach",
+        "test_a_restarted_member_cannot_rejoin_its_job",
+        "member.instance not in (None, instance)",
+        "False",
     ),
     "endless-reconnection": Mutation("jobs.drop_disconnected", "test_only_a_member_that_stays_disconnected_is_absent"),
     "replaced-link-keeps-frames": Mutation(
@@ -403,9 +309,6 @@ MUTATIONS = {
         "deviation(event.noise_multiplier, 1.0, len(sum_S))",
         "deviation(event.noise_multiplier, 0.5, len(sum_S))",
     ),
-    "resumed-run-changes-its-recipe": Mutation(
-        "algorithm._read_recipe", "test_a_run_that_began_on_0_6_keeps_its_recipe", "np.array([4])", "np.array([5])"
-    ),
     "unclipped-statistics": Mutation(
         "statistics._clip", "test_no_record_has_statistics_longer_than_one", "np.maximum(1.0, norm)", "1.0"
     ),
@@ -426,9 +329,6 @@ MUTATIONS = {
     ),
     "segmentation-has-a-head": Mutation(
         "observation._find_other_heads", "test_head_is_the_only_last_layer", "== 1", ">= 1"
-    ),
-    "new-head-for-older-sites": Mutation(
-        "fit_review", "test_earlier_levels_get_the_review_of_their_release", "LEVELS[level].has_other_heads", "True"
     ),
     "uncharged-statistics": Mutation(
         "AutomaticDpSgd.calibrate",
@@ -505,7 +405,6 @@ MUTATIONS = {
     "unsigned-upload-limits": Mutation(
         "ContributionHeader._signed_bytes", "test_limits_cannot_be_removed_from_a_header", "self.limits", "None"
     ),
-    "rejections-without-evidence": Mutation("CommitteeJob._verify_version", "test_members_refuse_dishonest_jobs"),
     "admission-without-witnesses": Mutation(
         "CommitteeJob.is_witness", "test_the_server_names_an_admission_only_with_two_signed_locks", "False", "True"
     ),
@@ -532,15 +431,6 @@ MUTATIONS = {
     ),
     "unconfirmed-weights": Mutation(
         "Admission.confirm_weights", "test_members_with_different_weights_stop_before_they_sum"
-    ),
-    "committee-downgrade": Mutation(
-        "checks.require_unchecked_round", "test_claim_of_an_old_release_does_not_strip_a_strict_site"
-    ),
-    "committee-downgrade-under-dp-sgd": Mutation(
-        "checks.require_unchecked_round",
-        "test_dp_sgd_is_no_consent_to_protocol_1",
-        "not site_limits.needs_dp_sgd",
-        "not site_limits.needs_dp_sgd or site_limits.dp_sgd_replaces_consent(forecast_epsilon())",
     ),
     "unchecked-noise-step": Mutation(
         "checks.require_same_work",
@@ -959,11 +849,6 @@ MUTATIONS = {
         "synthesize(self._source.original, _EXAMPLES[number], number)",
         "self._source.original",
     ),
-    "noisy-metrics-pass-for-exact": Mutation(
-        "SiteWorker._choose_default_evaluation",
-        "test_an_older_server_gets_no_noisy_metrics",
-        "not assignment.evaluation_every or ",
-    ),
     "failed-evaluation-charged-again": Mutation(
         "SiteWorker._compute_metrics",
         "test_a_retry_of_a_failed_evaluation_is_not_charged",
@@ -1259,19 +1144,13 @@ MUTATIONS = {
     "names-dropped-from-a-later-roster": Mutation(
         "submitter._fetch_verified_roster", "test_a_later_roster_cannot_drop_the_names", "known is not None", "False"
     ),
-    "roster-signed-without-names": Mutation(
-        "roster_signing.draft",
-        "test_the_server_cannot_have_a_roster_signed_without_the_names",
-        "previous is not None",
-        "False",
-    ),
     "exact-metrics-void-an-approval": Mutation(
         "balance.compute_share_spent",
         "test_an_approval_limits_the_training_although_metrics_are_exact",
         " and (not _is_exact_metrics(use))",
     ),
     "copies-clipped-apart": Mutation(
-        "TaskData._group",
+        "TaskData.find_units",
         "test_dp_sgd_clips_a_record_with_its_copies",
         "self.task._cached.find_copies(examples, check, choose_row_rule(self.task.equal_rows))",
         "None",
@@ -1287,27 +1166,6 @@ MUTATIONS = {
         "test_a_site_with_a_budget_assumes_copies_until_it_has_an_answer",
         "survey.has_likely_copies",
         "False",
-    ),
-    "split-by-public-draws": Mutation(
-        "compat._deal",
-        "test_the_split_is_secret_and_the_same_as_the_table_grows",
-        "get_split_secret() + state",
-        "state",
-    ),
-    "split-of-fixed-sizes": Mutation(
-        "compat._deal",
-        "test_records_are_assigned_independently",
-        "np.searchsorted(draws[order], bounds)",
-        "ends",
-    ),
-    "shuffle-with-public-seed": Mutation("compat._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"),
-    "shuffle-not-thinned": Mutation(
-        "thin_units", "test_private_releases_use_the_thinned_sets", "not function.is_shuffle.has_found", "True"
-    ),
-    "split-mode-not-stored": Mutation("settle_mode", "test_a_site_that_never_used_a_split_is_new"),
-    "split-mode-guessed": Mutation("require_mode", "test_a_state_without_a_mode_needs_a_declaration"),
-    "task-keeps-stale-split": Mutation(
-        "PrivacyBudgets.require_split", "test_a_task_that_was_loaded_under_another_mode_is_refused"
     ),
     "record-changes-sets-unseen": Mutation(
         "Members.extend",
@@ -1524,7 +1382,7 @@ MUTATIONS = {
     "strict-site-trusts-a-plain-plan": Mutation(
         "size.read_public_terms",
         "test_only_a_site_that_sends_plain_updates_reports_the_exact_epsilon",
-        "'none' in policy.for_task(request.task).protections",
+        "'none' in policy.for_task(plan.task).protections",
         "True",
     ),
     "later-proposal-probes-epsilon": Mutation(
@@ -1597,7 +1455,7 @@ MUTATIONS = {
     "open-question-ignored": Mutation(
         "class_numbering.compare_classes",
         "test_an_open_question_is_an_objection_and_counts_against_the_limit",
-        "not classes.keeps_guesses",
+        "any((result.doubt for _, result in results))",
         "False",
     ),
     "lookup-in-the-loss-renumbered": Mutation(
@@ -1912,6 +1770,61 @@ MUTATIONS = {
         "test_a_record_for_which_linux_could_kill_a_charged_round_is_refused",
         " or self._may_be_killed",
         "",
+    ),
+    "masks-hide-another-update-after-restart": Mutation(
+        "masking.mask",
+        "test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_update",
+        "digest != state.masked_digest",
+        "False",
+    ),
+    "removed-mode-accepted": Mutation(
+        "SumPolicy._check_settings", "test_removed_modes_get_no_key_under_any_policy", "mode is not Mode.MASKS or "
+    ),
+    "committee-downgrade": Mutation(
+        "Contributor._decode",
+        "test_no_policy_accepts_another_protocol_or_rule_version",
+        "encoded.version != PROTOCOL_VERSION",
+        "False",
+    ),
+    "member-serves-another-protocol": Mutation(
+        "CommitteeJob.from_bytes",
+        "test_no_policy_lets_a_member_serve_in_another_protocol",
+        "reader.number(1) != PROTOCOL_VERSION",
+        "reader.number(1) < 0",
+    ),
+    "roster-signed-without-names": Mutation(
+        "roster_signing.draft",
+        "test_the_server_cannot_have_a_roster_signed_without_the_names",
+        "read_known_members(home, operator_key, federation)",
+        "None",
+    ),
+    "split-change-not-stored": Mutation("store_key", "test_the_key_changes_once_with_a_warning_and_keeps_its_secret"),
+    "split-change-unchecked": Mutation(
+        "require_valid_split", "test_exact_metrics_do_not_read_records_that_were_trained_on_privately"
+    ),
+    "charge-under-a-lost-key": Mutation(
+        "read_settled_key",
+        "test_nothing_is_charged_under_a_key_that_has_yet_to_be_recovered",
+        "key.revision == LOST",
+        "False",
+    ),
+    "retired-key-weakens-policy": Mutation(
+        "SecAggSettings.find_strict_key",
+        "test_a_retired_key_still_makes_the_site_strict",
+        "self.model_fields_set | self._retired",
+        "self.model_fields_set",
+    ),
+    "retired-key-escapes-signature": Mutation(
+        "attribution.find_mismatch",
+        "test_a_signature_covers_a_retired_key_that_had_an_effect",
+        "signed_plan.retired != study.settings.retired",
+        "False",
+    ),
+    "retired-run-continues": Mutation(
+        "end_retired_runs", "test_an_unfinished_run_ends_and_keeps_its_rounds_models_and_epsilon"
+    ),
+    "server-admits-another-version": Mutation(
+        "session._require_version", "test_the_site_and_the_site_list_say_who_must_upgrade"
     ),
 }
 GUARDS = {mutation.test for mutation in MUTATIONS.values()}
