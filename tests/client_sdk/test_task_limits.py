@@ -18,10 +18,10 @@ def register_table(max_epsilon, **settings):
 
 
 def test_strictness_is_decided_per_task():
-    strict = Policy(protections=["masks"]).for_updates(Mode.MASKS)
-    assert TWO_TASKS.for_training("notes", Mode.MASKS) == strict
-    assert TWO_TASKS.limit_task(TWO_TASKS.for_updates(Mode.MASKS), "notes") == strict
-    assert TWO_TASKS.for_training("heart", Mode.MASKS) == Policy().for_updates(Mode.MASKS)
+    strict = Policy(protections=["masks"]).for_updates()
+    assert TWO_TASKS.for_training("notes") == strict
+    assert TWO_TASKS.limit_task(TWO_TASKS.for_updates(), "notes") == strict
+    assert TWO_TASKS.for_training("heart") == Policy().for_updates()
     assert [TWO_TASKS.for_task(task).needs_roster_key for task in ("notes", "heart")] == [True, False]
     assert "mixed_models" in check_task_round(TWO_TASKS, "notes", 5, "masks", prepares=True).reason
     assert check_task_round(TWO_TASKS, "heart", 5, "masks", prepares=True) is None
@@ -38,7 +38,7 @@ def test_metrics_of_a_committee_task_are_masked_under_strict_limits():
     [(register_table(8), 3), (register_table(None), 5), (register_table(8, protections=["masks"]), 5)],
 )
 def test_only_a_budget_lets_tables_train_with_three_sites(policy, num_sites):
-    assert policy.for_training("tabular", Mode.MASKS, dp_sgd=True).min_survivors == num_sites
+    assert policy.for_training("tabular", dp_sgd=True).min_survivors == num_sites
     assert policy.for_metrics("tabular").min_survivors == num_sites
     assert policy.for_task("tabular").needs_roster_key
 

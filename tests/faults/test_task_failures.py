@@ -148,13 +148,15 @@ def test_a_crash_while_reading_records_costs_one_query(trial):
 def test_a_rank_logs_the_unreadable_example_at_the_site(trial):
     (source := trial.folder / "scans.py").write_text(
         "import torch\nfrom foedus import TorchTask\n"
+        "from foedus.client_sdk.config.cluster import ClusterSettings\n"
+        "ClusterSettings.max_restarts = 0\n"
         "class Scans:\n"
         "    def __len__(self): return 32\n"
         "    def __getitem__(self, index): return open('/patient-Z') if index == 17 else torch.ones(3)\n"
         "task = TorchTask(name='toy', model=lambda: torch.nn.Linear(3, 1), loss=lambda m, b: m(b).mean(), "
         "train_data=Scans)\n"
     )
-    trial.fed.add_site("a", f"{source}:task", layout=ParallelLayout(dp=2), cluster={"max_restarts": 0})
+    trial.fed.add_site("a", f"{source}:task", layout=ParallelLayout(dp=2))
     trial.fed.start_site("a")
     plan = Plan(name="toy", task="toy", rounds=1, training=LocalTraining(epochs=1), retry_seconds=0)
     run = trial.fed.submit(plan, load_task(f"{source}:task", {}, trial.folder).initial(0))

@@ -25,8 +25,8 @@ import psutil
 import pytest
 import torch
 from cluster_launching import launch, start_keeper
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.probe import Runner
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
@@ -56,7 +56,7 @@ class RankKiller:
 
 
 def check_training(
-    folder, model="tied", variant="plain", layout=None, clipper=None, kill=False, exact=True, **settings
+    folder, model="tied", variant="plain", layout=None, private=False, kill=False, exact=True, **settings
 ):
     """Train and evaluate through a site's entry points, and compare with one CPU process.
 
@@ -66,15 +66,15 @@ def check_training(
     (home / "code.py").write_text("from gpu_tasks import make_task\n")
     parameters = {"model": model, "device": DEVICE, "variant": variant}
     entry = TaskEntry(entry="code.py:make_task", parameters=parameters, layout=layout)
-    cluster = ClusterSettings(max_restarts=int(kill), checkpoint_seconds=0.01, **settings)
+    cluster = make_cluster_settings(max_restarts=int(kill), checkpoint_seconds=0.01, **settings)
     task, reference = load_tasks({"gpu": entry}, home, cluster)["gpu"].task, make_task(model, "cpu", variant)
     # Adam would amplify the rounding errors of the float32 Hugging Face models.
     training = FULL_BATCH if variant in ("huggingface", "ported") else ADAMW
     if kill:
         training = training.model_copy(update={"steps": 60})
     job = TrainingJob(run="r", round=1, site="s", training=training, seed=1)
-    if clipper:
-        privacy = ExamplePrivacy(noise_multiplier=NEGLIGIBLE_NOISE, clipper=clipper)
+    if private:
+        privacy = ExamplePrivacy(noise_multiplier=NEGLIGIBLE_NOISE)
         job = replace(job, training=FULL_BATCH, privacy=privacy)
     received, killer = task.initial(0), RankKiller()
     on_device = replace(job, checkpoints=home / "checkpoints", report=killer if kill else job.report)
@@ -115,7 +115,7 @@ def count_resident_bytes(folder, layout):
     (home / "shift").write_text("0")
     parameters = {"notes": folder, "device": DEVICE}
     entry = TaskEntry(entry=f"{cluster_resident_task.__file__}:task", parameters=parameters, layout=layout)
-    cluster = ClusterSettings(max_restarts=0, micro_batch_size=cluster_resident_task.SAMPLE)
+    cluster = make_cluster_settings(max_restarts=0, micro_batch_size=cluster_resident_task.SAMPLE)
     task = load_tasks({"resident": entry}, home, cluster)["resident"].task
     received, job = task.initial(1), TrainingJob(run="r", round=1, site="s", training=ADAMW, seed=1)
     first, second = (task.train(received, job).model for _ in range(2))
@@ -163,7 +163,7 @@ def release_on_ranks(folder, fault, layout):
     """Compare the private sum and evaluation of a cluster with those of one CPU process."""
     parameters = {"device": DEVICE, "fault": fault, "path": "vmap"}
     entry = TaskEntry(entry=f"{bad_values.__file__}:make_task", parameters=parameters, layout=layout)
-    task = load_tasks({"bad": entry}, Path(folder), ClusterSettings(max_restarts=0))["bad"].task
+    task = load_tasks({"bad": entry}, Path(folder), make_cluster_settings(max_restarts=0))["bad"].task
     try:
         bad_values.compare(bad_values.release_task(task), bad_values.release("cpu", fault, "vmap"))
     finally:

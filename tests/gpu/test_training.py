@@ -12,20 +12,20 @@ CASES = {
     "one": {},
     "one-batchnorm": {"model": "cnn"},
     "one-adapters": {"model": "adapted"},
-    "one-private": {"clipper": "foedus"},
+    "one-private": {"private": True},
     **{
         f"one-private-{clipper}": {"model": "cnn-grouped", "variant": "example-losses", "clipper": clipper}
         for clipper in ("foedus", "hooks", "functorch", "ghost")
     },
-    "one-class-weights": {"variant": "class-weights", "clipper": "foedus"},
-    "one-constant": {"variant": "constant", "clipper": "foedus"},
+    "one-class-weights": {"variant": "class-weights", "private": True},
+    "one-constant": {"variant": "constant", "private": True},
     "one-dataclass": {"variant": "dataclass"},
     "one-mapping": {"variant": "mapping"},
     "dp": {"layout": DP},
     "dp-batchnorm": {"layout": DP, "model": "cnn", "exact": False},
     "shard": {"layout": SHARD},
     "shard-bf16": {"layout": SHARD, "variant": "float32", "precision": "bf16", "recompute": True, "exact": False},
-    "shard-private": {"layout": SHARD, "clipper": "foedus"},
+    "shard-private": {"layout": SHARD, "private": True},
     "shard-resumed": {"layout": SHARD, "kill": True},
     "pp": {"layout": PP},
     "tp": {"layout": TP},
@@ -33,19 +33,19 @@ CASES = {
     "auto": {"layout": "auto", "processes_per_machine": 2, "exact": False},
     "powersgd": {"layout": DP, "compression": "powersgd", "exact": False},
     "powersgd-resumed": {"layout": DP, "compression": "powersgd", "kill": True, "exact": False},
-    "dp-private-constant": {"layout": DP, "variant": "constant", "clipper": "foedus"},
+    "dp-private-constant": {"layout": DP, "variant": "constant", "private": True},
     "pp-constant": {"layout": PP, "variant": "constant"},
     "tp-constant": {"layout": TP, "variant": "constant"},
     "one-workers": {"variant": "workers"},
-    "one-private-workers": {"variant": "workers", "clipper": "foedus"},  # forked while the key stream is read
+    "one-private-workers": {"variant": "workers", "private": True},  # forked while the key stream is read
     "one-fp16": {"variant": "fp16", "exact": False},
     **{
-        f"{model}-private": {"model": model, "variant": "huggingface", "clipper": "auto"}
+        f"{model}-private": {"model": model, "variant": "huggingface", "private": True}
         for model in ("bert+lora", "gpt2", "llama-tied", "t5", "vit")
     },
     "llama+lora-tp": {"layout": TP, "model": "llama+lora", "variant": "huggingface"},
     "trainer": {"model": "trainer", "variant": "ported"},
-    "trainer-private": {"model": "trainer", "variant": "ported", "clipper": "auto"},
+    "trainer-private": {"model": "trainer", "variant": "ported", "private": True},
     "lightning-dp": {"layout": DP, "model": "lightning", "variant": "ported"},
     "gpt2-pp": {"layout": PP, "model": "gpt2", "variant": "huggingface"},
 }

@@ -4,8 +4,9 @@ import cluster_loading_task
 import pytest
 import torch
 import transformers
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.plan import LocalTraining
@@ -33,7 +34,7 @@ def test_each_of_four_ranks_holds_at_most_half_the_model(pretrained, tmp_path, l
     (peaks := tmp_path / "peaks").mkdir()
     parameters = {"pretrained": str(folder), "peaks": str(peaks)}
     entry = TaskEntry(entry=f"{cluster_loading_task.__file__}:task", parameters=parameters, layout=LAYOUTS[layout])
-    settings = ClusterSettings(max_restarts=0, micro_batch_size=cluster_loading_task.SAMPLE)
+    settings = make_cluster_settings(max_restarts=0, micro_batch_size=cluster_loading_task.SAMPLE)
     task = load_tasks({"pretrained": entry}, tmp_path, settings)["pretrained"].task
     job = TrainingJob(run="r", round=1, site="s", training=LocalTraining(steps=1, batch_size=8), seed=1)
     received = task.initial(0)

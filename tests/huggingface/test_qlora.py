@@ -10,8 +10,9 @@ import pytest
 import qlora_task
 import torch
 import transformers
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.training.frozen_source import list_seed_independent
 from foedus.errors import BaseUnavailable
@@ -81,7 +82,7 @@ def assert_trains_like_peft(task, base, private):
 @contextlib.contextmanager
 def cluster_task(base, home, **layout):
     entry = TaskEntry(entry=f"{qlora_task.__file__}:task", parameters={"base": base}, layout=ParallelLayout(**layout))
-    task = load_tasks({"qlora": entry}, home, ClusterSettings(max_restarts=0))["qlora"].task
+    task = load_tasks({"qlora": entry}, home, make_cluster_settings(max_restarts=0))["qlora"].task
     with contextlib.closing(task.ranks):
         yield task
 

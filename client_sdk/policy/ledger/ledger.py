@@ -56,9 +56,8 @@ class Ledger:
         """
         if _needs_history(use, limits):
             self.witness.require_no_gap()
+        self.require_split(use, limits)
         entries = self.chain.entries()
-        key = read_settled_key(self.chain.path.parent, entries)
-        require_valid_split(key, entries, assume_split(entries, use), limits)
         if (index := self.find_open_charge(entries, use)) is not None:
             return _require_again(entries, index, limits, share)
         use = forecast_use(entries, use)
@@ -66,6 +65,12 @@ class Ledger:
         require_share(entries, use, limits, share)
         self._require_unreserved(entries, use, limits)
         return after
+
+    def require_split(self, use: Use, limits: DatasetSettings) -> None:
+        """Check that a planned use does not rely on a split that has changed. Raises like ``require``."""
+        entries = self.chain.entries()
+        key = read_settled_key(self.chain.path.parent, entries)
+        require_valid_split(key, entries, assume_split(entries, use), limits)
 
     def charge(
         self, use: Use, limits: DatasetSettings, share: Share | None = None, *, repeatable: bool = False

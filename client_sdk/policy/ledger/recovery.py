@@ -76,6 +76,8 @@ class Recovery:
                 gap = find_gap(summary, entries, hashes)
             problem = self._describe_unknown(summary, gap, hashes, is_behind=is_behind)
             key = open_record_key(chain.path.parent, self.sealer.tls_key)
+            if problem and key.splits == "secret":  # the lost charges may be the only sign that it was used
+                key = replace(key, secret_runs=(*key.secret_runs, UNKNOWN_RUN))
             # The key is stored even with a gap, since work without noise continues.
             store_key(chain.path.parent, recover_key(key, entries, summary, self.sealer.tls_key))
             if problem and not assumed:

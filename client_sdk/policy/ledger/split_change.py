@@ -80,12 +80,14 @@ def recover_key(key: RecordKey, entries: Sequence[Entry], summary: LedgerSummary
         is_public = key.splits == "public" and key.revision >= SETTLED and not runs
     else:
         is_public, runs = sealed.splits == "public", _join(runs, sealed.secret_runs)
-        if sealed.revision >= SETTLED and sealed.revision > key.revision:
+        if sealed.revision >= SETTLED and resolve_key(sealed, ()).revision > key.revision:
             if key.revision == LOST and is_public:  # the site had only assumed the worst
                 runs = sealed.secret_runs
             key = sealed
     if summary is not None and not is_public:
         runs = _join(runs, _list_runs(summary.rounds))
+        if runs and (key.splits, key.revision) == ("public", OPEN):  # the folder only seemed to predate keys
+            key = replace(key, splits="unknown")
     resolved = resolve_key(replace(key, secret_runs=runs), entries)
     if key.is_lost and resolved.revision == LOST:  # a command or another home may have replaced the lost file
         return replace(resolved, secret=derive_secret(site_key))

@@ -17,7 +17,6 @@ FORMAT = 1
 NUM_RECENT = 128  # entries whose hashes are listed, to tell where a ledger has forked
 NUM_MERGED = 256
 SHORT_HASH = 12  # hex digits
-MAX_SECRET_RUNS = 256  # about as many runs as a state has room for
 MAX_ROWS = 2048  # more than can fit, so that the time to encode is bounded too
 
 
@@ -100,7 +99,7 @@ def list_foreign_hashes(summary: LedgerSummary, hashes: Sequence[str]) -> list[s
 
 
 def encode_summary(summary: LedgerSummary, num_bytes: int) -> bytes:
-    """Encode a summary in exactly ``num_bytes``, without the oldest uses if there is no room for them."""
+    """Encode a summary in exactly ``num_bytes``, without the oldest uses and runs if there is no room for them."""
     rows = [
         [format_entry(_wrap(use)), [after - before for before, after in pairwise([0, *rounds])]]
         for use, rounds in list(summary.rounds.items())[-MAX_ROWS:]
@@ -114,9 +113,12 @@ def encode_summary(summary: LedgerSummary, num_bytes: int) -> bytes:
         "merged": summary.merged,
         "open_charges": list(summary.open_charges.items()),
     }
-    if (key := summary.record_key) is not None:
-        fields["record_key"] = format_key(replace(key, secret_runs=key.secret_runs[-MAX_SECRET_RUNS:]))
+    all_runs = [use.run for use in summary.rounds]
     while True:
+        if summary.record_key is not None:
+            omitted = set(all_runs) - set(all_runs[len(all_runs) - len(rows) :])
+            runs = tuple(run for run in summary.record_key.secret_runs if run not in omitted)
+            fields["record_key"] = format_key(replace(summary.record_key, secret_runs=runs))
         content = zlib.compress(json.dumps(fields | {"rows": rows}).encode())
         if len(content) <= num_bytes:
             return content.ljust(num_bytes, b"\0")

@@ -4,6 +4,8 @@ import asyncio
 import json
 import re
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import foedus
 import mode_site
@@ -112,6 +114,41 @@ async def test_adapting_sends_and_charges_nothing(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+async def test_a_model_from_secret_splits_is_not_scored_on_other_held_out_records(tmp_path):
+    def write_set(part, seed):
+        rng = np.random.default_rng(seed)
+        np.savez(f"s-{part}.npz", features=rng.normal(size=(60, 10)).astype(np.float32), labels=np.arange(60) % 10)
+
+    write_set("train", 0)
+    write_set("held", 1)
+    entry = TaskEntry(entry=mode_site.ENTRY, parameters={"width": 10, "prefix": str(tmp_path / "s")})
+    task = mode_site.make(10)
+    async with Consortium(tmp_path) as world:
+        home = await world.add_site("s0", tasks={"toy": entry})
+        run = await train(world, [home], PLAN, task)
+        write_model(tmp_path / "final.safetensors", await world.finished(run))
+        write_model(tmp_path / "unseen.safetensors", task.initial(7))
+        key = home.path / "ledger/records.key"
+        key.write_text(json.dumps(json.loads(key.read_text()) | {"splits": "secret", "keeps_public_splits": False}))
+        assert await asyncio.to_thread(foedus.evaluate_site_model, home.path, run), "the held-out set is the same"
+
+        write_set("held", 0)
+        for arguments in ({"run": run}, {"model": "final.safetensors"}, {"run": run, "model": "unseen.safetensors"}):
+            for command in (foedus.evaluate_site_model, foedus.adapt_site_model):
+                with pytest.raises(ConfigError, match=f"run {run} cannot be scored fairly"):
+                    await asyncio.to_thread(command, home.path, **arguments)
+        unseen = await asyncio.to_thread(foedus.evaluate_site_model, home.path, model="unseen.safetensors")
+        assert "too optimistic" in unseen.notes[-1]
+
+        client = await asyncio.to_thread(foedus.connect, world.local.home.operator)
+        warm = await asyncio.to_thread(client.submit, PLAN | {"name": "warm"}, "final.safetensors")
+        assert f"the initial model comes from run {run}" in (await world.local.ended(warm.id)).reason
+        fresh = await asyncio.to_thread(client.submit, PLAN | {"name": "fresh"}, task)
+        assert (await world.local.ended(fresh.id)).state == "finished"
+    assert len(foedus.evaluate_site_model(home.path, "fresh").notes) == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [None, {"dp": 2}])
 async def test_a_frozen_base_is_adapted_with_the_runs_parameters_and_names(tmp_path, layout):
     Path("frozen.py").write_text(FROZEN_TASK)
@@ -170,7 +207,8 @@ async def test_a_gossip_site_evaluates_its_own_model(tmp_path):
     assert foedus.evaluate_site_model(home).metrics == foedus.evaluate_site_model(home, model=fetched).metrics
 
 
-async def test_an_adapted_model_is_refused_before_any_call():
+async def test_an_adapted_model_is_refused_before_any_upload():
+    stub = SimpleNamespace(Status=AsyncMock(return_value=SimpleNamespace(version=foedus.__version__)))
     task = mode_site.make(4)
     file = write_model(Path("adapted.safetensors"), task.initial(0).with_adapted(True)).path
     folder = foedus.export_model(file, "exported", task)
@@ -179,7 +217,7 @@ async def test_an_adapted_model_is_refused_before_any_call():
     for source in (file, folder, folder / "model.safetensors", Path("converted")):
         for skip in ((), ["2.*"]):
             with pytest.raises(ConfigError, match="not private"):
-                await submit(None, plan(), source, skip=skip)
+                await submit(stub, plan(), source, skip=skip)
     assert file.stat().st_mode & 0o077 == 0
     assert "not private" in (folder / "README.md").read_text()
     enter(*convert, "--allow-upload")

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import raising_task
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.loading import load_tasks
 from raising_task import FAULTS, NUM_SOUND, sum_by_hand, sum_by_step
@@ -21,7 +21,7 @@ LAYOUTS = {
 
 def on_cluster(home, layout, **parameters):
     entry = {"entry": f"{raising_task.__file__}:task", "parameters": parameters, "layout": LAYOUTS[layout]}
-    settings = ClusterSettings(micro_batch_size=4, max_restarts=0)
+    settings = make_cluster_settings(micro_batch_size=4, max_restarts=0)
     return load_tasks({"raising": TaskEntry.model_validate(entry)}, home, settings)["raising"].task
 
 

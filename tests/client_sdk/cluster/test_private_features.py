@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import raising_task
 from cluster_private_task import AT_ONCE, NUM, take_notes
+from cluster_settings import make_cluster_settings
 from cluster_tuning_cases import make_job
 from foedus import TrainingJob
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.rounds.evaluation import evaluate_task, evaluate_units
 from foedus.client_sdk.rounds.loading import load_tasks
@@ -47,7 +47,7 @@ def on_cluster(tmp_path):
     def load(function, layout, **parameters):
         name, path = function(**parameters).name, f"{function.__code__.co_filename}:{function.__name__}"
         entry = TaskEntry(entry=path, parameters=parameters, layout=LAYOUTS[layout])
-        tasks.append(load_tasks({name: entry}, tmp_path, ClusterSettings(max_restarts=0))[name].task)
+        tasks.append(load_tasks({name: entry}, tmp_path, make_cluster_settings(max_restarts=0))[name].task)
         return tasks[-1]
 
     yield load

@@ -5,9 +5,9 @@ import threading
 import breaking_task
 import pytest
 from breaking_task import JOB
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.cluster.elastic.idle import take_turn
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.errors import CannotLearn, TaskFailed
 
@@ -17,7 +17,7 @@ SHARD = {"dp": 2, "shard": True}
 def on_cluster(home, layout, **parameters):
     parameters["switch"] = str(home / "switch")
     entry = TaskEntry(entry=f"{breaking_task.__file__}:task", parameters=parameters, layout=layout)
-    return load_tasks({"breaking": entry}, home, ClusterSettings(max_restarts=0))["breaking"].task
+    return load_tasks({"breaking": entry}, home, make_cluster_settings(max_restarts=0))["breaking"].task
 
 
 @pytest.mark.slow

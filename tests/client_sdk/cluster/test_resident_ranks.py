@@ -8,8 +8,9 @@ import numpy as np
 import psutil
 import pytest
 from cluster_resident_task import read_notes
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
@@ -39,7 +40,7 @@ def load(home, layout, quirk="", **settings):
     (home / "shift").write_text("0")
     parameters = {"notes": str(home), "quirk": quirk}
     entry = TaskEntry(entry=f"{cluster_resident_task.__file__}:task", parameters=parameters, layout=layout)
-    cluster = ClusterSettings(
+    cluster = make_cluster_settings(
         max_restarts=0, micro_batch_size=2, checkpoint_seconds=0.01, observe={"adapt": False}, **settings
     )
     return load_tasks({"resident": entry}, home, cluster)["resident"].task

@@ -1,4 +1,4 @@
-"""``foedus site approve``, and pins from release 0.1.0."""
+"""``foedus site approve``."""
 
 import hashlib
 import json
@@ -11,6 +11,8 @@ from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.policy.code_approval import list_changed_tasks, load_policy
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.source.pin import set_pin, write_pin
+from foedus.client_sdk.storage.source.snapshot import read_code
+from foedus.client_sdk.storage.source.store import get_copy_path, save_copy
 from foedus.client_sdk.tasks.entry import code_sha256
 
 SOURCE = "import network\nraise SystemExit('the review ran the code')\n"
@@ -19,12 +21,11 @@ OLD, NEW = "a" * 64, "b" * 64
 
 @pytest.fixture
 def home(tmp_path):
-    """A site whose policy pins the task's file alone, as release 0.1.0 did."""
     (tmp_path / "training.py").write_text(SOURCE)
     (tmp_path / "network.py").write_text("SIZE = 4\n")
     home = SiteHome(tmp_path)
     home.config.write_text('name = "a"\nfederation = "f"\nserver = "localhost:1"\ntasks.toy.entry = "training.py:task"')
-    home.policy.write_text(f'[tasks.toy]\ncode_sha256 = "{hashlib.sha256(SOURCE.encode()).hexdigest()}" # ours\n')
+    home.policy.write_text(f'[tasks.toy]\ncode_sha256 = "{code_sha256("training.py:task", tmp_path)}" # ours\n')
     return home
 
 
@@ -36,7 +37,7 @@ def is_allowed(home):
     return load_policy(home).tasks["toy"].allows(code_sha256("training.py:task", home.path))
 
 
-def test_released_pin_stays_valid_until_an_imported_file_changes(home):
+def test_a_pin_stays_valid_until_an_imported_file_changes(home):
     policy = home.policy.read_text()
     assert is_allowed(home)
     assert "already allowed" in approve(home).output
@@ -48,10 +49,25 @@ def test_released_pin_stays_valid_until_an_imported_file_changes(home):
     assert home.policy.read_text() == policy
 
 
-def test_damaged_copy_does_not_allow_other_code(home):
+def pin_entry_alone(home):
+    pin = hashlib.sha256(SOURCE.encode()).hexdigest()
+    write_pin(home.policy, "toy", pin)
+    return pin
+
+
+def test_a_pin_of_the_entry_alone_allows_nothing_until_it_is_approved(home):
+    pin_entry_alone(home)
+    assert not is_allowed(home)
+    assert list_changed_tasks(home) == ["toy"]
+    assert "network.py" in approve(home, "--yes").output
     assert is_allowed(home)
-    (copy,) = (home.path / "approved").iterdir()
-    copy.write_text("[")
+
+
+def test_a_pin_stands_for_its_stored_copy_unless_that_is_damaged(home):
+    path = get_copy_path(home.path, "toy", pin_entry_alone(home))
+    save_copy(path, read_code("training.py:task", home.path), reviewed=False)
+    assert is_allowed(home)
+    path.write_text("[")
     assert not is_allowed(home)
     assert approve(home, "--yes").exit_code == 0
     assert is_allowed(home)
@@ -83,6 +99,7 @@ def test_approval_shows_the_diff_as_text_and_pins_the_code(home):
 
 
 def test_edit_during_the_review_is_not_approved(home, monkeypatch):
+    write_pin(home.policy, "toy", OLD)
     shown = code_sha256("training.py:task", home.path)
     monkeypatch.setattr(click, "confirm", lambda *_, **__: (home.path / "network.py").write_text("SIZE = 9\n"))
     result = approve(home)

@@ -104,7 +104,7 @@ def test_adding_reports_and_allows_exactly_the_listed_columns(site):
             site.read_rows(["age", column])
     assert site.check_training() is None
     assert site.check_training("committee") is None
-    assert all(site.check_training(mode) for mode in ("none", "groups", "shares", "sketch"))
+    assert all(site.check_training(mode) for mode in ("none", "homomorphic"))
     assert site.check_training(task="other")
 
 

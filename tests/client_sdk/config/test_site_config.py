@@ -24,13 +24,31 @@ def read(tmp_path):
 def test_a_full_site(read):
     config = read(
         MINIMAL
-        + 'log_level = "debug"\nkeep_free_bytes = 5\n'
+        + 'log_level = "debug"\n'
         + '[tasks.heart]\nentry = "clinic.tasks:make"\nparameters = { rows = 3, path = "x.csv" }\n'
         + '[tasks.lung]\nentry = "code/lung.py:task"\n'
     )
     assert config.tasks["heart"].parameters == {"rows": 3, "path": "x.csv"}
     assert config.tasks["lung"].entry == "code/lung.py:task"
-    assert config.keep_free_bytes == 5
+    assert config.log_level == "debug"
+
+
+def test_retired_keys_are_ignored_with_one_warning(read, caplog):
+    tables = {
+        "": {"keep_free_bytes": 5, "worker_idle_seconds": 1},
+        "[cluster]": {"keep_checkpoints": 9, "max_restarts": 0},
+        "[cluster.observe]": {"every_steps": 2, "max_overhead": 1, "straggler_ratio": 9},
+    }
+    lines = [line for name, keys in tables.items() for line in (name, *(f"{k} = {v}" for k, v in keys.items()))]
+    config, _ = (read(MINIMAL + "\n".join(lines)) for _ in range(2))
+    assert config.model_dump() == read(MINIMAL).model_dump()
+    assert (config.worker_idle_seconds, config.cluster.max_restarts, config.cluster.observe.every_steps) == (600, 3, 50)
+    (warning,) = caplog.messages
+    assert all(key in warning for keys in tables.values() for key in keys)
+
+
+def test_a_worker_outlasts_the_idle_ranks_of_its_cluster(read):
+    assert read(MINIMAL + "cluster.idle_seconds = 3600").worker_idle_seconds == 3600
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from foedus.client_sdk.rounds.isolation.site_tasks import call_task
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.rounds.task_calls import JobSettings, PlanDpSgd, RequirePerExample
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.client_sdk.studies.surveys import SurveyStore, read_site_rules
+from foedus.client_sdk.studies.surveys import read_site_rules
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.errors import ConfigError
@@ -189,20 +189,16 @@ def test_a_unit_goes_to_the_same_replica_whoever_else_is_sampled():
     assert select(np.array([1, 2, 3, 4])).tolist() == select(np.array([2, 3, 4])).tolist()
 
 
-@pytest.mark.parametrize("listed", ["", '[tasks.t]\ncode_sha256 = "any"\n', "inherited", "budget"])
+@pytest.mark.parametrize("listed", ["", '[tasks.t]\ncode_sha256 = "any"\n', "budget"])
 @pytest.mark.parametrize("required", [False, True])
 def test_the_key_is_among_the_rules_of_every_task(tmp_path, listed, required):
     home = SiteHome(tmp_path / "site")
     home.create()
     task = '[tasks.t]\ncode_sha256 = "any"\n'
-    tables = {"inherited": task, "budget": task + "[datasets.t]\nmax_epsilon = 8.0\n"}.get(listed, listed)
-    if listed == "inherited":
-        home.config.write_text('name = "s"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
-    else:
-        SurveyStore(home).create()
+    tables = {"budget": task + "[datasets.t]\nmax_epsilon = 8.0\n"}.get(listed, listed)
     home.policy.write_text("one_example_at_a_time = true\n" * required + tables)
     rules = read_site_rules(home.path, "t")
-    assert (rules.one_example_at_a_time, rules.is_inherited) == (required, listed == "inherited")
+    assert rules.one_example_at_a_time == required
 
 
 def test_a_task_with_its_own_private_code_is_refused_before_the_charge():

@@ -8,7 +8,7 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.config.data_rules import DataNotes, DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.dpsgd.loss.written_weights import read_written_weights
 from foedus.client_sdk.losses import BinaryLoss
 from foedus.client_sdk.task import TrainingJob
@@ -18,7 +18,6 @@ from foedus.errors import CannotLearn
 from foedus.plan import ExamplePrivacy, LocalTraining
 
 CLIP_NORM = 0.05
-APPROVED_EARLIER = DataRules(keeps_guesses=True)
 # There are 5 positive records in 100. A blanked record is not counted, and has no gradient.
 PROGRAM = """
 import json, foedus, torch
@@ -84,21 +83,18 @@ def measure_sensitivity(load, weight, clip_norm=CLIP_NORM, **options):
     return np.linalg.norm(first - second) / clip_norm
 
 
-@pytest.mark.parametrize("rules", [DataRules(), APPROVED_EARLIER])
 @pytest.mark.parametrize("blanked", [0, 1])
-def test_counted_weights_are_refused_on_both_neighbours(load, rules, blanked):
+def test_counted_weights_are_refused_on_both_neighbours(load, blanked):
     task = load("counted", blanked=blanked)
-    with use_data_rules(rules), pytest.raises(CannotLearn, match="counted from the site's labels"):
+    with pytest.raises(CannotLearn, match="counted from the site's labels"):
         task.private_terms(make_job())
     assert "public_class_weights=True" in task.describe_class_weights().questions[0]
 
 
-@pytest.mark.parametrize("rules", [DataRules(), APPROVED_EARLIER])
 @pytest.mark.parametrize("options", [{}, {"example_losses": None}])
 @pytest.mark.parametrize("clip_norm", [CLIP_NORM, 20.0])
-def test_counted_weights_that_the_rehearsal_misses_keep_the_sensitivity(load, rules, options, clip_norm):
-    with use_data_rules(rules):
-        found = measure_sensitivity(load, "counted if x.min() > 20 else None", clip_norm, clip_by_class=True, **options)
+def test_counted_weights_that_the_rehearsal_misses_keep_the_sensitivity(load, options, clip_norm):
+    found = measure_sensitivity(load, "counted if x.min() > 20 else None", clip_norm, clip_by_class=True, **options)
     assert found == pytest.approx(measure_sensitivity(load, "None", clip_norm), rel=1e-3)
     assert found <= 1.001
 
@@ -130,11 +126,6 @@ def test_weights_of_unknown_origin_train_and_only_the_site_sees_their_values(loa
     (warning,) = task.rehearsals.get_warnings(make_job())
     assert "19" not in warning
     assert not load(FROM_A_FILE, public_class_weights=True).describe_class_weights().questions
-    with use_data_rules(APPROVED_EARLIER):
-        assert_share(load(FROM_A_FILE), 1 / 19)
-        assert load(FROM_A_FILE).describe_class_weights().questions
-    with use_data_rules(DataRules(is_inherited=True)):  # release 0.3.0 had no shares
-        assert_share(load(FROM_A_FILE), 1)
 
 
 def test_weights_of_a_batch_are_refused_despite_a_declaration(load):
@@ -165,8 +156,6 @@ def test_a_weighted_main_loss_with_another_term_keeps_its_weights_and_asks(load)
     assert "part of the loss" in load(loss=loss).describe_class_weights().questions[0]
     assert_share(load(loss=loss, clip_by_class=True), 1 / 19)
     assert_share(load(loss=loss, clip_by_class=False), 1)
-    with use_data_rules(APPROVED_EARLIER):
-        assert_share(load(loss=loss), 1 / 19)
 
 
 def test_written_weights_train_beside_counted_ones_that_are_unused(load):

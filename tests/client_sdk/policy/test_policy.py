@@ -36,7 +36,7 @@ def test_a_named_task_with_the_same_code_is_allowed():
         ({"hours": "20:00-06:00"}, REQUEST, "SiteVeto"),
         ({"smallest_cohort": 6}, REQUEST, "SiteVeto"),
         ({"protections": ["masks", "committee"]}, REQUEST, "SiteVeto"),
-        ({"protections": ["none", "masks"]}, replace(REQUEST, protection="groups"), "SiteVeto"),
+        ({"protections": ["none", "masks"]}, replace(REQUEST, protection="committee"), "SiteVeto"),
         ({"protections": ["masks"]}, replace(REQUEST, protection="masks", prepares=True), "SiteVeto"),
         ({"tasks": {"heart": {"code_sha256": CODE, "protections": ["masks"]}}}, REQUEST, "SiteVeto"),
         ({"max_rounds": 3}, REQUEST, "BudgetExhausted"),

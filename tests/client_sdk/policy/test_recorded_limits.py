@@ -1,11 +1,16 @@
-"""The limits that each key gives, alone and in pairs, are those of release 0.3.0, whose digests are recorded here."""
+"""The limits that each key gives, alone and in pairs, are those of release 0.7.0, whose digests are recorded here.
+
+The keys include the retired ones, which must still make a site strict.
+"""
 
 import hashlib
-from dataclasses import astuple, replace
+import math
+from dataclasses import astuple
 
 import pytest
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.protection.committee.checks import choose_limits
+from foedus.core.configuration import validate
 from foedus.errors import SiteVeto
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.upload_limits import RoundShape
@@ -39,37 +44,41 @@ KEYS = {
     "committee.allow_unequal_weights": True,
     "committee.dp_sgd_epsilon": 1.0,
 }
+SUM_LIMITS = (
+    *("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but", "trainings_per_model"),
+    *("repeats", "mixed_models", "clip_norms", "min_noise_multiplier", "example_weights", "shares_ranges"),
+)
 SHAPES = [
     RoundShape(AggregatorPlan(name=name, f=1), size - 1, size, size)
     for name, size in (("trimmed-mean", 4), ("trimmed-mean", 7), ("krum", 7), ("geometric-median", 7))
 ]
 RECORDED = {
-    "protections": "a11cbe50",
-    "tasks.t.protections": "f816e9a0",
-    "smallest_cohort": "b22a89e9",
-    "secure.min_sites": "005460cd",
-    "secure.min_survivors": "6cac0720",
-    "secure.min_honest": "815a742f",
-    "secure.colluding_percent": "7b183c15",
-    "secure.colluding_all_but": "7ff88bec",
-    "secure.colluding_percent_in_groups": "a0e8a543",
-    "secure.regrouping": "21771ff6",
-    "secure.trainings_per_model": "745a8245",
-    "secure.repeat_starts": "e617bc33",
-    "secure.unequal_weights": "06dd20ec",
-    "secure.example_weights": "e8a00065",
-    "secure.dp_sgd_epsilon": "9f9557aa",
-    "secure.mixed_models": "41394b37",
-    "secure.min_noise_multiplier": "a321e96f",
-    "secure.shared_noise": "aeb491a6",
-    "secure.optimizer_state": "aeb491a6",
-    "secure.error_feedback": "ace0c242",
-    "secure.share_ranges": "5afbe76c",
-    "secure.smallest_clip_norm": "b0bcc8fb",
-    "secure.largest_clip_norm": "7c20ecdc",
-    "committee.allow_exposure": "5a6399f9",
-    "committee.allow_unequal_weights": "7d3ebe0e",
-    "committee.dp_sgd_epsilon": "bbbfd80b",
+    "protections": "08354656",
+    "tasks.t.protections": "08354656",
+    "smallest_cohort": "335c94fd",
+    "secure.min_sites": "1b73d1ac",
+    "secure.min_survivors": "d915b0fc",
+    "secure.min_honest": "76c24ba0",
+    "secure.colluding_percent": "9061c8f5",
+    "secure.colluding_all_but": "41fbdb7c",
+    "secure.colluding_percent_in_groups": "20f4ec41",
+    "secure.regrouping": "20f4ec41",
+    "secure.trainings_per_model": "0ab2fa0b",
+    "secure.repeat_starts": "31e97d13",
+    "secure.unequal_weights": "20f4ec41",
+    "secure.example_weights": "83dce8ec",
+    "secure.dp_sgd_epsilon": "f43efa0d",
+    "secure.mixed_models": "ee204f4d",
+    "secure.min_noise_multiplier": "33db4ce1",
+    "secure.shared_noise": "d387caf5",
+    "secure.optimizer_state": "d387caf5",
+    "secure.error_feedback": "ba025f4f",
+    "secure.share_ranges": "78c02012",
+    "secure.smallest_clip_norm": "4f51931e",
+    "secure.largest_clip_norm": "9cdeb1e9",
+    "committee.allow_exposure": "04503060",
+    "committee.allow_unequal_weights": "b98b500a",
+    "committee.dp_sgd_epsilon": "fb5f0106",
 }
 
 
@@ -81,11 +90,11 @@ def build_policy(keys, budget):
         for each in tables:
             table = table.setdefault(each, {})
         table[name] = KEYS[key]
-    return Policy.model_validate(values)
+    return validate(Policy, values, "policy.toml")
 
 
 def describe_sum(limits):
-    return sorted(mode.name for mode in limits.modes), astuple(limits)[1:16]
+    return Mode.MASKS in limits.modes, [getattr(limits, name) for name in SUM_LIMITS]
 
 
 def describe_uploads(policy, shape, epsilon):
@@ -104,11 +113,8 @@ def describe_limits(keys):
             dp_sgd = epsilon is not None
             yield policy.allows_error_feedback("t", dp_sgd=dp_sgd)
             yield [describe_uploads(policy, shape, epsilon) for shape in SHAPES]
-            for mode, noised in ((Mode.MASKS, False), (Mode.MASKS, True), (Mode.GROUPS, False)):
-                limits = policy.for_training("t", mode, noised=noised, dp_sgd=dp_sgd, epsilon=epsilon or float("inf"))
-                if dp_sgd and budget and not {"secure.repeat_starts", "secure.trainings_per_model"} & {*keys}:
-                    limits = replace(limits, repeats="always")  # the default has changed: see test_review.py
-                yield describe_sum(limits)
+            for noised in (False, True):
+                yield describe_sum(policy.for_training("t", noised=noised, dp_sgd=dp_sgd, epsilon=epsilon or math.inf))
 
 
 def hash_limits(key):

@@ -18,7 +18,6 @@ from foedus.planning.resolver import fit_plan
 from foedus.privacy.evaluation import calibrate
 from foedus.privacy.secagg.abort import to_rejection
 from foedus.privacy.secagg.client.model_reuse import ModelUse
-from foedus.privacy.secagg.parameters.descriptor import Mode
 
 STRICT = {"protections": ["masks", "committee"]}
 BUDGET = {"datasets": {"t": {"max_epsilon": 8.0}}}
@@ -128,7 +127,7 @@ def test_weak_dp_sgd_does_not_replace_consent():
 
 
 @pytest.mark.slow
-def test_review_agrees_with_the_masking_protocol(tmp_path):
+def test_review_agrees_with_the_masking_protocol():
     policies = [{}, STRICT, *({"secure": keys} for keys in SECURE_KEYS)]
     plans = [{}, {"secure": {"colluders": 0}}, {"secure": {"min_sites": 3, "clip_norm": 9.0}}]
     verdicts = set()
@@ -136,7 +135,7 @@ def test_review_agrees_with_the_masking_protocol(tmp_path):
         plan = make_values(MASKS | plan | {"aggregator": {"weighting": "uniform"}, "cohort": {"minimum": num_sites}})
         plan, policy = fit_plan(Plan.model_validate(plan), num_sites), make_policy(values)
         try:
-            dry_run_plan(np.zeros(4, np.float32), None, plan, policy.for_training("t", Mode.MASKS), tmp_path)
+            dry_run_plan(np.zeros(4, np.float32), None, plan, policy.for_training("t"))
             joins = True
         except PolicyRefused:
             joins = False
@@ -161,7 +160,7 @@ def test_refusals_of_a_job_and_of_a_session_carry_their_objections():
     assert [(each.remedy, each.sites_needed) for each in error.objections] == [("time", 0), ("sites", 4)]
     plan = fit_plan(Plan.model_validate(make_values(MASKS)), 4)
     session = outline_session(outline_cohort(plan, 4, NOMINAL_LAYOUT))
-    limits = make_policy({"secure": {"share_ranges": False}}).for_training("t", Mode.MASKS)
+    limits = make_policy({"secure": {"share_ranges": False}}).for_training("t")
     with pytest.raises(SecureSumFailed, match=r"^min_sites is 4, this site expects 5 .*share_ranges.*strict") as caught:
         limits.require(session)
     assert summarise(to_rejection(caught.value).objections) == [("sum/size", "secure.share_ranges", 5)]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from class_folders import NAMES, Folders, ImageFolder, build_task
-from foedus.client_sdk.config.data_rules import DataNotes, DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.losses import BinaryLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.class_notes import describe_numbering
@@ -29,7 +29,6 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, default_collate
 LACKING = ("atypical", "malignant")
 ROTATED = NAMES[1:] + NAMES[:1]
 JOB = TrainingJob(run="r", round=1, site="s", training=LocalTraining(steps=1, batch_size=200, learning_rate=1), seed=1)
-APPROVED_EARLIER = DataRules(keeps_guesses=True)
 
 
 def build_folder_task(how, own):
@@ -246,23 +245,6 @@ def test_a_simulation_raises_the_sites_question():
     with pytest.raises(ConfigError) as caught:
         foedus.simulate(tasks, rounds=1)
     assert review(tasks["b"])[1].questions[0] in str(caught.value)
-
-
-def test_an_earlier_approval_keeps_its_renumbering_while_the_question_is_open():
-    task = build_column_task("unaligned", ROTATED)
-    with use_data_rules(APPROVED_EARLIER):
-        notes = review(task)[1]
-        assert (len(notes.facts), len(notes.questions)) == (2, 1)
-        assert_trains_like_pytorch(task, ROTATED)
-        assert_trains_like_pytorch(build_folder_task("samples", LACKING), LACKING)
-        assert_trains_like_pytorch(replace(build_column_task("map", ROTATED), renumber_targets=False), ROTATED)
-
-
-@pytest.mark.parametrize("own", [LACKING, ROTATED])
-@pytest.mark.parametrize("how", ["collate", "loss"])
-def test_an_earlier_approval_does_not_keep_a_refuted_guess(how, own):
-    with use_data_rules(APPROVED_EARLIER):
-        assert review(build_folder_task(how, own))[0] == "conflict"
 
 
 def test_the_description_of_many_classes_is_short():

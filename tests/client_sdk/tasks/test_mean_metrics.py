@@ -8,7 +8,7 @@ import foedus
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.config.data_rules import DataNotes, DataRules, use_data_rules
+from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.rounds.evaluation import evaluate_task, find_private_obstacle
 from foedus.client_sdk.tasks.survey import describe_metrics
 from foedus.errors import ConfigError, FoedusError
@@ -196,12 +196,6 @@ def test_the_answer_to_a_question_keeps_the_tested_means():
     notes = describe_metrics(make_task(lambda out, y: {"a": out.mean(), "b": (y > 1e9).float().mean(), "c": y.max()}))
     assert notes.facts[0].endswith("omits b, c.")
     assert notes.questions[0].endswith('mean_metrics=["a", "b"]')
-
-
-def test_a_task_of_release_0_4_keeps_the_metrics_that_were_right():
-    with use_data_rules(DataRules(keeps_guesses=True)):
-        assert list_released(make_task(score_codes, y=LABELS + 70)) == {"accuracy", "mae"}
-        assert make_task(score_errors).outline_evaluation().is_non_mean("rms_error")
 
 
 def test_a_model_that_samples_keeps_its_accuracy():

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 from class_folders import NAMES, Folders, ImageFolder, build_task
-from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.training.class_numbering import compare_classes
 from foedus.core.class_names import use_labels
 from torch.utils.data import ConcatDataset
@@ -43,8 +42,8 @@ class Augmented:
         return self.base[index]
 
 
-def compare(task, labels, keeps_guesses=False):
-    with use_labels(labels), use_data_rules(DataRules(keeps_guesses=keeps_guesses)):
+def compare(task, labels):
+    with use_labels(labels):
         return compare_classes(labels, task.describe_classes(probe=True)).status
 
 
@@ -84,10 +83,10 @@ def test_a_program_that_numbers_its_classes_itself_trains_as_without_names(kind,
         (Augmented(ImageFolder(NAMES[::-1])), ImageFolder(NAMES[::-1]), "conflict"),
         (Folders(LACKING).rows, ImageFolder(LACKING), "conflict"),
         (Table(NAMES[::-1]), ImageFolder(LACKING), "conflict"),
-        (Table(NAMES[::-1]), Table(NAMES), "unknown"),
+        (Table(NAMES[::-1]), Table(NAMES), "conflict"),
         (Augmented(Folders(LACKING).rows, classes=LACKING), None, "conflict"),
-        (Corrected(LACKING), None, "unknown"),
-        (ConcatDataset([ImageFolder(LACKING), Augmented(Folders(NAMES).rows)]), None, "unknown"),
+        (Corrected(LACKING), None, "conflict"),
+        (ConcatDataset([ImageFolder(LACKING), Augmented(Folders(NAMES).rows)]), None, "conflict"),
         (ConcatDataset([Augmented(ImageFolder(NAMES)), Augmented(ImageFolder(LACKING))]), None, "conflict"),
         (Augmented(Corrected(LACKING), targets_match_classes=False), None, "matched"),
         (Augmented(Corrected(LACKING), targets_match_classes=True), None, "conflict"),
@@ -95,8 +94,7 @@ def test_a_program_that_numbers_its_classes_itself_trains_as_without_names(kind,
 )
 def test_a_site_objects_to_evidence_of_other_numbers(train, test, expected):
     task = build_task(lambda: train, test_data=lambda: test, labels=NAMES)
-    assert compare(task, NAMES, keeps_guesses=True) == expected
-    assert compare(task, NAMES) == ("matched" if expected == "matched" else "conflict")
+    assert compare(task, NAMES) == expected
 
 
 def test_a_wrapper_is_renumbered_once_the_user_vouches_for_it():
@@ -128,10 +126,8 @@ def test_a_column_that_was_mapped_to_the_models_numbers_keeps_them(own):
     module.config = SimpleNamespace(id2label=dict(enumerate(NAMES)))
     task = build_task(lambda: rows, model=lambda: module)
     assert compare(task, NAMES) == "conflict"
-    assert compare(task, NAMES, keeps_guesses=True) == "unknown"
     assert compare(replace(task, labels=NAMES), NAMES) == "conflict"
-    with use_data_rules(DataRules(keeps_guesses=True)):
-        assert read_targets(task, NAMES, "label") == [NAMES.index(name) for name in own]
+    assert read_targets(replace(task, renumber_targets=False), NAMES, "label") == [NAMES.index(name) for name in own]
 
 
 def test_a_simulation_warns_about_class_weights_if_it_reorders_a_full_list():

@@ -84,7 +84,7 @@ def test_results_depend_on_neither_workers_nor_interruptions(kind, micro_batch_s
 
 
 def test_dropout_continues_the_random_stream_of_loading():
-    """Release 0.1.0 seeded each step once, and its results must stay the same."""
+    """Each step is seeded once, so that a resumed run repeats its draws."""
     task, job = make_task(dropout=0.3, train_data=lambda: Records(noise=0.1)), make_job(steps=1, batch_size=50)
     module, data = task.fresh(), task.train_data()
     with isolated_randomness(step_seed(job.seed, 0), torch.device("cpu")):

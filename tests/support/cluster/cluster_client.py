@@ -14,6 +14,7 @@ import cluster_faulty
 import numpy as np
 import numpy.typing as npt
 import psutil
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import SiteConfig, format_toml_value
 from foedus.client_sdk.rounds.job import Interrupted
 from foedus.client_sdk.rounds.loading import load_tasks
@@ -38,6 +39,7 @@ class Round:
         self.home.mkdir(exist_ok=True)
         cluster = {"micro_batch_size": 2, "checkpoint_seconds": 0.01, "max_restarts": 9, "observe": {"adapt": False}}
         cluster |= self.cluster
+        self.home.joinpath("max_restarts").write_text(str(cluster.pop("max_restarts")))
         parameters = {"faults": [list(fault) for fault in self.faults], "notes": str(self.home)}
         entry = f"{cluster_faulty.__file__}:task"
         self.home.joinpath("site.toml").write_text(
@@ -102,7 +104,10 @@ class Round:
 def train(home: Path, num_steps: int, stop: Callable[[], bool] = lambda: False) -> npt.NDArray[np.float32]:
     """Train a round; called off, as the desk does it, once ``stop`` says so."""
     config = load(SiteConfig, home / "site.toml")
-    task = load_tasks(config.tasks, home, config.cluster)["faulty"].task
+    settings = make_cluster_settings(
+        int((home / "max_restarts").read_text()), **config.cluster.model_dump(exclude_unset=True)
+    )
+    task = load_tasks(config.tasks, home, settings)["faulty"].task
 
     def report(steps: int) -> None:
         (home / "progress").write_text(str(steps))

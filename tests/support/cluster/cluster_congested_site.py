@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ClusterSettings, ObserveSettings, ParallelLayout
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
@@ -29,6 +29,9 @@ from torch.utils.data import TensorDataset
 WIDTH = 256
 TRAINING = LocalTraining(steps=2, batch_size=16, learning_rate=0.5)
 MAX_ROUNDS = 25  # of one phase
+
+# The ranks import this module too. The interval is longer than a round.
+ObserveSettings.every_steps, ObserveSettings.max_overhead = 3, 1e9
 
 
 def task(pause=0.0):
@@ -53,8 +56,7 @@ def main(home, kind):
     is_private = kind == "private"
     layout = ParallelLayout(dp=2, shard=kind == "shard")
     entry = TaskEntry(entry=f"{__file__}:task", parameters={"pause": 0.0 if is_private else 0.3}, layout=layout)
-    # The interval is longer than a round.
-    settings = ClusterSettings(compression="auto", micro_batch_size=4, observe={"every_steps": 3, "max_overhead": 1e9})
+    settings = ClusterSettings(compression="auto", micro_batch_size=4)
     cluster = load_tasks({"congested": entry}, home, settings)["congested"].task
     alone = task()
     model, number = alone.initial(1), 0

@@ -12,11 +12,12 @@ from typing import Any
 
 import cluster_toy_rank
 import psutil
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, JobResult, LocalJob, job_folder
 from foedus.client_sdk.cluster.elastic.launch import launch
 from foedus.client_sdk.cluster.elastic.pool import RankPool
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.task import never_stop, no_report
 
 TOY = (sys.executable, "-P", cluster_toy_rank.__file__)
@@ -55,7 +56,7 @@ class Toy:
             code_sha256="",
             received_sha256="",
             layout=ParallelLayout(**self.layout),
-            settings=ClusterSettings(**self.settings),
+            settings=make_cluster_settings(**self.settings),
         )
         local = LocalJob(job=job, entry=self.entry(), base_folder=self.folder)
         with job_folder(self.folder / "jobs") as folder:

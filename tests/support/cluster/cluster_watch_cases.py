@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -27,7 +27,18 @@ from foedus.client_sdk.training.trainer import Batches
 from torch.utils.data import Subset
 
 SLOW_SECONDS = 0.1
-CLOSELY = ObserveSettings(every_steps=2, max_overhead=1e9, tell_server=True)
+
+
+class CloseWatch(ObserveSettings):
+    every_steps: ClassVar[int] = 2
+    max_overhead: ClassVar[float] = 1e9
+
+
+class CostlyWatch(CloseWatch):
+    max_overhead: ClassVar[float] = 1e-9
+
+
+CLOSELY = CloseWatch(tell_server=True)
 
 
 @dataclass

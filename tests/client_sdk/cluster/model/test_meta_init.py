@@ -2,9 +2,10 @@
 
 import pytest
 import torch
+from cluster_settings import make_cluster_settings
 from foedus.client_sdk.cluster.model.meta_init import build_on_meta, materialize, placeholder_weights
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
@@ -100,7 +101,7 @@ JOB = TrainingJob(run="r", round=1, site="s", training=LocalTraining(steps=2, ba
 def load_case(home, name):
     (home / "code.py").write_text(CODE)
     entry = TaskEntry(entry=f"code.py:{name}", layout=ParallelLayout(tp=2))
-    return load_tasks({"case": entry}, home, ClusterSettings(max_restarts=0))["case"].task
+    return load_tasks({"case": entry}, home, make_cluster_settings(max_restarts=0))["case"].task
 
 
 @pytest.mark.slow

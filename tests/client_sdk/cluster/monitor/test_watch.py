@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cluster_launching import launch
-from cluster_watch_cases import CLOSELY, SLOW_SECONDS, late_for_a_collective, watched
+from cluster_watch_cases import CLOSELY, SLOW_SECONDS, CloseWatch, CostlyWatch, late_for_a_collective, watched
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
-from foedus.client_sdk.config.cluster import ObserveSettings, ParallelLayout
+from foedus.client_sdk.config.cluster import ParallelLayout
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +46,7 @@ def test_a_slow_rank_is_found_and_gets_less_to_do_with_the_same_result() -> None
 
 
 def test_without_adapt_the_work_stays_as_it_is() -> None:
-    settings = ObserveSettings(every_steps=2, max_overhead=1e9, adapt=False)
+    settings = CloseWatch(adapt=False)
     (_, told, _, calls), (_, _, _, slow_calls) = launch(watched, 2, ParallelLayout(dp=2), 1, settings)
     assert told == {}, "only a site that says so tells the server how long its steps take"
     assert (calls, slow_calls) == (40, 40)
@@ -54,7 +54,7 @@ def test_without_adapt_the_work_stays_as_it_is() -> None:
 
 @pytest.mark.sample
 def test_looking_closely_is_rare_where_it_costs_much() -> None:
-    settings = ObserveSettings(every_steps=2, max_overhead=1e-9)
+    settings = CostlyWatch()
     (seen, *_), _ = launch(watched, 2, ParallelLayout(dp=2), None, settings)
     assert [one.step for one in seen if one.ranks] == [2]
 

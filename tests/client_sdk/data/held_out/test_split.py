@@ -191,3 +191,13 @@ def test_a_split_at_import_is_the_same_in_every_process(tmp_path):
     )
     assert first == second
     assert first.count(b",") == 6
+
+
+def test_a_held_out_set_that_is_added_later_follows_the_training_set():
+    def split():
+        return torch.randperm(1000).split([800, 200])
+
+    base = foedus.TorchTask(name="t", model=list, loss=sum, train_data=lambda: split()[0].tolist())
+    task = replace(base, test_data=lambda: split()[1].tolist())
+    assert task.train_data() == base.train_data()
+    assert set(task.train_data()).isdisjoint(task.test_data())

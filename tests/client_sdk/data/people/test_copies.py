@@ -82,7 +82,7 @@ def test_every_way_to_oversample(oversample):
 def test_equal_contents_are_copies_only_if_declared(examples):
     assert count_equal_rows(examples, no_check) == 18
     assert list_groups(examples) is list_groups(examples, "patients") is None
-    assert list_groups(examples, "copies") == list_groups(examples, "guess") == EXPECTED
+    assert list_groups(examples, "copies") == list_groups(examples, "assumed") == EXPECTED
 
 
 @pytest.mark.parametrize("make", [lambda at: SimpleNamespace(x=X[at]), lambda at: date.fromordinal(1 + at)])
@@ -136,7 +136,7 @@ def test_a_dataset_with_its_own_generator_is_read_once():
             return rng.random(3)
 
     for _ in range(3):
-        find(Own(X, Y), no_check, "guess")
+        find(Own(X, Y), no_check, "assumed")
     assert len(reads) < 2 * len(X)
     with pytest.raises(ConfigError, match="cannot be found"):
         find(Own(X, Y), no_check, "copies")
@@ -165,7 +165,7 @@ def draw_equal_rows():
 def test_different_patients_with_equal_rows_keep_their_weight(rows):
     assert len(np.unique(rows, axis=0)) < 2500
     examples = TensorDataset(torch.from_numpy(rows))
-    assert list_groups(examples) is list_groups(examples, "guess") is None
+    assert list_groups(examples) is None
 
 
 def test_categories_and_tokens_prompt_no_question():

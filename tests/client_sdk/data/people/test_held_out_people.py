@@ -126,9 +126,8 @@ def test_invalid_held_out_id_is_found_before_the_charge(tmp_path):
         plan_use(budgets, task, Phase.EVALUATE)
 
 
-@pytest.mark.parametrize(("accepts_units", "unit", "noise"), [(True, "person", 4), (False, "example", 2)])
-async def test_a_server_without_units_gets_the_loss_per_example(tmp_path, accepts_units, unit, noise):
+async def test_the_server_gets_the_loss_per_person(tmp_path):
     budgets, sent = open_budgets(tmp_path), []
     budgets.charge(plan_use(budgets, make_learnable(HELD_OUT), Phase.TRAIN))
-    await PrivacyReporter(budgets, sent.append, enabled=True, accepts_units=accepts_units).report()
-    assert (sent[0].unit, sent[0].training_epsilon) == (unit, pytest.approx(get_epsilon_gaussian(noise, 1e-5), 1e-4))
+    await PrivacyReporter(budgets, sent.append).report()
+    assert (sent[0].unit, sent[0].training_epsilon) == ("person", pytest.approx(get_epsilon_gaussian(4, 1e-5), 1e-4))

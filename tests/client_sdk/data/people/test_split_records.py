@@ -9,7 +9,6 @@ import pandas as pd
 import pytest
 import torch
 from foedus import split_records
-from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.data.people.disjoint import fingerprint_records
 from foedus.client_sdk.task import no_check
 from foedus.errors import ConfigError
@@ -77,9 +76,7 @@ def test_a_part_is_split_again_with_a_salt(build, read, key, by_key):
 def test_a_nested_split_that_a_site_may_rely_on_stays(caplog):
     rest, _ = split_records(range(600))
     assert split_records(rest, [0.5, 0.5]) == split_records(range(600), [0.5, 0.3, 0.2])[:2]
-    with use_data_rules(DataRules(keeps_guesses=True)):
-        assert split_records(rest) == [rest, []]
-    assert caplog.text.count("salt=") == 2
+    assert caplog.text.count("salt=") == 1
 
 
 def test_a_tiny_table_may_have_an_empty_part(caplog):

@@ -1,24 +1,17 @@
 """Heads that are 1x1 convolutions or have no bias."""
 
 import math
-from dataclasses import replace
 
 import foedus
 import numpy as np
 import pytest
 import torch
 from foedus.algorithms.tuning.recipe import Body, choose_settings, divide_sensitivity
-from foedus.algorithms.tuning.run_structure import with_structure
 from foedus.client_sdk.dpsgd.tuning.centring import centre_layers
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.structure import read_structure
 from foedus.models.structure import DEBIASED, Layer, find_structure
 from foedus.plan import Plan
-from foedus.planning.resolver import resolve
-from foedus.protos.features import find_required_level
-from foedus.protos.levels import Level
-from foedus.protos.messages import LayerReport, StudyReview
-from foedus.protos.reviews import fit_review
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
@@ -108,14 +101,6 @@ def test_centring_keeps_a_convolutions_output_at_every_position():
     expected = model(images)
     assert centre_layers(model, {Layer("weight", "bias", 3): np.arange(3, dtype=np.float32)})
     torch.testing.assert_close(model(images), expected)
-
-
-def test_earlier_levels_get_the_review_of_their_release():
-    structure = read_structure(make_task(whole(convolution)), JOB)
-    review = StudyReview("r", "", (), "none", True, 0, structure=structure, layers=LayerReport("1.1", True))
-    assert fit_review(review, Level.V0_7) == review
-    assert fit_review(review, Level.V0_6) == replace(review, structure="head=,first=0", layers=LayerReport("", True))
-    assert find_required_level(with_structure(resolve(PLAN, 3).plan, structure)) == Level.V0_7
 
 
 @pytest.mark.middle

@@ -11,6 +11,7 @@ from foedus.client_sdk.policy.ledger.chain import Chain
 from foedus.client_sdk.policy.ledger.entries import Use, format_entry, parse_entry
 from foedus.client_sdk.policy.ledger.ledger import Ledger
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
+from foedus.client_sdk.policy.ledger.units import convert_uses
 from foedus.core.clock import ManualClock
 from foedus.errors import BudgetExhausted, SiteVeto
 from foedus.privacy.events import Gaussian, NoiselessRelease, PoissonSampledGaussian
@@ -53,7 +54,7 @@ def test_units_are_never_mixed(uses, unit, sensitivities):
 @pytest.mark.parametrize(("noise", "rate", "steps"), [(3.0, 0.1, 50), (1.5, 0.02, 200), (10.0, 0.9, 10)])
 def test_sampled_people_bound_the_exact_loss_of_a_replacement(noise, rate, steps):
     event = PoissonSampledGaussian(noise_multiplier=noise, sampling_probability=rate, steps=steps)
-    found = compute_guarantee([use("person", event=event)], DatasetSettings(), per_example=True)
+    found = compute_guarantee(convert_uses([use("person", event=event)], "example"), DatasetSettings())
     step = from_gaussian_mechanism(
         noise,
         value_discretization_interval=2e-3,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
-import json
 import random
 import shutil
 import threading
@@ -13,97 +11,18 @@ from dataclasses import replace
 
 import pytest
 from foedus.client_sdk.policy.ledger import witness as witness_module
-from foedus.client_sdk.policy.ledger.balance import list_uses, summarise_dataset
-from foedus.client_sdk.policy.ledger.chain import Chain
-from foedus.client_sdk.policy.ledger.entries import Charge, Recovered, Use
-from foedus.client_sdk.policy.ledger.ledger import MAX_REPEATS, Ledger
-from foedus.client_sdk.policy.ledger.record_key import open_record_key
-from foedus.client_sdk.policy.ledger.recovery import Recovery, list_recovered_answers
+from foedus.client_sdk.policy.ledger.balance import summarise_dataset
+from foedus.client_sdk.policy.ledger.entries import Recovered
+from foedus.client_sdk.policy.ledger.ledger import MAX_REPEATS
+from foedus.client_sdk.policy.ledger.recovery import list_recovered_answers
 from foedus.client_sdk.policy.ledger.reservations import PlannedUse, Reservation
-from foedus.client_sdk.policy.ledger.sealing import Sealer
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
-from foedus.client_sdk.policy.ledger.split_mode import declare_mode, read_current_key
 from foedus.client_sdk.policy.ledger.summary import summarise
 from foedus.client_sdk.policy.ledger.witness import Link
-from foedus.core.clock import SystemClock
 from foedus.errors import BudgetExhausted, Corrupt, ServerUnreachable, SiteVeto, StoreError
-from foedus.privacy.accounting.accountant import epsilon
-from foedus.privacy.events import NoiselessRelease, PoissonSampledGaussian, SkellamSum
+from foedus.privacy.events import NoiselessRelease, PoissonSampledGaussian
 from foedus.protos.bounds import LEDGER_STATE_BYTES
-
-ROUND = SkellamSum(l2_sensitivity=1.0, l1_sensitivity=2.0, variance=25.0)  # accounted in milliseconds
-FREE = DatasetSettings()
-
-
-def use(round, event=ROUND, **changes):
-    fields = {"dataset": "patients", "purpose": "training", "federation": "hearts", "run": "run"} | changes
-    return Use(round=round, events=(event,), **fields)
-
-
-def allow(rounds):
-    return DatasetSettings(max_epsilon=epsilon([ROUND] * rounds, 1e-5) + 1e-9)
-
-
-class Home:
-    """A site's key, ledger and counter, with a server that keeps its states in a list."""
-
-    def __init__(self, path, states):
-        self.path, self.states = path, states
-        path.mkdir(exist_ok=True)
-        if not (path / "key.pem").exists():
-            (path / "key.pem").write_text(path.name)
-        self.ledger = Ledger(Chain(path / "ledger" / "ledger", path / "counter"), SystemClock())
-        self.sealer = Sealer(path / "key.pem", path / "ledger")
-        self.recovery = Recovery(self.ledger, self.sealer, "hearts", lambda _: FREE)
-
-    def copy(self, name):
-        return Home(shutil.copytree(self.path, self.path.with_name(name)), self.states)
-
-    def post(self, number):
-        self.states.append(self.sealer.seal(self.ledger.summarise()))
-        self.ledger.witness.settle(number)
-
-    def connect(self):
-        self.recovery.catch_up(b"".join(self.states[-1:]))
-        self.ledger.witness.set_link(Link(self.post))
-        self.ledger.witness.publish()
-        return self
-
-    def train(self, *rounds, **changes):
-        for round in rounds:
-            self.ledger.charge(use(round, **changes), FREE)
-        return self
-
-    def fill(self, uses):
-        """Append charges without accounting for each."""
-        with self.ledger.chain.held():
-            self.ledger.chain.extend([build_charge(one) for one in uses])
-
-    def restart_without(self, *patterns):
-        for pattern in patterns:
-            for path in self.path.glob(pattern):
-                path.unlink()
-        open_record_key(self.path / "ledger", self.path / "key.pem")
-        return Home(self.path, self.states)
-
-    def declare(self, splits):
-        declare_mode(self.ledger.chain, self.path / "key.pem", splits, 1e9)
-
-    @property
-    def split_secret(self):
-        return read_current_key(self.ledger.chain).split_secret
-
-    @property
-    def uses(self):
-        return list_uses(self.ledger.chain.entries(), "patients")
-
-    @property
-    def rounds(self):
-        return sorted(one.round for one in self.uses)
-
-
-def build_charge(one):
-    return Charge(use=one, delta=1e-5, epsilon=1.0, accountant="", software="", unix_seconds=1.0)
+from ledger_home import FREE, ROUND, Home, allow, build_charge, use
 
 
 def list_many_runs(count):
@@ -385,94 +304,6 @@ def test_a_gap_stops_all_that_depends_on_the_history(home):
     assert home.uses == []
     assert home.train(1, event=NoiselessRelease()).rounds == [1]
     assert not any(isinstance(entry, Recovered) for entry in home.ledger.chain.entries())
-
-
-OLD_KEY = hmac.digest(b"old", b"foedus/records", "sha256")
-OLD_SECRET = hmac.digest(OLD_KEY, b"foedus/splits", "sha256")
-LOSSES = [("ledger/*", "counter"), ("ledger/records.key",), ("ledger/*key*",)]
-SNAPSHOT = ("ledger/ledger", "counter")  # from before the first training
-
-
-def make_old_home(tmp_path, *uses, public=False):
-    """Return a home and a server's state in the formats of release 0.4.0."""
-    home = Home(tmp_path / "old", [])
-    home.fill(uses)
-    (home.path / "ledger/records.key").write_text(json.dumps({"secret": OLD_KEY.hex(), "keeps_public_splits": public}))
-    home.states.append(home.sealer.seal(replace(home.ledger.summarise(), record_key=None)))
-    return home
-
-
-def test_a_site_that_never_used_a_split_is_new(tmp_path):
-    home = make_old_home(tmp_path, use(1, purpose="answer"))
-    snapshot = home.copy("snapshot")
-    assert home.split_secret == b""
-    assert home.connect().train(1).split_secret == b""
-    assert snapshot.connect().train(2).split_secret == b""
-
-
-@pytest.mark.parametrize("lost", [(), SNAPSHOT])
-@pytest.mark.parametrize(("public", "secret"), [(False, OLD_SECRET), (True, b"")], ids=["secret", "public"])
-def test_a_site_with_its_key_file_is_not_asked(tmp_path, lost, public, secret):
-    home = make_old_home(tmp_path, use(1, purpose="evaluation"), public=public)
-    assert home.restart_without(*lost).connect().train(2).split_secret == secret
-
-
-@pytest.mark.parametrize("lost", LOSSES)
-@pytest.mark.parametrize(("public", "secret"), [(False, OLD_SECRET), (True, b"")], ids=["secret", "public"])
-def test_the_mode_is_recovered_after_joining_again(tmp_path, lost, public, secret):
-    home = make_old_home(tmp_path, use(1), public=public)
-    (home.path / "key.pem").write_text("new")
-    assert home.connect().restart_without(*lost).connect().train(2).split_secret == secret
-
-
-@pytest.mark.parametrize("lost", LOSSES)
-@pytest.mark.parametrize(("splits", "secret"), [("secret", OLD_SECRET), ("public", b"")], ids=["secret", "public"])
-def test_a_state_without_a_mode_needs_a_declaration(tmp_path, lost, splits, secret):
-    home = make_old_home(tmp_path, use(1)).restart_without(*lost)
-    for _ in range(2):
-        with pytest.raises(Corrupt, match="--splits"):
-            home.connect().train(2)
-    assert home.rounds == [1]
-    home.declare(splits)
-    assert home.connect().train(2).split_secret == secret
-
-
-@pytest.mark.parametrize("lost", ["ledger/*", "ledger/ledger"])
-def test_a_site_whose_counter_shows_lost_charges_is_not_new(tmp_path, lost):
-    home = make_old_home(tmp_path, use(1)).restart_without(lost)
-    home.recovery.catch_up(b"", "unused")
-    with pytest.raises(Corrupt, match="--splits"):
-        home.train(2)
-    home.declare("secret")
-    assert home.train(2).split_secret == OLD_SECRET
-
-
-def test_an_older_state_or_snapshot_does_not_undo_a_declaration(tmp_path):
-    home = make_old_home(tmp_path, use(1)).connect().train(2)
-    snapshot = home.copy("snapshot")
-    home.declare("public")
-    assert home.connect().split_secret == snapshot.connect().split_secret == b""
-
-
-@pytest.mark.parametrize("trains_first", [False, True])
-def test_homes_that_share_a_ledger_share_the_mode(tmp_path, trains_first):
-    home = make_old_home(tmp_path, use(1)).connect().restart_without(*LOSSES[0])
-    other = Home(tmp_path / "other", [])
-    other.ledger = Ledger(Chain(home.ledger.chain.path, home.ledger.chain.counter), SystemClock())
-    other.restart_without("../old/ledger/records.key")
-    open_record_key(home.path / "ledger", other.path / "key.pem")
-    if trains_first:
-        other.train(1, federation="lungs")
-        with pytest.raises(Corrupt, match="--splits"):
-            home.connect().train(2)
-        other.declare("secret")
-    assert home.connect().train(2).split_secret == other.split_secret == OLD_SECRET
-
-
-def test_a_ledger_from_before_record_keys_keeps_public_splits(tmp_path):
-    home = Home(tmp_path / "home", [])
-    home.fill([use(1)])
-    assert home.restart_without().connect().connect().train(2).split_secret == b""
 
 
 def test_a_damaged_record_key_is_not_replaced(home):
