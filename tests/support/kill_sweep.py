@@ -202,9 +202,13 @@ class Sweep:
             assert "differs from the first" not in log
             assert "not the one that was masked before" not in log
 
-    def assert_mean(self, run, values):
-        """Check that the latest run accepted these sites in its first session, and added exactly their mean."""
+    def assert_mean(self, run, values, *, dithered=False):
+        """Check that the latest run accepted these sites in its first session, and added exactly their mean.
+
+        With ``dithered``, the sites have added noise of one float32 spacing to their updates.
+        """
         expected = np.float32(self.start) + np.float32(np.mean(list(values.values())))
-        np.testing.assert_array_equal(self.trial.model(run), np.full(4, expected))
+        atol = dithered * 2 * np.spacing(np.float32(self.start + max(map(abs, values.values()))))
+        np.testing.assert_allclose(self.trial.model(run), np.full(4, expected), rtol=0, atol=atol)
         assert {site for site, verdict in self.trial.verdicts(run, 1).items() if verdict == "accepted"} == set(values)
         self.assert_same_session(run)

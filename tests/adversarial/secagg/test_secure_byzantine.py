@@ -110,10 +110,10 @@ async def test_false_complaints_of_one_site_cost_no_dealer_its_place(trial):
 
 async def test_words_that_are_not_those_signed_are_rejected(trial):
     await trial.eve.hear(Kind.DELIVER)
-    trial.eve.masked(1.0)
-    receipt = await trial.eve.upload(WORDS.tobytes(), trial.eve.site.sent[-1])
+    size = len(trial.eve.masked(1.0))
+    receipt = await trial.eve.upload(bytes(size), trial.eve.site.sent[-1])
     assert (receipt.accepted, receipt.code) == (False, "SecureSumFailed")
-    assert "signed digest or the expected size of 12 bytes" in receipt.reason
+    assert f"signed digest or the expected size of {size} bytes" in receipt.reason
     await trial.is_the_mean_of(*VALUES)
 
 

@@ -32,6 +32,6 @@ async def test_a_run_with_masks_loads_no_extension(tmp_path, load):
 
 @pytest.mark.parametrize("rule", ["krum", "multi-krum", "trimmed-mean", "bulyan"])
 def test_robust_rules_resolve_to_the_committee_without_an_extension(rule, load):
-    result = check_plan(PLAN | {"protection": "auto", "aggregator": {"name": rule, "f": 1}}, 10)
-    assert (result.plan.protection, result.plan.aggregator.name) == ("committee", rule)
+    plan = check_plan(PLAN | {"protection": "auto", "aggregator": {"name": rule, "f": 1}}, 10).outline.plan
+    assert (plan.protection, plan.aggregator.name) == ("committee", rule)
     assert load.call_args_list == []

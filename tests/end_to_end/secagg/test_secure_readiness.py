@@ -116,7 +116,7 @@ async def test_dropout_is_excluded_and_trains_again(tmp_path):
         assert shown.state == "finished"
         assert shown.reason.startswith("went on without eve (2 of 2 rounds")
         model = trial.local.model(shown.last_sha256)
-        np.testing.assert_array_equal(model.trainable_D, np.full(3, 2 * np.float32(np.mean(VALUES))))
+        np.testing.assert_allclose(model.trainable_D, np.full(3, 2 * np.mean(VALUES)), rtol=0, atol=1e-6)  # the dither
         assert trial.attempt(run) == 1
 
 

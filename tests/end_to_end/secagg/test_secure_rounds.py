@@ -10,7 +10,7 @@ from foedus.models.modelfile import Model
 from loopback import loopback, plan
 from real_sites import enrolled, make_adder, serving, sign_roster
 
-VALUES = (0.5, -1.0, 2.0, 0.25, 1.0)
+VALUES = (0.5, -1.0, 2.0, 0.25, 0.75)  # float32 holds their mean exactly
 
 
 def secure_plan(**changes):

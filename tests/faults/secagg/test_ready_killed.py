@@ -32,17 +32,17 @@ def sweep(new_sweep):
 
 
 def test_cases_cover_all_states(sweep):
-    sweep.assert_mean(sweep.trace(PLAN), SIX)
+    sweep.assert_mean(sweep.trace(PLAN), SIX, dithered=True)
     assert find_states(omit_session(omit_plain(sweep.steps))) == set(PREPARING)
 
 
 @pytest.mark.parametrize("step", ["opening round", *PREPARING, "recording SHARES", "recording ACK", "closing round"])
 def test_killed_server_resumes(sweep, step):
-    sweep.assert_mean(sweep.run(PLAN, server=step), SIX)
+    sweep.assert_mean(sweep.run(PLAN, server=step), SIX, dithered=True)
     assert len(sweep.list_trained()) == len(SIX)
 
 
 @pytest.mark.parametrize("step", ["before KEYS_SENT", "MASKED", "ACKED"])
 def test_killed_site_resumes(sweep, step):
-    sweep.assert_mean(sweep.run(PLAN, site=step), SIX)
+    sweep.assert_mean(sweep.run(PLAN, site=step), SIX, dithered=True)
     assert len(sweep.list_trained()) == len(SIX)

@@ -67,7 +67,10 @@ class SecureTrial(LoopbackFederation):
         assert shown.state == "finished", shown.reason
         assert shown.reason.partition(" (")[0] == (without and f"went on without {without}"), shown.reason
         expected = np.full(3, np.float32(start) + np.float32(np.mean(values)))
-        np.testing.assert_array_equal(self.local.model(shown.last_sha256).trainable_D, expected)
+        # Sites add noise of one float32 spacing to an asynchronous update.
+        is_dithered = self.local.fed.runs.find(run).plan.buffer is not None
+        atol = is_dithered * 2 * np.spacing(np.float32(abs(start) + max(map(abs, values))))
+        np.testing.assert_allclose(self.local.model(shown.last_sha256).trainable_D, expected, rtol=0, atol=atol)
         return shown
 
     def verdicts(self, run: str, round: int = 1) -> dict[str, str]:
