@@ -23,6 +23,8 @@ RETIRED_PLAN_KEYS = {
         "scale max_word_bits examples_per_weight group_size regroup wrong_holders dropouts strict packing fallback"
     ),
     "privacy": "quantile clip_learning_rate clipper",
+    "parameters": "version",
+    "rule_parameters": "version",
 }
 
 
@@ -92,10 +94,10 @@ def assert_includes(current, released, path="$"):
     """Check that JSON output has every value that the release printed. It may have more keys."""
     if isinstance(released, dict):
         for key, value in released.items():
-            if ".plan." in path and key in RETIRED_PLAN_KEYS.get(path.rpartition(".")[2], "").split():
+            if key in RETIRED_PLAN_KEYS.get(path.rpartition(".")[2], "").split():
                 continue
-            if key == "defaulted" and path.endswith(".plan.secure"):
-                assert set(current[key]) == set(value) - {"examples_per_weight"}, path
+            if key == "defaulted" and path.endswith(".secure"):
+                assert set(current.get(key, ())) == set(value) - {"examples_per_weight"}, path
                 continue
             if key == "text" and released.get("code") in REWORDED_NOTICES:
                 continue

@@ -9,7 +9,16 @@ from release_state import RETIRED_PLAN_KEYS
 from services import find_program
 
 # The ends of the keys that were removed since the release. The changelog lists them.
-REMOVED = (*(f".{table}.{key}" for table, keys in RETIRED_PLAN_KEYS.items() for key in keys.split()),)
+REMOVED = (
+    *(f".{table}.{key}" for table, keys in RETIRED_PLAN_KEYS.items() for key in keys.split()),
+    "ledger verify $.data.splits",
+    "site studies $.data[].fallback",
+    "site studies show $.data.fallback",
+    *(
+        f".hello.{key}"
+        for key in ("level", "committee_version", "describes_tasks", "reads_round_files", "secagg_version")
+    ),
+)
 
 
 @pytest.mark.slow

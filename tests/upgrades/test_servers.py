@@ -1,15 +1,16 @@
 """Each recorded server opens whole. It ends the runs that it cannot continue, and keeps their results."""
 
-import hashlib
 import sqlite3
 from contextlib import closing
 
+import numpy as np
 import pytest
 from foedus.core.protections import RETIRED_MODES
 from foedus.errors import RunStateError
 from foedus.server.storage.database.migrations import MIGRATIONS
 from foedus.server.storage.database.postgres import VERSION_TABLE
 from release_state import assert_includes, each_recording, open_database, read_reported
+from safetensors.numpy import load_file
 
 RESULTS = ("privacy_reports", "signatures", "tabular_plans", "query_results", "rosters", "ledger_states")
 
@@ -35,7 +36,9 @@ def check_models(federation, run, rounds):
     for which in ("last", "best") if run["best_sha256"] else ("last",):
         operator = federation.researcher if is_encrypted else federation.operator
         federation.json("run", "fetch", run["id"], which, path, "--operator", operator)
-        assert is_encrypted or hashlib.sha256(path.read_bytes()).hexdigest() == run[f"{which}_sha256"]
+        if not is_encrypted:  # the fetched file may also have the run's class names
+            stored = federation.folder / "server/state/blobs" / run[f"{which}_sha256"]
+            np.testing.assert_equal(load_file(path), load_file(stored))
         path.unlink()
 
 
@@ -51,7 +54,7 @@ def check_server(federation, recording):
     with open_database(federation, read_only=True) as store:
         before = read_tables(store)
     assert [row["state"] for row in before["runs"]].count("finished") == len(before["runs"]) - 1
-    reason = f'protection = "{recording.folder}"' if recording.folder in RETIRED_MODES else "release before 0.7.0"
+    reason = f'protection = "{recording.folder}"' if recording.folder in RETIRED_MODES else "no longer supports"
     finished = [row for row in before["rounds"] if row["model_sha256"]]
 
     federation.start_server()

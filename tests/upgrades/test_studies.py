@@ -23,6 +23,11 @@ from release_state import (
 )
 from release_studies import ANALYSIS
 
+# What a site says about the rest of a study, which a retired one no longer has.
+FORECAST = (
+    *("state", "outcome", "objection", "records"),
+    *("remainder", "budget_share", "earlier_studies", "epsilon_meaning"),
+)
 each_delay = pytest.mark.parametrize("delay", ["minutes", "years"])
 
 
@@ -35,18 +40,28 @@ def check_decrypted_model(federation, run):
 
 @each_recording("studies", "splits", "automatic", "scaled", "modes")
 @pytest.mark.sample("0.3.0-tuned", "0.6.0-homomorphic", "0.7.0-automatic", "0.7.0-groups")
-def test_sites_report_the_same_studies_and_ledgers(federation):
+def test_sites_report_the_same_studies_and_ledgers(federation, recording):
     for index, released in zip(federation.sites, read_reported(federation)["sites"], strict=True):
         record = federation.home(index) / "studies/record"
         stored = record.read_bytes()
         del released["ledger verify"]["path"]
         released["ledger verify"].pop("splits", None)
+        current = federation.describe_site(index)
         assert released["site studies"]
-        for study in released["site studies"]:
+        for study, now in zip(released["site studies"], current["site studies"], strict=True):
             assert (study["submitter"], study["is_verified"]) == ("researcher", True)
             assert [decision["verdict"] for decision in study["decisions"]] == ["approved"]
-            del study["outputs"], study["learns"]  # their wording is not stable
-        assert_includes(federation.describe_site(index), released)
+            for key in ("outputs", "learns", "fallback"):  # sentences whose wording is not stable
+                study.pop(key, None)
+            for one in (study, now):
+                one["costs"] = [cost.partition(";")[0] for cost in one["costs"][:2]]  # without the explanations
+            if now["is_retired"]:
+                assert recording.is_retired
+                assert (now["state"], now["outcome"]) == ("done", study["outcome"] or "retired")
+                assert "no longer supports" in now["objection"]
+                for key in FORECAST:
+                    study.pop(key, None)
+        assert_includes(current, released)
         assert record.read_bytes() == stored
 
 

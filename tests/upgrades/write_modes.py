@@ -1,4 +1,4 @@
-"""Archive signed DP-SGD studies under each mode of secure aggregation. Runs under release 0.7.0.
+"""Archive signed DP-SGD studies under each mode of secure aggregation. Runs under the release.
 
 Usage: ``python write_modes.py ARCHIVE``, in an empty folder. Clocks and keys are as in ``write_homes.py``.
 
@@ -25,8 +25,7 @@ from write_studies import interrupt, start_federation
 
 NUM_SITES = 5
 POLICY = """
-protections = ["masks", "committee", "groups", "sketch", "shares"]
-secure = { colluding_percent_in_groups = 20, regrouping = true }
+protections = ["masks", "committee"]
 datasets.toy.max_epsilon = 20.0
 """
 PRIVATE = """
@@ -37,9 +36,6 @@ evaluation.every = 0
 MODES = {
     "masks": "",
     "committee": 'aggregator = { name = "agreement", f = 1 }',
-    "groups": "",
-    "sketch": 'aggregator = { name = "mean", reject_norm = 100.0 }\nsecure = { wrong_holders = 0, fallback = "none" }',
-    "shares": 'aggregator.name = "mean"\nsecure.wrong_holders = 0',
 }
 SENT = "SELECT run, round FROM trainings UNION SELECT run, round FROM contributions"
 
