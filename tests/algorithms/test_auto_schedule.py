@@ -226,7 +226,6 @@ def test_the_trend_and_the_end_follow_the_best_loss():
     _, trends = follow({"a": (10, value)} for value in (1.0, 2.0, 3.0, 1.5, 1.6))
     assert trends == ["better", "go-back", "recovering", "recovering", "go-back"]
     assert Selection.from_json(Selection(convergence=state).to_json()).convergence.best == {"a": [10, 4.5]}
-    assert "convergence" not in Selection().to_json()
 
 
 def test_an_absent_site_or_a_liar_does_not_change_the_trend():

@@ -117,7 +117,7 @@ def test_real_processes(site_packages, tmp_path, monkeypatch):
         np.testing.assert_allclose(plain_D, compute_reference(), atol=1e-5)
         reasons = {part.site: part.reason for part in shown.rounds[0].participations if part.phase == PHASE_TRAIN}
         assert 'algorithms = ["*","guided"]' in reasons["d"]
-        assert "lacks the algorithm 'guided': upgrade foedus or install the package" in reasons["e"]
+        assert "lacks the algorithm 'guided': install the package" in reasons["e"]
         assert "The algorithm is guided (beta = 0.8)." in " ".join(notice.text for notice in shown.notices)
 
         masked = {"protection": "masks", "cohort": {"minimum": 5, "quorum": 3}, "secure": {"colluders": 0}}

@@ -108,7 +108,7 @@ def test_nearest_plan_runs_and_keeps_its_protection(plans, num_sites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_sites", [3, 8, 10])
-def test_sites_with_the_default_policy_agree(num_sites, tmp_path, monkeypatch):
+def test_sites_with_the_default_policy_agree(num_sites, monkeypatch):
     """A site's dry run executes the real protocol under its policy."""
     monkeypatch.setattr("foedus.planning.check.verdict.find_nearest", lambda *_: None)  # slow, and not used here
     update_D, verdicts = np.full(300, 0.01, np.float32), set()
@@ -122,7 +122,7 @@ def test_sites_with_the_default_policy_agree(num_sites, tmp_path, monkeypatch):
         limits = Policy().for_updates(noised=plan.secure.noise != "none")
         weight = 1 if plan.secure.noise == "none" and not plan.site_privacy else None
         try:
-            dry_run_plan(update_D, weight, plan, limits, tmp_path)
+            dry_run_plan(update_D, weight, plan, limits)
             joins = True
         except PolicyRefused:
             joins = False

@@ -132,7 +132,7 @@ def test_a_site_ignores_a_chosen_codec_under_secure_aggregation(protection):
 
 
 def test_a_study_covers_a_chosen_codec_only_if_its_plan_says_auto():
-    planned = replace(ASSIGNMENT, run_name="p")
+    planned = replace(ASSIGNMENT, run_name="p", evaluation_every=1)
     int4, top_k = (replace(planned, chosen_compression=Compression(name=name)) for name in ("int4", "top-k"))
     assert find_excess(make_plan(), int4) == ""
     assert find_excess(make_plan(), top_k) == find_excess(validate(Plan, PLAN, "a plan"), int4) == "another compression"
