@@ -281,11 +281,18 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
 )
 
 TOPICS: dict[str, Topic] = {f"{owner}.{name}": topic for owner, names, topic in FIELDS for name in names.split()}
+# No message has these fields, but a stored record of studies may name them.
+_STORED_FIELDS: tuple[tuple[str, str, Topic], ...] = (
+    ("Hello", "secagg_version committee_version keeps_watermarks reads_round_files describes_tasks level", SETUP),
+    ("Kind", "CONFIRM", CONTROL),
+    ("Kind", "DEAL AGREE PRODUCTS SUM", SHARED_UPDATE),
+)
+_RECORDED = TOPICS | {f"{owner}.{name}": topic for owner, names, topic in _STORED_FIELDS for name in names.split()}
 
 
 def list_items(fields: Iterable[str] = TOPICS) -> list[Item]:
     """Return what these fields can carry: results first, then other exact items, and public ones last."""
-    items = dict.fromkeys(item for name in fields for item in TOPICS.get(name, ()))
+    items = dict.fromkeys(item for name in fields for item in _RECORDED.get(name, ()))
     return sorted(items, key=_rank)
 
 

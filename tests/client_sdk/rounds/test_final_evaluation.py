@@ -32,8 +32,8 @@ def seeded_noise(monkeypatch):
     monkeypatch.setattr(gaussian, "fresh_secret", lambda: next(numbers).to_bytes(32, "little"))
 
 
-def fit(keys=(), **options):
-    return resolve(Plan.model_validate(KEYS | dict(keys)), 4, **options).plan
+def fit(keys=()):
+    return resolve(Plan.model_validate(KEYS | dict(keys)), 4).plan
 
 
 def evaluate(plan, round, examples, epsilon=8.0, **options):
@@ -61,16 +61,12 @@ def collect(plan, round, loss, sizes):
 
 
 @pytest.mark.parametrize("keys", [{}, FIXED, {"rounds": 0, "privacy": None}])
-def test_only_new_runs_among_new_parties_favour_the_last_model(keys):
-    assert fit(keys).evaluation.favour_last
-    earlier = fit(keys, without_short_rounds=["old"])
-    assert "favour_last" not in earlier.model_dump_json()
-    assert resolve(earlier, 4, running=True).plan.evaluation == earlier.evaluation
-
-
-def test_an_offline_site_matters_only_if_it_could_join_with_an_older_release():
-    assert fit(all_connected=False).evaluation.favour_last
-    assert not fit(FIXED, all_connected=False).evaluation.favour_last
+def test_only_new_runs_favour_the_last_model(keys):
+    plan = fit(keys)
+    assert plan.evaluation.favour_last
+    stored = plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"favour_last": False})})
+    assert "favour_last" not in stored.model_dump_json()
+    assert resolve(stored, 4, running=True).plan.evaluation == stored.evaluation
 
 
 @pytest.mark.parametrize("table", [{"target": 0.1}, {"privacy": {"bounds": {"loss": [0, 1]}, "target_epsilon": 1}}])

@@ -32,13 +32,7 @@ def box(tmp_path):
 def desk(tmp_path, box):
     home = SiteHome(tmp_path)
     store = SecAggStore.open(home.sums)
-
-    async def unfetched(sha256, num_bytes):
-        raise AssertionError("nothing is too long for a session")
-
-    sums = SecAggClient(
-        home, store, lambda message: None, lambda work: None, lambda session: None, unfetched, unfetched
-    )
+    sums = SecAggClient(home, store, lambda message: None, lambda work: None)
     post = PeerNetwork(tmp_path / "post").attach("a")
     yield SiteWorker(
         "a",
