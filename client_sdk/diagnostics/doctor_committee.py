@@ -20,7 +20,7 @@ _NAME: Final = "committee"
 
 
 async def examine_committee(home: SiteHome, policy: Policy, address: str, credentials: Credentials) -> list[Finding]:
-    """Fetch and check the operator's candidates. There is no finding if the server names none, or predates them."""
+    """Fetch and check the operator's candidates. There is no finding if the server names none."""
     try:
         signer = home.signer()
         async with credentials.channel(address) as channel:
