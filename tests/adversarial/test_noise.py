@@ -9,6 +9,8 @@ import grpc
 import psutil
 import pytest
 from foedus import __version__
+from foedus.errors import UpgradeRequired
+from foedus.protos.status import from_rpc_error
 from foedus.protos.v1 import enrolment_pb2, operations_pb2, session_pb2, transfer_pb2
 from google.protobuf import json_format
 from grpc_health.v1 import health_pb2
@@ -36,12 +38,16 @@ SAMPLES = {
         {"chunk": {"offset": 3, "data": "AAAA"}},
     ],
     "SubmitMessage": [
-        {"header": {"planJson": "{}", "modelBytes": 5, "modelSha256": CODE}},
+        {"header": {"planJson": "{}", "modelBytes": 5, "modelSha256": CODE, "version": __version__}},
         {"chunk": {"data": "AAAA"}},
     ],
     "DownloadRequest": [{"sha256": CODE, "offset": 1}],
     "JoinRequest": [{"secret": "guess", "requestPem": "-----BEGIN CERTIFICATE REQUEST-----\nAAAA"}],
     "InviteRequest": [{"name": "a", "role": "site", "lifetimeSeconds": 1e300}],
+    "ReviewRunRequest": [{"planJson": "{}", "layoutJson": "{}", "version": __version__}],
+    "SubmitQueryRequest": [{"queryJson": "{}", "version": __version__}],
+    "ExtendRunRequest": [{"run": "zz", "rounds": 1, "version": __version__}],
+    "AmendRunRequest": [{"run": "zz", "quorum": 1, "version": __version__}],
     "ChangeRunRequest": [{"run": "a", "action": "stop"}],
 }
 
@@ -58,8 +64,8 @@ def noise(draw: random.Random, method) -> bytes:
     return bytes(raw[: draw.randint(0, len(raw))] if draw.random() < 0.3 else raw)
 
 
-async def shout(channel, path, method, draw) -> grpc.StatusCode:
-    """One call with noise; the status with which it ends."""
+async def shout(channel, path, method, draw) -> grpc.StatusCode | None:
+    """One call with noise; the status with which it ends, or None if its version is refused."""
     kind = f"{'stream' if method.client_streaming else 'unary'}_{'stream' if method.server_streaming else 'unary'}"
     multicallable = getattr(channel, kind)(path)  # bytes in, bytes out
     request = (
@@ -77,7 +83,7 @@ async def shout(channel, path, method, draw) -> grpc.StatusCode:
                 pass
         return await call.code()
     except grpc.aio.AioRpcError as error:
-        return error.code()
+        return None if isinstance(from_rpc_error(error), UpgradeRequired) else error.code()
     finally:
         call.cancel()
 

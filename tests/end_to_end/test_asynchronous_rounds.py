@@ -411,6 +411,10 @@ async def test_busy_sites_also_evaluate_the_final_model(tmp_path):
         assert dict(shown.rounds[0].evaluation_metrics) == {"loss": pytest.approx(0.6)}
 
 
+async def hear_work(site):
+    return (await site.hear_any("assignment", "release"))[1]
+
+
 async def test_a_site_that_comes_back_is_still_at_work_on_its_old_order(tmp_path):
     async with loopback(tmp_path) as local:
         a, slow = await connected(local, "a", "slow")
@@ -420,7 +424,7 @@ async def test_a_site_that_comes_back_is_still_at_work_on_its_old_order(tmp_path
             await trained(a, round, 1.0)
         await ordered(a, 3)
         slow = await reconnected(local, slow)
-        assert await slow.hear() == late, "neither a release, which would call its training off, nor another order"
+        assert await hear_work(slow) == late, "neither a release, which would call its training off, nor another order"
 
 
 @pytest.mark.parametrize("first_in_set", [Phase.TRAIN, Phase.EVALUATE])
@@ -433,7 +437,7 @@ async def test_reconnecting_site_gets_assignments_in_their_original_order(tmp_pa
         await trained(a, 1, 1.0)
         evaluation = await ordered(slow, 1, Phase.EVALUATE)
         slow = await reconnected(local, slow)
-        assert [await slow.hear(), await slow.hear()] == [training, evaluation]
+        assert [await hear_work(slow), await hear_work(slow)] == [training, evaluation]
 
 
 GATED = TASK.replace("if SECRET_FAULT:", "with open({gate!r}, 'rb', 0) as gate:\n        gate.read(1)\n    if 0:")
@@ -471,11 +475,11 @@ async def test_the_first_round_after_a_restart_waits_for_the_last_site(tmp_path,
     wait_for_cohort = opening._wait_for_cohort
     is_due, may_open = asyncio.Event(), asyncio.Event()
 
-    async def hold_round_2(fed, run, attempt, protection):
+    async def hold_round_2(fed, run, attempt):
         if attempt.number == 2:
             is_due.set()
             await may_open.wait()
-        return await wait_for_cohort(fed, run, attempt, protection)
+        return await wait_for_cohort(fed, run, attempt)
 
     monkeypatch.setattr(opening, "_wait_for_cohort", hold_round_2)
     async with loopback(tmp_path) as local:

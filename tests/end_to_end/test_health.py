@@ -93,7 +93,7 @@ async def test_the_metrics_of_a_round(tmp_path):
     assert samples["foedus_updates_total", "", "accepted"] == 1
     assert samples["foedus_updates_total", "LayoutMismatch", "rejected"] == 1
     assert samples["foedus_update_bytes_total", "up"] == len(update_bytes(1.0))
-    assert samples["foedus_update_bytes_total", "down"] == 2 * order.model_bytes
+    assert samples["foedus_update_bytes_total", "down"] == 4 * order.model_bytes  # inline, and downloaded
     assert samples["foedus_sites", "active"] == 2
     assert samples["foedus_sites", "suspended"] == 1
     assert samples["foedus_sites", "connected"] == 2

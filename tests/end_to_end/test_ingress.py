@@ -1,6 +1,5 @@
 """Sites and operators work through an ingress that routes by the server's host name, or by ``foedus.server``."""
 
-import shutil
 import time
 from contextlib import asynccontextmanager
 
@@ -19,8 +18,6 @@ from foedus.server.api.operator import operations
 from ingress import Ingress
 from loopback import loopback, until
 from real_sites import serving
-from release import CURRENT, V0_3
-from release_federation import Federation
 
 pytestmark = pytest.mark.slow
 NAMES = ("localhost", "foedus.server")
@@ -116,25 +113,3 @@ async def test_join_names_the_missing_route(tmp_path):
             with pytest.raises(PeerUntrusted, match="O=ingress") as refused:
                 await enrol(local)
     assert "routes localhost" in refused.value.hint
-
-
-@pytest.mark.parametrize("released", ["server", "site"])
-def test_a_run_with_a_released_member_passes_the_ingress(tmp_path, released):
-    versions = {"server": CURRENT, "site": CURRENT, released: V0_3.export()}
-    ingress = Ingress({"server": "localhost", "site": "foedus.server"}[released])
-    with Federation(tmp_path) as federation:
-        ingress.backend = f"127.0.0.1:{federation.port}"
-        home = tmp_path / "server"
-        shutil.rmtree(home)
-        options = ("--federation", federation.name, "--address", ingress.address, "--listen", ingress.backend)
-        versions["server"].python("-m", "foedus", "server", "init", home, *options, cwd=tmp_path)
-        with (home / "server.toml").open("a") as config:
-            config.write(f'web = "127.0.0.1:{federation.web_port}"\n')
-        with ingress:
-            federation.environment = versions["server"].environment
-            federation.start_server()
-            for index, version in enumerate((CURRENT, versions["site"])):
-                federation.enrol(index, version)
-                assert ingress.address in (federation.home(index) / "site.toml").read_text()
-                federation.start(index, version)
-            federation.finish(federation.submit_plan(sites=2, rounds=2, seed=1))

@@ -27,8 +27,8 @@ def test_a_brief_mild_or_past_loss_is_not_named(weights):
 
 @pytest.mark.parametrize(("rounds", "needed"), [(6, 3), (31, 13), (500, 13)])
 def test_a_longer_run_needs_more_low_weights(rounds, needed):
-    assert not name_sites([0.4] * 3 + [0.01] * (needed - 1), version=2, rounds=rounds)
-    assert name_sites([0.4] * 3 + [0.01] * needed, version=2, rounds=rounds)
+    assert not name_sites([0.4] * 3 + [0.01] * (needed - 1), rounds=rounds)
+    assert name_sites([0.4] * 3 + [0.01] * needed, rounds=rounds)
 
 
 @pytest.mark.parametrize("later", [0.1, None])
