@@ -53,7 +53,7 @@ async def test_after_a_corrupt_sum_the_model_stands_and_all_sites_return_with_th
     run, first = shown.id, summed_in(trial, shown.id, 1)
     assert "spent" in told
     assert "faulty sites: eve" in told
-    assert f"; sites in the aggregate: {', '.join(sorted(first))}" in told
+    assert f"; sites in the aggregate: {', '.join(sorted(first - {'eve'}))}" in told
     assert shown.state == "finished"
     assert "excluded after secure aggregation was aborted" in shown.reason
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
