@@ -254,6 +254,13 @@ def _parse_plan(text: str, structure: str) -> Plan:
     return with_structure(read_stored_plan(text, "the stored plan"), structure)
 
 
+def _explain_retirement(plan: Plan, level: int) -> str:
+    """Prefer the level to a retired key, which an early release may have stored although no user set it."""
+    if level < PLAN_LEVEL and plan.protection not in RETIRED_MODES:
+        return _PLANNED_EARLIER
+    return plan.retired
+
+
 def run_from(row: Row) -> Run:
     """Convert a row of the ``runs`` table."""
     plan = _parse_plan(row["plan_json"], row["structure"] or "")
@@ -272,7 +279,7 @@ def run_from(row: Row) -> Run:
         selection=row["selection"],
         submitter=row["submitter"],
         waits_for_all=bool(row["waits_for_all"]),
-        retired=plan.retired or ("" if (row["level"] or 0) >= PLAN_LEVEL else _PLANNED_EARLIER),
+        retired=_explain_retirement(plan, row["level"] or 0),
         plan_json=row["plan_json"],
     )
 

@@ -34,7 +34,7 @@ def store_retired(local, level=PLAN_LEVEL, protection="none", **secure):
     ("stored", "reason"),
     [
         ({"packing": None}, ""),
-        ({"level": None}, "before 0.7.0"),
+        ({"level": None, "examples_per_weight": 1}, "before 0.7.0"),
         ({"level": 6}, "before 0.7.0"),
         ({"protection": "groups", "group_size": 8}, 'protection = "groups"'),
         ({"protection": "sketch"}, 'protection = "sketch"'),
@@ -51,7 +51,7 @@ async def test_a_stored_run_says_why_it_is_retired_and_has_every_page(tmp_path, 
         assert "2 of 2 0.02 auc" in await dashboard.read("runs")
         for tab in TABS:
             assert run in await dashboard.read(f"runs/{run}/{tab}")
-        shown = await asyncio.to_thread(foedus.connect(local.home.operator).show, run)
+        shown = await asyncio.to_thread(lambda: foedus.connect(local.home.operator).show(run))
         assert (shown.plan["protection"], shown.verdict.sites) == (stored.get("protection", "none"), ("a", "b"))
 
 
