@@ -112,7 +112,9 @@ def test_sites_with_the_default_policy_agree(num_sites, monkeypatch):
     """A site's dry run executes the real protocol under its policy."""
     monkeypatch.setattr("foedus.planning.check.verdict.find_nearest", lambda *_: None)  # slow, and not used here
     update_D, verdicts = np.full(300, 0.01, np.float32), set()
-    for values in GRID:
+    too_little_noise = {"noise": "skellam", "noise_multiplier": 1.0, "colluders": 0}
+    refused = BASE | {"protection": "masks", "cohort": {"minimum": num_sites}, "secure": too_little_noise}
+    for values in (*GRID, refused):
         result = check_plan(values, num_sites, make_flat_layout(300))
         if isinstance(result, Blocked) and (result.refused or "default policy" not in str(result.error)):
             continue
@@ -128,7 +130,7 @@ def test_sites_with_the_default_policy_agree(num_sites, monkeypatch):
             joins = False
         assert joins == isinstance(result, Runnable), values
         verdicts.add(joins)
-    assert verdicts == ({True} if num_sites == 3 else {True, False})
+    assert verdicts == {True, False}
 
 
 def test_assumed_limits_are_those_of_the_site_policy():

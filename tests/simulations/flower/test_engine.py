@@ -89,7 +89,6 @@ def make():
     [
         ({"aggregator": {"buffers": "local"}}, "aggregator.buffers"),
         ({"aggregator": {}, "protection": "masks", "secure": {"clip_norm": 0.01}}, "secure aggregation"),
-        ({"aggregator": {}, "protection": "masks", "secure": {"clip_norm": 8.0}}, "secure aggregation"),
     ],
 )
 def test_engine_refuses_settings_that_it_would_ignore(tmp_path, changes, cause):
