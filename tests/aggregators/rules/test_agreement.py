@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from agreement_reference import VERSION_2, VERSION_3, agree, draw_noisy
+from agreement_reference import LONG_RUN, agree, draw_noisy
 from foedus.aggregators import rule
 from foedus.aggregators.compute.engine import combine
 from foedus.aggregators.compute.rows import MappedRows, Window
@@ -13,13 +13,13 @@ AGREEMENT = rule("agreement", f=1)
 
 
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (4, 1), (5, 2), (7, 1), (10, 1), (10, 2)])
-@pytest.mark.parametrize("version", [{}, *({"version": 2, "rounds": rounds} for rounds in (9, 31, 10**9))])
-def test_rounds_match_the_reference(n, f, version):
+@pytest.mark.parametrize("parameters", [{}, *({"rounds": rounds} for rounds in (9, 31, 10**9))])
+def test_rounds_match_the_reference(n, f, parameters):
     scores = expected_scores = np.zeros(n)
     for seed in range(9):
-        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 7), opposition=0.8 if version else 0.4)
-        result = rule("agreement", f=f, **version)(updates, groups=SIZES, scores_N=scores)
-        expected, weights, expected_scores = agree(updates, f, SIZES, expected_scores, **version)
+        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 7), opposition=0.8 if parameters else 0.4)
+        result = rule("agreement", f=f, **parameters)(updates, groups=SIZES, scores_N=scores)
+        expected, weights, expected_scores = agree(updates, f, SIZES, expected_scores, **parameters)
         scores = result.scores
         np.testing.assert_allclose(scores, expected_scores, atol=1e-4)
         np.testing.assert_allclose(result.weights_N, weights, atol=1e-5)
@@ -57,35 +57,35 @@ def test_the_norm_of_a_large_group_cannot_be_spent_on_a_small_one():
     assert np.linalg.norm(AGREEMENT(updates).update_D[990:]) > longest
 
 
-@pytest.mark.parametrize("version", [{}, VERSION_2])
-def test_a_site_with_an_unrelated_signal_keeps_its_weight(version):
+@pytest.mark.parametrize("parameters", [{}, LONG_RUN])
+def test_a_site_with_an_unrelated_signal_keeps_its_weight(parameters):
     updates = draw_noisy(10, 4000)
     updates[0] = draw_noisy(10, 4000, seed=1)[5]
     scores = 0
     for _ in range(10):
-        scores = (result := rule("agreement", f=1, **version)(updates, scores_N=scores)).scores
+        scores = (result := rule("agreement", f=1, **parameters)(updates, scores_N=scores)).scores
     np.testing.assert_allclose(result.weights_N, 0.1)
 
 
 @pytest.mark.parametrize("f", [1, 2])
-@pytest.mark.parametrize("version", [{}, VERSION_2])
-def test_large_sites_among_small_ones_keep_their_weight(f, version):
+@pytest.mark.parametrize("parameters", [{}, LONG_RUN])
+def test_large_sites_among_small_ones_keep_their_weight(f, parameters):
     rng = np.random.default_rng(0)
     updates = np.array([2.5] * f + [0.1] * (10 - f))[:, None] * rng.normal(size=4000) + rng.normal(size=(10, 4000))
-    assert not rule("agreement", f=f, **version)(updates).scores[:f].any()
+    assert not rule("agreement", f=f, **parameters)(updates).scores[:f].any()
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize("version", [{}, VERSION_2])
-def test_no_scores_lower_more_than_f_weights(seed, version):
+@pytest.mark.parametrize("parameters", [{}, LONG_RUN])
+def test_no_scores_lower_more_than_f_weights(seed, parameters):
     scores = 10.0 ** np.random.default_rng(seed).uniform(0, 12, 7)
-    weights = rule("agreement", f=2, **version)(draw_noisy(7, 100), scores_N=scores).weights_N
+    weights = rule("agreement", f=2, **parameters)(draw_noisy(7, 100), scores_N=scores).weights_N
     np.testing.assert_allclose(np.sort(weights / weights.max()), [0.02, 0.02, 1, 1, 1, 1, 1])
 
 
-@pytest.mark.parametrize("version", [{}, VERSION_2])
-def test_an_attacker_cannot_move_a_round_without_training(version):
-    result = rule("agreement", f=1, **version)(np.array([[0.0, 0], [0, 0], [0, 0], [5, 5]]))
+@pytest.mark.parametrize("parameters", [{}, LONG_RUN])
+def test_an_attacker_cannot_move_a_round_without_training(parameters):
+    result = rule("agreement", f=1, **parameters)(np.array([[0.0, 0], [0, 0], [0, 0], [5, 5]]))
     assert result.update_D.tolist() == [0, 0]
     assert not result.scores.any()
 
@@ -102,17 +102,19 @@ def test_an_invalid_update_keeps_its_score_and_uses_up_f():
 def test_one_round_of_agreement_does_not_clear_a_score():
     updates = draw_noisy(5, 1000)
     updates[-1] = updates[:-1].sum(axis=0)
-    result = rule("agreement", f=1, version=2, rounds=30)(updates, scores_N=[0, 0, 0, 0, 2])
+    result = rule("agreement", f=1, rounds=30)(updates, scores_N=[0, 0, 0, 0, 2])
     assert result.scores[-1] == pytest.approx(0.9 * 2 - 0.1)
 
 
-def run_rounds(rounds, version):
+def run_rounds(rounds, parameters):
     """Return each site's mean weight, and check every round against the reference."""
     scores = np.zeros(rounds.shape[1])
     weights = []
     for updates in rounds:
-        result = rule("agreement", f=1, **version)(updates, scores_N=scores)
-        np.testing.assert_allclose(result.scores, agree(updates, 1, [rounds.shape[2]], scores, **version)[2], atol=1e-4)
+        result = rule("agreement", f=1, **parameters)(updates, scores_N=scores)
+        np.testing.assert_allclose(
+            result.scores, agree(updates, 1, [rounds.shape[2]], scores, **parameters)[2], atol=1e-4
+        )
         scores = result.scores
         weights.append(result.weights_N)
     return np.mean(weights, axis=0)
@@ -124,22 +126,16 @@ def draw_rounds(size, signals):
 
 def test_a_large_site_that_balances_the_others_keeps_its_weight_in_a_small_model():
     rounds = draw_rounds(63, [-0.9, 0.3, 0.3, 0.3])  # at the optimum, the signals cancel
-    assert run_rounds(rounds, VERSION_2)[0] < 0.05
-    assert run_rounds(rounds, VERSION_3)[0] > 0.24
+    assert run_rounds(rounds, LONG_RUN)[0] > 0.24
 
 
 @pytest.mark.parametrize("size", [5, 63, 300])
 def test_a_reversed_update_loses_its_weight_in_a_small_model(size):
-    assert run_rounds(draw_rounds(size, [-30, 2, 2, 2]), VERSION_3)[0] < 0.05
-
-
-def test_version_3_weights_a_large_model_like_version_2():
-    rounds = draw_rounds(625, [-0.3, 0.15, 0.15, 0.15])
-    np.testing.assert_allclose(run_rounds(rounds, VERSION_3), run_rounds(rounds, VERSION_2), rtol=1e-12)
+    assert run_rounds(draw_rounds(size, [-30, 2, 2, 2]), LONG_RUN)[0] < 0.05
 
 
 def test_noise_alone_costs_little_weight_in_a_long_run():
-    aggregate, scores, weights = rule("agreement", f=1, **VERSION_2), 0, []
+    aggregate, scores, weights = rule("agreement", f=1, **LONG_RUN), 0, []
     for updates in np.random.default_rng(0).normal(size=(31, 4, 1000)):
         result = aggregate(updates, scores_N=scores)
         scores = result.scores
@@ -148,16 +144,9 @@ def test_noise_alone_costs_little_weight_in_a_long_run():
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
-    [
-        ({"version": 4, "rounds": 31}, "no version 4"),
-        ({"version": 2.0, "rounds": 31}, "version is 2.0"),
-        ({"version": 2, "rounds": "auto"}, "rounds is 'auto'"),
-        ({"version": 2}, "needs rounds"),
-        ({"rounds": 31}, "does not take rounds"),
-    ],
+    ("parameters", "message"), [({"rounds": "auto"}, "rounds is 'auto'"), ({"version": 3}, "version")]
 )
-def test_bad_versions_are_refused(parameters, message):
+def test_bad_parameters_are_refused(parameters, message):
     with pytest.raises(ConfigError, match=message):
         rule("agreement", f=1, **parameters)
 

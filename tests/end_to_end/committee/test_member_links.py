@@ -12,7 +12,6 @@ from dataclasses import replace
 import pytest
 from committee_members import committee
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus import __version__
 from foedus.client_sdk.config import PeerSettings
 from foedus.client_sdk.diagnostics.doctor_peers import examine_peers
 from foedus.client_sdk.policy.code_approval import load_policy
@@ -30,10 +29,8 @@ from foedus.privacy.committee.protocol.contribution import contribution_bytes
 from foedus.privacy.committee.protocol.output import max_output_bytes
 from foedus.privacy.committee.protocol.report import Outcome
 from foedus.privacy.pki.certificates import peer_name
-from foedus.protos.messages import COMMITTEE_VERSION, Hello
 from foedus.protos.v1.committee_pb2 import JobEvent, MemberMessage
 from foedus.protos.v1.common_pb2 import Chunk
-from foedus.protos.wire import site_message_to_pb
 from foedus.server.protection.committee import jobs as server_jobs
 from foedus.server.protection.committee.jobs import release_rounds
 from foedus.server.secagg_state.committee_relay import RunningJob
@@ -42,7 +39,6 @@ from loopback import RawSite, until
 pytestmark = pytest.mark.slow
 LISTEN = 'listen = "127.0.0.1:0"'
 FOREVER = 3600.0  # a timeout that no test can wait for
-VERSIONS = pytest.mark.parametrize("version", [2, 3])
 
 
 def replace_program(monkeypatch, position, program):
@@ -72,13 +68,12 @@ def list_files(home):
 
 async def impersonate(group, name):
     """Replace a site by a raw client with its certificate, which the server takes for a member."""
+    record = group.fed.sessions.find_committee_record(name)
     await group.stop(name)
     channel = group.homes[name].credentials().channel(group.local.address)
     group.local.channels.append(channel)
     site = RawSite(name, channel)
-    site.dial()
-    site.say(site_message_to_pb(Hello(__version__, (), time.time(), committee_version=COMMITTEE_VERSION)))
-    await site.hear("welcome")
+    await site.connect(committee_record=record)
     return site
 
 
@@ -86,8 +81,7 @@ async def join(site, running, instance=1):
     """Open a raw control stream, and wait until the server has admitted it."""
     call = open_stream(site.channel, ATTEND, JobEvent.FromString)
     await call.write(MemberMessage(job_sha256=running.sha256, instance=instance))
-    if running.job.resumes_links:
-        await call.read()
+    await call.read()
     return call
 
 
@@ -99,10 +93,9 @@ async def start(group, job, **options):
 
 
 @pytest.mark.sample
-@VERSIONS
-async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_uploads_until_released(tmp_path, version):
+async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_uploads_until_released(tmp_path):
     async with committee(tmp_path, "abc") as group:
-        job = group.make_job(50_000, version=version)
+        job = group.make_job(50_000)
         group.check(job, await group.run(job))
         downloaded = 3 * 3 * contribution_bytes(job.descriptor)
         assert group.count("update", "down") == downloaded
@@ -117,10 +110,9 @@ async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_upl
 
 
 @pytest.mark.sample
-@VERSIONS
-async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path, version):
+async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path):
     async with committee(tmp_path, peers=dict.fromkeys("abd", LISTEN)) as group:
-        job = group.make_job(100_000, version=version)
+        job = group.make_job(100_000)
         group.check(job, await group.run(job))
         assert group.count("committee", "up") == group.count("committee", "down") == 0
         home = group.homes["a"]
@@ -131,8 +123,7 @@ async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path, ve
 
 
 @pytest.mark.parametrize("answers", [False, True], ids=["closed port", "silent port"])
-@VERSIONS
-async def test_members_fall_back_to_the_relay_and_do_not_dial_again(tmp_path, version, monkeypatch, caplog, answers):
+async def test_members_fall_back_to_the_relay_and_do_not_dial_again(tmp_path, monkeypatch, caplog, answers):
     monkeypatch.setattr(site_links, "DIAL_SECONDS", 0.2)
     caplog.set_level("INFO")
     with socket.socket() as wrong:
@@ -142,7 +133,7 @@ async def test_members_fall_back_to_the_relay_and_do_not_dial_again(tmp_path, ve
         table = f'{LISTEN}\naddress = "127.0.0.1:{wrong.getsockname()[1]}"'
         async with committee(tmp_path, peers={"b": table}) as group:
             for round in (1, 2):
-                job = group.make_job(round=round, version=version)
+                job = group.make_job(round=round)
                 group.check(job, await group.run(job))
     assert sum("peer_not_reached" in record.getMessage() for record in caplog.records) == 3
 
@@ -204,21 +195,19 @@ async def test_a_tampering_relay_stops_the_job(tmp_path, monkeypatch, edit):
 
 
 @pytest.mark.parametrize("peers", [{}, dict.fromkeys("abcd", LISTEN)], ids=["relay", "direct"])
-@VERSIONS
-async def test_a_member_that_stops_is_noticed_without_a_timeout(tmp_path, version, monkeypatch, peers):
+async def test_a_member_that_stops_is_noticed_without_a_timeout(tmp_path, monkeypatch, peers):
     replace_program(monkeypatch, 2, hang(reached := threading.Event()))
     async with committee(tmp_path, peers=peers) as group:
-        job = group.make_job(version=version)
+        job = group.make_job()
         task, running = await start(group, job, silence_seconds=FOREVER)
         await until(lambda: reached.is_set() and running.started)
         await group.stop("c")
         outcome = await task
-        reason = {2: "c was disconnected", 3: "c refused: the site has stopped serving"}[version]
+        reason = "c refused: the site has stopped serving"
         assert (outcome.absent, sorted(outcome.reports), outcome.outputs) == ({2: reason}, [0, 1, 3], {})
         monkeypatch.setattr(server_jobs, "RECONNECT_SECONDS", 0.5)
         again = await group.run(replace(job, nonce=os.urandom(16)), silence_seconds=FOREVER)
-        reason = {2: "c is not connected", 3: "c was disconnected for 0.5 s"}[version]
-        assert (again.absent, again.reports) == ({2: reason}, {})
+        assert (again.absent, again.reports) == ({2: "c was disconnected for 0.5 s"}, {})
 
 
 @pytest.mark.faults
@@ -282,7 +271,7 @@ async def test_a_flooding_member_is_cut_off_by_its_victim(tmp_path, monkeypatch)
 
 async def test_the_relay_holds_back_a_sender_whose_peer_does_not_read_but_not_its_other_links(tmp_path):
     async with committee(tmp_path) as group:
-        job = group.make_job(version=2)
+        job = group.make_job()
         sites = [await impersonate(group, name) for name in "abcd"]
         task, running = await start(group, job, silence_seconds=FOREVER)
         streams = [await join(site, running) for site in sites]
@@ -305,8 +294,6 @@ async def test_the_relay_holds_back_a_sender_whose_peer_does_not_read_but_not_it
             assert await receiver.receive() == frame
         assert group.count("committee", "up") - 200 * len(frame) <= 5 * len(frame)
 
-        with pytest.raises(AccessDenied):  # a second call for the same link
-            await (await RpcLink(sites[0].channel).open(running.sha256, 2)).receive()
         await sender.send(bytes(MAX_FRAME_BYTES + 1))
         with pytest.raises(ConnectionFailed, match="closed"):
             await receiver.receive()
@@ -396,7 +383,7 @@ async def test_only_members_reach_a_job_and_only_its_uploads_while_it_runs(tmp_p
             return await (await RpcLink(channel).open(running.sha256, peer)).receive()
 
         async def attend(channel):
-            await Attendance(lambda: channel, running.sha256, resumes=True).run(FOREVER)
+            await Attendance(lambda: channel, running.sha256).run(FOREVER)
 
         async with group.homes["e"].credentials().channel(job.records[0].address, peer_name("a")) as direct:
             for call in (
@@ -417,15 +404,12 @@ async def test_only_members_reach_a_job_and_only_its_uploads_while_it_runs(tmp_p
                 await call
 
 
-async def test_an_older_site_is_sent_no_committee_message(tmp_path):
+async def test_a_site_that_no_longer_serves_is_not_called(tmp_path):
     async with committee(tmp_path) as group:
         job = group.make_job()
         site = await impersonate(group, "d")
-        await site.connect()  # without a committee version
+        await site.connect()  # without a committee record
         assert (await group.run(job)).absent == {3: "d is not connected"}
-        release_rounds(group.fed, "run", 1)
-        site.say(None)
-        assert await site.hear() is None
 
 
 @pytest.mark.parametrize(
@@ -470,3 +454,24 @@ async def test_a_policy_edit_reaches_the_server_without_a_restart(tmp_path, monk
         await until(lambda: sessions.get("a") and not sessions.find_committee_record("a"))
         policy.write_text(before)
         await until(lambda: sessions.find_committee_record("a"))
+
+
+@pytest.mark.sample
+@pytest.mark.parametrize("policy", ["", 'protections = ["committee"]\n', "committee.allow_unchecked_rounds = true\n"])
+async def test_no_policy_lets_a_member_serve_in_another_protocol(tmp_path, monkeypatch, policy):
+    async with committee(tmp_path) as group:
+        for home in group.homes.values():
+            home.policy.write_text(policy + home.policy.read_text())
+        job = group.make_job()
+        encoded = job.to_bytes()
+        # Protocol 1 ended before the version. The attempt and the witnesses follow it, and from protocol 3 on the pace.
+        start, rest, pace = encoded[:-11], encoded[-10:-5], encoded[-5:]
+        assert start + b"\4" + rest + pace == encoded
+        for claim in (start, start + b"\2" + rest, start + b"\3" + rest + pace, start + b"\5" + rest + pace):
+            with monkeypatch.context() as patch:
+                patch.setattr(type(job), "to_bytes", lambda _, claim=claim: claim)
+                outcome = await group.run(job, silence_seconds=FOREVER)
+            assert (set(outcome.refusals.values()), outcome.reports) == ({"ProtocolError"}, {})
+            assert all("not for version 4" in reason for reason in outcome.absent.values())
+        assert not any(map(list_files, group.homes.values()))
+        group.check(job, await group.run(job))

@@ -9,7 +9,7 @@ import pytest
 from foedus.aggregators.registry import aggregator_for
 from foedus.errors import TooFewUpdates
 from foedus.plan import AggregatorPlan, Plan
-from foedus.planning.resolver import prepare_plan
+from foedus.planning.resolver import resolve
 from foedus.privacy.committee.limits import RULES, count_fewest_sites, count_tolerated, find_exposure, resolve_quorum
 
 TABLES = [
@@ -80,7 +80,7 @@ def test_trimmed_mean_needs_five_sites_of_which_one_may_be_absent(f, quorum, num
     ],
 )
 def test_default_quorum_spares_f_sites_without_exposing_one(changes, enrolled, quorums):
-    stored = Plan.model_validate_json(prepare_plan(make_plan(**changes), enrolled).model_dump_json())
+    stored = Plan.model_validate_json(resolve(make_plan(**changes), enrolled).plan.model_dump_json())
     assert stored.cohort.sites_needed == min(quorums)
     assert {size: resolve_quorum(stored, size) for size in quorums} == quorums
 
@@ -90,5 +90,5 @@ def test_auto_follows_the_rule_until_submission_pins_it():
     edited = Plan.model_validate(plan.model_dump() | {"aggregator": {}})
     assert (plan.protection, edited.protection) == ("committee", "masks")
     assert plan.model_copy(update={"protection": "none"}).model_dump()["protection"] == "none"
-    assert prepare_plan(plan, 5) == prepare_plan(make_plan(protection="committee"), 5)
-    assert prepare_plan(plan, 5).model_dump()["protection"] == "committee"
+    assert resolve(plan, 5).plan == resolve(make_plan(protection="committee"), 5).plan
+    assert resolve(plan, 5).plan.model_dump()["protection"] == "committee"

@@ -43,11 +43,11 @@ class Tampered:
 
 
 @asynccontextmanager
-async def connected(edit=lambda index, frames: [frames[index]], silence=60.0, **options):
+async def connected(edit=lambda index, frames: [frames[index]], silence=60.0):
     """The channels of members 0 and 1, and the link on which member 0 sends."""
     keys, ends = [Ed25519PrivateKey.generate() for _ in range(2)], open_pipe()
     links = [Tampered(ends[0], edit), ends[1]]
-    channels = [MemberChannel(position, silence, **options) for position in range(2)]
+    channels = [MemberChannel(position, silence) for position in range(2)]
     carriers = [
         asyncio.create_task(
             channels[i].carry(asyncio.sleep(0, links[i]), Handshake(JOB, i, 1 - i), keys[i], public(keys[1 - i]))
@@ -98,18 +98,16 @@ async def scripted_peer(*frames):
         await asyncio.gather(carrier, return_exceptions=True)
 
 
-ANNOUNCEMENT = b"\1\xff"
 BATCH = b"\3\0" + b"\0\0\0\0\3one" + b"\7\0\0\0\0"
 
 
-@pytest.mark.parametrize(("greeting", "expected"), [([ANNOUNCEMENT], [BATCH]), ([], [b"\1\0one", b"\1\7"])])
-async def test_messages_share_a_frame_only_if_the_peer_has_announced_batches(greeting, expected):
-    async with scripted_peer(*greeting, b"\1\0ready") as (channel, read):
+async def test_small_messages_share_a_frame():
+    async with scripted_peer(b"\1\0ready") as (channel, read):
         assert await asyncio.to_thread(channel.receive, 1, 0) == b"ready"
         channel.send(1, 0, b"one")
         channel.send(1, 7, b"")
         channel.end()
-        for frame in (ANNOUNCEMENT, *expected, b"\2\0"):
+        for frame in (BATCH, b"\2\0"):
             assert await read() == frame
 
 
@@ -146,12 +144,12 @@ async def test_two_members_that_send_the_largest_messages_before_receiving_do_no
     assert sizes == [[MAX_MESSAGE_BYTES] * 3] * 2
 
 
-EDITS = {  # frames 0 and 1 are the greeting and the announcement, and frame 2 is delivered unchanged
-    "altered": lambda i, frames: [bytes([frames[i][0] ^ 1]) + frames[i][1:] if i == 3 else frames[i]],
-    "truncated": lambda i, frames: [frames[i][:-1] if i == 3 else frames[i]],
-    "replayed": lambda i, frames: [frames[2] if i == 3 else frames[i]],
-    "dropped": lambda i, frames: [] if i == 3 else [frames[i]],
-    "reordered": lambda i, frames: {3: [], 4: frames[:2:-1]}.get(i, [frames[i]]),
+EDITS = {  # frame 0 is the greeting, and frame 1 is delivered unchanged
+    "altered": lambda i, frames: [bytes([frames[i][0] ^ 1]) + frames[i][1:] if i == 2 else frames[i]],
+    "truncated": lambda i, frames: [frames[i][:-1] if i == 2 else frames[i]],
+    "replayed": lambda i, frames: [frames[1] if i == 2 else frames[i]],
+    "dropped": lambda i, frames: [] if i == 2 else [frames[i]],
+    "reordered": lambda i, frames: {2: [], 3: frames[:1:-1]}.get(i, [frames[i]]),
 }
 
 
@@ -223,15 +221,15 @@ async def test_an_oversized_message_is_refused_before_it_is_complete(monkeypatch
         assert second.progress == FRAME_DATA_BYTES
 
 
-@pytest.mark.parametrize(("allowed", "rate", "grows"), [(True, 1, True), (True, 1e15, False), (False, 1, False)])
-async def test_frames_grow_only_on_a_fast_link_whose_peer_accepts_them(monkeypatch, allowed, rate, grows):
+@pytest.mark.parametrize(("rate", "grows"), [(1, True), (1e15, False)])
+async def test_frames_grow_only_on_a_fast_link(monkeypatch, rate, grows):
     monkeypatch.setattr(channel_module, "FAST_AFTER_BYTES", 2 * FRAME_DATA_BYTES)
     monkeypatch.setattr(channel_module, "FAST_BYTES_PER_SECOND", rate)
     message = os.urandom(2 * LARGE_FRAME_DATA_BYTES)
-    async with connected(large_frames=allowed) as (first, second, link):
+    async with connected() as (first, second, link):
         first.send(1, 0, message)
         assert await asyncio.to_thread(second.receive, 0, 0) == message
-    assert [len(frame) // FRAME_DATA_BYTES for frame in link.frames[2:]] == ([1, 1, 4, 2] if grows else [1] * 8)
+    assert [len(frame) // FRAME_DATA_BYTES for frame in link.frames[1:]] == ([1, 1, 4, 2] if grows else [1] * 8)
 
 
 async def test_a_peer_that_has_ended_stops_only_a_program_that_needs_more_from_it():

@@ -44,8 +44,9 @@ FAULTS = {
 
 @pytest.fixture
 def five_blocks(monkeypatch):
-    for name in ("BLOCK_BYTES", "INTEGER_BLOCK_BYTES", "MIN_BLOCK_BYTES"):
+    for name in ("BLOCK_BYTES", "INTEGER_BLOCK_BYTES"):
         monkeypatch.setattr(schedule, name, 1)
+    monkeypatch.setattr(schedule.Scheduler, "_list_in_flight", lambda _: (schedule.BLOCKS_IN_FLIGHT,))
 
 
 def run(cheater=None, when=None, fault=None, shares=None, **options):
@@ -202,12 +203,14 @@ def test_every_bit_that_a_member_receives_depends_on_the_key_that_it_lacks(posit
 def test_the_value_opened_in_the_conversion_is_uniform(monkeypatch):
     opened, reveal = {}, Party.reveal
 
-    def record(party, *arguments, **options):
-        value = yield from reveal(party, *arguments, **options)
-        opened.setdefault(party.position, value)
+    def record(position, steps):
+        value = yield from steps
+        opened.setdefault(position, value)
         return value
 
-    monkeypatch.setattr(Party, "reveal", record)
+    monkeypatch.setattr(
+        Party, "reveal", lambda party, *args, **options: record(party.position, reveal(party, *args, **options))
+    )
     shares = share_rows(np.zeros((2, 6400), int), 4)
     run_members(lambda m: reveal_distances(m.party, m.section(shares, 6400, 4), range(2), [6400], [0]))
     assert opened[2] is opened[3] is None

@@ -11,19 +11,16 @@ from foedus.privacy.committee.mpc import chunked_distances, compiled, evaluate, 
 from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, Evidence, narrow
 from foedus.privacy.committee.mpc.channel import Conflict
 from foedus.privacy.committee.mpc.chunked_distances import ChunkedDistances, list_chunks
-from foedus.privacy.committee.mpc.evaluate import (
-    estimate_distance_bytes,
-    estimate_weighted_bytes,
-    reveal_distances,
-    sum_weighted,
-)
+from foedus.privacy.committee.mpc.evaluate import reveal_distances, sum_weighted
 from foedus.privacy.committee.mpc.halves import split
 from foedus.privacy.committee.mpc.planes import pack, to_values
+from foedus.privacy.committee.mpc.schedule import Scheduler
 from foedus.privacy.committee.mpc.steps import Pace, finish
 from foedus.privacy.committee.mpc.stored_halves import StoredHalves
 from four_parties import open_output, run_members, share_rows
 
 WIDTH, TOP = 17, 2**17 - 1
+PACE = Pace(0)  # selects the least traffic
 KEYS = [bytes([g]) * 32 for g in range(4)]
 SIZES, SHIFTS = [1, 70, 0, 3, 60, 200, 150], [12, 0, 5, 3, 1, 1, 7]
 
@@ -91,19 +88,21 @@ def test_the_largest_differences_do_not_overflow_a_chunk(monkeypatch, in_numpy):
     assert members[0].result[0][1] == TOP**2 * (5 + 4**6 * (d - 5))
 
 
-def test_large_inputs_take_half_the_traffic_except_in_protocol_1():
+def test_large_inputs_take_half_the_traffic(monkeypatch):
     d, values = 131_072, draw_values(4, 131_072)
     shares, sent = share_rows(values, WIDTH), {}
 
     def program(member):
         return reveal_distances(member.party, member.section(shares, d, WIDTH), range(4), [d], [0]).tolist()
 
-    for protocol_1 in (False, True):
-        members = run_members(program, protocol_1=protocol_1)
+    estimate = Scheduler(d, WIDTH, 4, PACE).schedule_distances(list_chunks([d], [0], 4))
+    for uses_halves in (True, False):
+        monkeypatch.setattr(Scheduler, "_allows_halves", lambda _, allows=uses_halves: allows)
+        members = run_members(program, pace=PACE)
         assert members[0].result == compute_distances(values, [d], [0])
-        sent[protocol_1] = max(member.party.bytes_sent for member in members)
-    assert sent[False] == pytest.approx(estimate_distance_bytes(d, WIDTH, 4), rel=0.01)
-    assert sent[False] < sent[True] / 2
+        sent[uses_halves] = max(member.party.bytes_sent for member in members)
+    assert sent[True] == pytest.approx(estimate.cost.sent, rel=0.01)
+    assert sent[True] < sent[False] / 2
 
 
 def force_halves(monkeypatch, num_in_flight=2):
@@ -166,7 +165,7 @@ def run_weighted(shares, weights, sizes, shifts, files=None, **options):
 )
 def test_a_weighted_sum_of_stored_halves_is_exact(small_blocks, monkeypatch, weights, width):
     force_halves(monkeypatch)
-    monkeypatch.setattr(schedule, "BLOCK_BYTES", 4000)
+    monkeypatch.setattr(schedule, "BLOCK_BYTES", 2000)
     monkeypatch.setattr(evaluate, "add_weighted", None)
     values, d = draw_values(3), sum(SIZES)
     members = run_weighted(share_rows(values, WIDTH), weights, SIZES, SHIFTS)
@@ -177,10 +176,10 @@ def test_a_weighted_sum_of_stored_halves_is_exact(small_blocks, monkeypatch, wei
 
 def test_stored_halves_are_encrypted_and_save_most_of_the_traffic():
     d, weights, files = 131_072, [87_381, 43_690, 70_001, 61_072], [io.BytesIO() for _ in range(4)]
-    members = run_weighted(share_rows(draw_values(4, d), WIDTH), weights, [d], [0], files)
-    sent = max(member.result for member in members)
-    assert sent == pytest.approx(estimate_weighted_bytes(d, WIDTH, weights, after_distances=True), rel=0.2)
-    assert sent < estimate_weighted_bytes(d, WIDTH, weights) / 5
+    members = run_weighted(share_rows(draw_values(4, d), WIDTH), weights, [d], [0], files, pace=PACE)
+    sent, scheduler = max(member.result for member in members), Scheduler(d, WIDTH, 4, PACE)
+    assert sent == pytest.approx(scheduler.schedule_weighted(weights, has_halves=True).cost.sent, rel=0.2)
+    assert sent < scheduler.schedule_weighted(weights, has_halves=False).cost.sent / 5
     first, second = (np.frombuffer(file.getvalue(), np.uint64) for file in files[:2])  # both hold the same half
     assert first.nbytes == 6 * 4 * d
     assert (first != second).all()
@@ -202,7 +201,7 @@ def test_a_member_that_alters_its_stored_half_gets_no_output(monkeypatch, cheate
 
 
 def test_many_tiny_tensors_are_not_chunked(monkeypatch):
-    monkeypatch.setattr(schedule, "MIN_HALVES_BYTES", 0)
+    monkeypatch.setattr(schedule, "SMALL_VALUES", 0)
     monkeypatch.setattr(evaluate, "ChunkedDistances", None)
     values, sizes, shifts = draw_values(3), [1] * 512, [0, 1] * 256
     shares = share_rows(values, WIDTH)

@@ -1,21 +1,24 @@
 """The engine's results against plain integer arithmetic and against the plain aggregation rules."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from foedus.aggregators import rule
 from foedus.aggregators.decision import Closest, Middle
 from foedus.privacy.committee.mpc import schedule
 from foedus.privacy.committee.mpc.channel import MAX_BUFFERED_BYTES, MAX_MESSAGE_BYTES
+from foedus.privacy.committee.mpc.chunked_distances import list_chunks
+from foedus.privacy.committee.mpc.circuits import DEEP, SHALLOW
 from foedus.privacy.committee.mpc.evaluate import (
     count_kept,
-    estimate_distance_bytes,
-    estimate_sum_bytes,
     find_ranges,
     reveal_distances,
     sum_kept,
     sum_width,
 )
 from foedus.privacy.committee.mpc.steps import BLOCKS_IN_FLIGHT
+from foedus.privacy.committee.network import TYPICAL_LINK
 from four_parties import open_output, run_members, share_rows
 
 
@@ -55,7 +58,13 @@ def expected_distances(values, sizes, shifts):
 
 @pytest.fixture(params=["shallow", "deep"])
 def depth(request, monkeypatch):
-    monkeypatch.setattr(schedule, "SHALLOW_BYTES", 1 << 30 if request.param == "shallow" else 0)
+    shapes = [SHALLOW] if request.param == "shallow" else []  # DEEP is always an option
+    choose = schedule.Scheduler._choose
+
+    def choose_shape(scheduler, list_steps, _, *rest):
+        return replace(choose(scheduler, list_steps, shapes, *rest), shape=(*shapes, DEEP)[0])
+
+    monkeypatch.setattr(schedule.Scheduler, "_choose", choose_shape)
 
 
 @pytest.mark.parametrize(
@@ -127,6 +136,7 @@ def test_many_blocks_overlap_and_keep_their_order(monkeypatch):
     single = run_sum(values, 8, Middle(1))[1][0].round_trips
     for name in ("BLOCK_BYTES", "INTEGER_BLOCK_BYTES"):
         monkeypatch.setattr(schedule, name, 1)
+    monkeypatch.setattr(schedule.Scheduler, "_list_in_flight", lambda _: (BLOCKS_IN_FLIGHT,))
     sums, members = run_sum(values, 8, Middle(1))
     assert sums == expected_sums(values, Middle(1))
     assert len(members[0].output) == 12
@@ -153,7 +163,9 @@ def test_traffic_matches_the_estimates_and_the_limits_of_the_channel():
     sums, members = run_sum(values, 16, Middle(1))
     assert sums == np.sort(values, axis=0)[1:-1].sum(axis=0).tolist()
     busiest = max(member.party.bytes_sent for member in members)
-    assert busiest == pytest.approx(estimate_sum_bytes(d, 16, 7, Middle(1)), rel=0.01)
+    assert busiest == pytest.approx(
+        schedule.Scheduler(d, 16, 7, TYPICAL_LINK.pace).schedule_sum(Middle(1)).cost.sent, rel=0.01
+    )
     assert busiest < 70 * d
     largest = max(len(data) for member in members for _, data in member.sent)
     assert largest <= min(MAX_MESSAGE_BYTES, MAX_BUFFERED_BYTES // (2 * BLOCKS_IN_FLIGHT)) // 2
@@ -162,4 +174,5 @@ def test_traffic_matches_the_estimates_and_the_limits_of_the_channel():
     members = run_members(lambda m: reveal_distances(m.party, m.section(shares, d, 16), range(7), [d], [0]))
     assert members[0].result.tolist() == ((values[:, None, :d] - values[:, :d]) ** 2).sum(axis=2).tolist()
     busiest = max(member.party.bytes_sent for member in members)
-    assert busiest == pytest.approx(estimate_distance_bytes(d, 16, 7), rel=0.01)
+    estimate = schedule.Scheduler(d, 16, 7, TYPICAL_LINK.pace).schedule_distances(list_chunks([d], [0], 7))
+    assert busiest == pytest.approx(estimate.cost.sent, rel=0.01)

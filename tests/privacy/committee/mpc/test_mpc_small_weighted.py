@@ -1,4 +1,4 @@
-"""Distances and weighted sums of small sections in protocol 4: exact results, few steps, and one corrupt member."""
+"""Distances and weighted sums of small sections: exact results, few steps, and one corrupt member."""
 
 import io
 from dataclasses import replace
@@ -56,12 +56,9 @@ def test_the_results_are_exact_across_blocks_and_sections(monkeypatch, width):
     assert np.array_equal(open_output(members, width + 2, NUM_VALUES), signed + 3 * values[-1])
 
 
-def test_protocol_4_needs_fewer_round_trips_and_bytes():
+def test_a_small_section_takes_few_round_trips():
     _, shares = share_with_origin(24)
-    new = run_sections(shares, 24)[0]
-    old = run_sections(shares, 24, pace=PACE._replace(protocol_3=True))[0]
-    assert new.round_trips == 18 <= old.round_trips - 6
-    assert new.party.bytes_sent < 0.8 * old.party.bytes_sent
+    assert run_sections(shares, 24)[0].round_trips == 18
 
 
 @pytest.mark.adversarial

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from agreement_reference import VERSION_2, VERSION_3, agree, draw_noisy
+from agreement_reference import LONG_RUN, agree, draw_noisy
 from foedus.errors import ConfigError, FoedusError, TooFewUpdates
 from foedus.models.layout import infer_layout
 from foedus.plan import AggregatorPlan
@@ -21,11 +21,11 @@ CAPPED, NO_LIMITS = replace(STRICT_UPLOAD_LIMITS, allows_weights=True), UploadLi
 class Round:
     """A round after its first stage. The model ends in a head of 290 weights and 10 biases."""
 
-    def __init__(self, updates, f=1, limits=NO_LIMITS, version=VERSION_2, staleness=()):
+    def __init__(self, updates, f=1, limits=NO_LIMITS, parameters=LONG_RUN, staleness=()):
         shapes = {"body.a": updates.shape[1] - 305, "body.b": 5, "head.weight": (10, 29), "head.bias": 10}
         self.layout = infer_layout({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
         self.local, self.updates, self.limits = LocalCommittee(len(updates), 5), updates, limits
-        first = self.local.describe(AggregatorPlan(name="agreement", f=f, parameters=version), self.layout)
+        first = self.local.describe(AggregatorPlan(name="agreement", f=f, parameters=parameters), self.layout)
         if staleness:
             sites = [self.local.upload(first, index, row).site for index, row in enumerate(updates)]
             first = replace(first, staleness=tuple(sorted(zip(sites, staleness, strict=True))))
@@ -52,39 +52,39 @@ class Round:
 @pytest.mark.parametrize(
     ("n", "f", "size"), [(4, 1, 1000), (10, 2, 1001), pytest.param(5, 1, 300_001, marks=pytest.mark.slow)]
 )
-@pytest.mark.parametrize("version", [{}, VERSION_2, VERSION_3])
-def test_a_committee_with_a_substitute_matches_the_reference(n, f, size, version):
+@pytest.mark.parametrize("parameters", [{}, LONG_RUN])
+def test_a_committee_with_a_substitute_matches_the_reference(n, f, size, parameters):
     updates, earlier = draw_noisy(n, size, attackers=f), np.linspace(0, 0.5, n)
     updates[:, -10:] *= 30
-    case = Round(updates, f, version=version)
+    case = Round(updates, f, parameters=parameters)
     result = case.compute(earlier, members=(0, 1, 2, 4))
-    expected, weights, scores = agree(updates, f, (size - 300, 290, 10), earlier, **version)
+    expected, weights, scores = agree(updates, f, (size - 300, 290, 10), earlier, **parameters)
     for group in (slice(-300), slice(-300, -10), slice(-10, None)):
         assert np.linalg.norm(result[group] - expected[group]) < 0.003 * np.linalg.norm(expected[group])
     np.testing.assert_allclose(case.aggregate.decision.scores_N, scores, atol=1e-3)
     np.testing.assert_allclose(case.aggregate.decision.weights_N, weights, atol=1e-3)
 
 
-@pytest.mark.parametrize(("version", "expected"), [(VERSION_2, 2), (VERSION_3, 0)])
-def test_rounding_doubles_a_huge_update_only_before_version_3(version, expected):
+@pytest.mark.parametrize("parameters", [{}, {"rounds": 6}, LONG_RUN])
+def test_rounding_never_doubles_a_huge_update(parameters):
     updates = 30**-0.5 * np.random.default_rng(0).choice([-1.0, 1.0], (4, 672))  # each is one clipping radius long
     sent = (updates * np.c_[[1, 1, 1, 5.2e5]]).astype(np.float32)
     layout = infer_layout({"body": sent[0]})
     local = LocalCommittee(4)
-    descriptor = local.describe(AggregatorPlan(name="agreement", f=1, parameters=version), layout)
+    descriptor = local.describe(AggregatorPlan(name="agreement", f=1, parameters=parameters), layout)
     descriptor = replace(descriptor, noise_step=-6).with_public_ranges()
     job = local.create_job(descriptor, [local.upload(descriptor, index, row) for index, row in enumerate(sent)])
     run = local.run(job)
     out = io.BytesIO()
     combine_update(job, run.reports, run.open_output, layout, out)
     weights = np.linalg.lstsq(updates.T, np.frombuffer(out.getvalue(), "<f4"), rcond=None)[0]
-    assert weights[3] / weights[:3].max() == pytest.approx(expected, abs=0.1)
+    assert weights[3] / weights[:3].max() == pytest.approx(0, abs=0.1)
 
 
 def test_the_rule_sees_stale_updates_after_their_discount():
     updates, staleness, earlier = draw_noisy(4, 1000, attackers=1), [512, 724, 1024, 1024], [0, 0.2, 0, 0.1]
     result = Round(updates, staleness=staleness).compute(earlier)
-    expected, _, _ = agree(updates * np.c_[staleness] / 1024, 1, (700, 290, 10), earlier, **VERSION_2)
+    expected, _, _ = agree(updates * np.c_[staleness] / 1024, 1, (700, 290, 10), earlier, **LONG_RUN)
     assert np.linalg.norm(result - expected) < 0.003 * np.linalg.norm(expected)
 
 
@@ -93,10 +93,10 @@ def test_no_default_replaces_an_update_of_the_honest_majority():
         Round(draw_noisy(2, 400))
 
 
-@pytest.mark.parametrize("version", [{}, VERSION_2])
-def test_forged_scores_remove_no_upload_and_lower_only_f(version):
+@pytest.mark.parametrize("parameters", [{}, LONG_RUN])
+def test_forged_scores_remove_no_upload_and_lower_only_f(parameters):
     updates = np.sign(draw_noisy(5, 400))  # equal norms, so that nothing is clipped
-    case = Round(updates, limits=UploadLimits(min_uploads=5), version=version)
+    case = Round(updates, limits=UploadLimits(min_uploads=5), parameters=parameters)
     case.compute([0, 1e3, 1e6, 1e9, 1e12])
     for weights in np.reshape(case.reports[0].weights, (3, 5)):
         np.testing.assert_allclose(weights / weights.max(), [1, 1, 1, 1, 0.02], rtol=0.002)
@@ -114,11 +114,11 @@ def test_other_scores_do_not_give_a_second_sum():
         case.compute([9, 0, 0, 0], members=(0, 1, 2, 4))
 
 
-@pytest.mark.parametrize("version", [{}, {"version": 2, "rounds": 6}])
-def test_other_parameters_do_not_give_a_second_sum(version):
+@pytest.mark.parametrize("parameters", [{}, {"rounds": 6}])
+def test_other_parameters_do_not_give_a_second_sum(parameters):
     case = Round(draw_noisy(4, 400))
     case.compute([1, 0, 0, 0])
-    case.descriptor = replace(case.descriptor, aggregator=AggregatorPlan(name="agreement", f=1, parameters=version))
+    case.descriptor = replace(case.descriptor, aggregator=AggregatorPlan(name="agreement", f=1, parameters=parameters))
     with pytest.raises(FoedusError, match="the round's model and rule"):
         case.compute([1, 0, 0, 0], members=(0, 1, 2, 4))
 

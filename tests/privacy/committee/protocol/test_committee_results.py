@@ -12,6 +12,7 @@ from foedus.privacy.committee.protocol.contribution import contribute, contribut
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.privacy.committee.protocol.output import combine_update, max_output_bytes
 from foedus.privacy.committee.protocol.traffic import estimate_traffic
+from foedus.privacy.committee.upload_limits import UploadLimits
 from local_committee import LocalCommittee, aggregate_locally
 
 FLOAT32_MAX = np.finfo(np.float32).max
@@ -174,7 +175,9 @@ def test_each_upload_of_an_update_has_fresh_masks():
     case, uploads = Round(), []
     for _ in range(100):
         out = io.BytesIO()
-        contribute(case.descriptor, lambda start, n: np.zeros(n, np.float32), case.local.signers[0], None, out)
+        contribute(
+            case.descriptor, lambda start, n: np.zeros(n, np.float32), case.local.signers[0], None, out, UploadLimits()
+        )
         uploads.append(np.unpackbits(np.frombuffer(out.getvalue(), np.uint8)))
     # Every bit is uniform. The tolerance is eight standard errors.
     np.testing.assert_allclose(np.mean(uploads, axis=0), 0.5, atol=0.4)
@@ -184,7 +187,14 @@ def test_a_site_counts_its_saturated_values_and_refuses_invalid_ones():
     case, values, out = Round(), np.zeros(70, np.float32), io.BytesIO()
 
     def upload():
-        return contribute(case.descriptor, lambda start, n: values[start : start + n], case.local.signers[0], None, out)
+        return contribute(
+            case.descriptor,
+            lambda start, n: values[start : start + n],
+            case.local.signers[0],
+            None,
+            out,
+            UploadLimits(),
+        )
 
     values[:4] = 2**-4, -(2**-4), 0.07, -1e30
     assert upload().num_saturated == 2

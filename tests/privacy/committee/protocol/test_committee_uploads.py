@@ -34,7 +34,7 @@ def give_other_seeds(case, candidate):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(header_module, "generate_secret", lambda: ephemeral)
         true, false = (
-            create_header(case.descriptor, signer, header.sha256, seeds, range(6))
+            create_header(case.descriptor, signer, header.sha256, seeds, range(6), header.limits)
             for seeds in (read_seeds(case, SITE), [generate_secret() for _ in range(6)])
         )
     case.headers[SITE] = true
@@ -205,8 +205,6 @@ def test_members_refuse_dishonest_jobs():
 
     jobs = {
         "but needs 5": case.job(headers=headers[:4]),
-        "rejected uploads without evidence": case.job(headers=headers[:4], num_rejected=1),
-        "cannot use an upload with limits": case.job(version=1),
         "at most 3 times": case.job(range_attempt=3),
         "each from another site": case.job(headers=(*headers[:4], headers[0])),
         "not on the roster": case.job(headers=(*headers[:4], stranger.upload(case.descriptor, 4, case.updates[4]))),

@@ -71,7 +71,7 @@ def test_strict_sites_run_the_default_trimmed_mean_from_five(num_sites, needed):
 
 
 def test_no_result_covers_fewer_honest_updates_than_its_strictest_contributor_allows():
-    """The server picks the rule, quorum, uploads, rejections, ranges and version. Two of ten sites help it."""
+    """The server picks the rule, quorum, uploads, admission and ranges. Two of ten sites help it."""
     rng, layout, colluders = np.random.default_rng(0), create_layout([600]), (8, 9)
     updates = rng.normal(0, 0.01, (10, 600)).astype(np.float32)
     updates[list(colluders)] = 0  # central, so that the rules keep them
@@ -84,8 +84,8 @@ def test_no_result_covers_fewer_honest_updates_than_its_strictest_contributor_al
         for site in invalid:
             header = headers[sites.index(site)]
             headers[sites.index(site)] = replace(header, boxes=header.boxes[::-1]).sign(local.signers[site])
-        tricks = [{}, {"num_rejected": 1}, {"version": 1}, {"admission": bytes([0] + [1] * (len(sites) - 1))}]
-        job = replace(local.create_job(descriptor, headers), **tricks[rng.choice(4, p=[0.88, 0.04, 0.04, 0.04])])
+        tricks = [{}, {"admission": bytes([0] + [1] * (len(sites) - 1))}]
+        job = replace(local.create_job(descriptor, headers), **tricks[rng.choice(2, p=[0.88, 0.12])])
         job.verify()
         return job, local.run(job), [site for site in sites if site not in invalid]
 

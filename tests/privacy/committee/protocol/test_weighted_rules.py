@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from committee_jobs import Cheater, flip
 from foedus.aggregators.geometry import multiply_matrices
-from foedus.errors import AccessDenied, ConfigError, TooFewUpdates
+from foedus.errors import ConfigError, TooFewUpdates
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol import selection
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
@@ -284,11 +284,9 @@ def test_small_matrix_products_add_in_a_fixed_order():
     np.testing.assert_array_equal(multiply_matrices(left, right), expected)
 
 
-def test_the_descriptor_carries_the_smoothing_and_needs_protocol_2():
+def test_the_descriptor_carries_the_smoothing():
     case = WeightedRound(SMOOTHED, draw_updates(size=70), None)
     assert RoundDescriptor.from_bytes(case.descriptor.to_bytes()).rule.rule.smoothing == "auto"
-    with pytest.raises(AccessDenied, match="protocol 1 cannot compute a weighted sum"):
-        replace(case.local.create_job(case.descriptor, case.headers), version=1).verify()
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.errors import StaleRound
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.privacy.committee.protocol.header import create_header
+from foedus.privacy.committee.upload_limits import UploadLimits
 from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.protos.messages import (
     Delivery,
@@ -158,7 +159,7 @@ async def test_repeated_and_outdated_contributions_change_nothing(world):
     await site.deliver(order, *site.contribute(first))
     zeros = bytes(len(site.contribute(first)[1]))
     seeds = [generate_secret() for _ in first.candidates]
-    second = create_header(first, site.signer, hashlib.sha256(zeros).digest(), seeds, range(4))
+    second = create_header(first, site.signer, hashlib.sha256(zeros).digest(), seeds, range(4), UploadLimits())
     await site.deliver(order, second, zeros)
     assert world.parts(run)["s4"].sha256 != second.sha256.hex()
     slow.unlink()

@@ -6,7 +6,6 @@ import pytest
 from committee_federation import make_plan
 from committee_task import assert_close, follow
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
 from foedus.server.storage.audit_log import verify_audit_log
 
@@ -105,18 +104,6 @@ async def test_run_waits_for_a_committee_and_says_what_to_do(world):
     assert "s4 (not connected)" in await world.waits(run, "the committee needs 4 candidates, and 3 can serve")
     await world.start([4])
     assert_close((await world.finished(run)).trainable_D, follow(reference.trimmed_mean, 1, range(5), (1,)))
-
-
-async def test_older_site_is_not_asked_and_the_run_says_so(world):
-    await world.set_up(5, range(4), started=range(4))
-    await world.impersonate(4, committee_version=0)
-    waiting = await world.submit(make_plan(cohort={"minimum": 5}), seed=1)
-    assert "s4" in await world.waits(waiting, "not eligible until they upgrade")
-
-    run = await world.submit(make_plan())
-    assert_close((await world.finished(run)).trainable_D, follow(reference.trimmed_mean, 1, range(4), (1,)))
-    assert "s4" in world.notices(run)["committee_outdated_sites"].text
-    assert world.fed.participations.in_phase(run, 1, Phase.EVALUATE)[-1].site == "s3"
 
 
 async def test_pause_resume_extend_and_delete(world):

@@ -49,10 +49,9 @@ def list_states(world, run):
 
 async def test_only_a_member_that_has_been_connected_is_proposed_for_replacement(world):
     await world.set_up(4, started=range(3))
-    rule = make_plan().aggregator
-    assert describe_missing_committee(world.fed, rule).endswith("may still be starting")
-    await world.impersonate(3, committee_version=0)
-    assert "--replace s3" in describe_missing_committee(world.fed, rule)
+    assert describe_missing_committee(world.fed).endswith("may still be starting")
+    await world.impersonate(3)
+    assert "--replace s3" in describe_missing_committee(world.fed)
 
 
 @pytest.mark.sample("update")

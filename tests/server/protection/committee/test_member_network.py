@@ -1,14 +1,12 @@
-"""The protocol and the link for which the server has the members choose their circuits."""
+"""The link for which the server has the members choose their circuits."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from foedus.plan import AggregatorPlan
-from foedus.privacy.committee.mpc.steps import saves_steps
 from foedus.privacy.committee.network import TYPICAL_LINK
 from foedus.privacy.committee.protocol.job import CommitteeJob
-from foedus.protos.messages import Hello, TimedTransfer
+from foedus.protos.messages import TimedTransfer
 from foedus.server.flow_control.links import LinkMonitor
 from foedus.server.protection.committee.network import find_slowest_link, fit_to_network
 from local_committee import LocalCommittee, create_layout
@@ -26,13 +24,10 @@ def test_the_slowest_member_counts():
     assert (link.bytes_per_second, link.round_trip_seconds) == pytest.approx((1e6, 0.2))
 
 
-@pytest.mark.parametrize(("announced", "expected"), [((4, 2, 3), 2), ((4, 3, 4), 3), ((4, 4, 4), 4), ((9, 9, 9), 4)])
-def test_a_job_has_the_protocol_of_its_oldest_member(announced, expected):
+def test_a_job_carries_the_pace_of_its_members_links():
     local = LocalCommittee(4)
     job = local.create_job(local.describe(AggregatorPlan(name="median"), create_layout([1])), [])
-    hellos = (Hello("", (), 0.0, committee_version=version) for version in announced)
-    sessions = {f"site-{index}": SimpleNamespace(hello=hello) for index, hello in enumerate(hellos)}
-    fitted = fit_to_network(SimpleNamespace(sessions=sessions, links=LinkMonitor(float)), replace(job, version=2))
-    decoded = CommitteeJob.from_bytes(fitted.to_bytes())
-    assert decoded.version == expected
-    assert saves_steps(decoded.circuit_pace) == (expected == 4)
+    links = LinkMonitor(float)
+    links.record("site-2", "down", TimedTransfer(10**5, 1.0))
+    decoded = CommitteeJob.from_bytes(fit_to_network(SimpleNamespace(links=links), job).to_bytes())
+    assert decoded.pace == find_slowest_link(links, ["site-2"]).pace != job.pace

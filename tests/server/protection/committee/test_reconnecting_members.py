@@ -1,6 +1,5 @@
 """The server's state of a job whose members reconnect."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -18,7 +17,7 @@ def running(tmp_path):
     sites = LocalCommittee(4)
     descriptor = sites.describe(AggregatorPlan(name="trimmed-mean", f=1), create_layout([1]))
     headers = [sites.upload(descriptor, site, np.ones(1, np.float32)) for site in range(4)]
-    job = replace(sites.create_job(descriptor, headers), version=3)
+    job = sites.create_job(descriptor, headers)
     return RunningJob(job, {header.sha256.hex(): tmp_path for header in headers}, tmp_path)
 
 
@@ -62,16 +61,3 @@ async def test_a_replaced_link_breaks_at_the_peer_and_keeps_no_frames(running):
     with pytest.raises(ConnectionFailed):
         await old.receive()
     assert await running.claim_link(other, 0).receive() == b"new"
-
-
-def test_an_older_job_admits_each_call_once_and_links_only_after_the_start(running):
-    running.job, member = replace(running.job, version=2), running.members[0]
-    assert running.attach(member, 0).empty()
-    with pytest.raises(AccessDenied):
-        running.attach(member, 0)
-    with pytest.raises(AccessDenied):
-        running.claim_link(member, 1)
-    running.started = True
-    running.claim_link(member, 1)
-    with pytest.raises(AccessDenied):
-        running.claim_link(member, 1)

@@ -110,19 +110,3 @@ async def test_the_run_warns_of_rounding_when_two_sites_widen_the_range(world):
     run = await world.submit(make_plan("median", cohort={"minimum": 5}))
     await world.finished(run)
     assert "'weight'" in world.notices(run)["committee_rounding"].text
-
-
-async def test_a_site_of_release_0_2_is_not_asked_and_the_run_says_so(world):
-    await world.set_up(5, range(4), started=range(4))
-    await world.impersonate(4, committee_version=1)
-    waiting = await world.submit(make_median_plan(), seed=1)
-    assert "s4" in await world.waits(waiting, "upgrade to a foedus whose committee supports the geometric median")
-    run = await world.submit(make_median_plan(cohort={}, evaluation={"every": 0}))
-    assert_close((await world.finished(run)).trainable_D, follow(smoothed_median, 1, range(4), (1,)))
-    assert "s4" in world.notices(run)["committee_outdated_sites"].text
-
-
-async def test_the_run_waits_for_a_candidate_of_release_0_2_to_upgrade(world):
-    await world.set_up(5, range(1, 5), started=range(4))
-    await world.impersonate(4, committee_version=1)
-    await world.waits(await world.submit(make_median_plan(cohort={})), "s4 (runs an older foedus and must upgrade)")
