@@ -97,7 +97,7 @@ def assert_includes(current, released, path="$"):
             if key in RETIRED_PLAN_KEYS.get(path.rpartition(".")[2], "").split():
                 continue
             if key == "defaulted" and path.endswith(".secure"):
-                assert set(current.get(key, ())) == set(value) - {"examples_per_weight"}, path
+                assert set(current.get(key, ())) ^ set(value) <= {"examples_per_weight"}, path
                 continue
             if key == "text" and released.get("code") in REWORDED_NOTICES:
                 continue

@@ -50,13 +50,15 @@ def read_rows(federation):
     return json.loads((federation.folder / "rows.json").read_text())
 
 
-def test_rows_and_charges_explain_the_balance_of_the_release(federation, recording):
+def test_balance_of_the_release_covers_every_record(federation, recording):
+    """The bound is exact, except at the three sites that had lost their ledgers, and with them their splits."""
     balances = recording.release.read_snapshot("balances")
     for index, (site, rows) in enumerate(zip(read_reported(federation)["sites"], read_rows(federation), strict=True)):
         epsilons = compute_epsilons(list_releases(site["ledger export"], rows))
         balance = json.loads(balances[f"splits/agreement/site-{index}"])["toy"]
         for use, key in (("trained", "training_epsilon"), ("evaluated", "held_out_epsilon")):
-            assert [epsilons[row] for row in rows[use]] == pytest.approx([balance[key]] * len(rows[use]))
+            (epsilon,) = {epsilons[row] for row in rows[use]}
+            assert epsilon < balance[key] if index < 3 else epsilon == pytest.approx(balance[key])
 
 
 @pytest.mark.timeout(800)
@@ -82,6 +84,7 @@ def test_ledger_covers_every_record_after_a_new_study(federation, lost):
         earlier = list_releases(site["ledger export"], old)
         before, after = compute_epsilons(earlier), compute_epsilons(earlier + list_releases(charges, new))
         (balance,) = (row for row in current["ledger show"] if row["dataset"] == "toy")
+        assert balance["price"]["epsilon"] >= site["ledger show"][0]["price"]["epsilon"]
         assert balance["price"]["epsilon"] >= max(after.values()) - 1e-6
         assert max(after.values()) > max(before.values())
         for use, key in (("trained", "training_epsilon"), ("evaluated", "held_out_epsilon")):

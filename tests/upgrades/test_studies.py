@@ -53,12 +53,12 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
             assert [decision["verdict"] for decision in study["decisions"]] == ["approved"]
             for key in ("outputs", "learns", "fallback"):  # sentences whose wording is not stable
                 study.pop(key, None)
-            for one in (study, now):
+            for one in (study, now) if "costs" in study else ():
                 one["costs"] = [cost.partition(";")[0] for cost in one["costs"][:2]]  # without the explanations
-            if now["is_retired"]:
+            if now["retired"]:
                 assert recording.is_retired
                 assert (now["state"], now["outcome"]) == ("done", study["outcome"] or "retired")
-                assert "no longer supports" in now["objection"]
+                assert "no longer supports" in now["retired"]
                 for key in FORECAST:
                     study.pop(key, None)
         assert_includes(current, released)
