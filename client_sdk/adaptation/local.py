@@ -27,13 +27,14 @@ from ..config import SiteConfig
 from ..config.data_rules import use_data_rules
 from ..connection.results import _add_labels
 from ..data.held_out.overlap import has_same_held_out, keep_history
-from ..policy.history import find_secret_run, read_secret_runs
+from ..policy.history import read_secret_runs
 from ..policy.ledger.split_change import MOVED
 from ..policy.schema import Policy
 from ..rounds.gossip.model_store import GossipStore
 from ..rounds.loading import load_tasks, make_tabular_entry
 from ..storage.home import SiteHome
 from ..studies.record import StudyRecord
+from ..studies.secret_runs import find_secret_run
 from ..studies.surveys import SurveyStore
 from ..task import Task
 from ..tasks.column_check import list_column_names

@@ -84,10 +84,8 @@ class TorchLearner:
         people = self._task.find_people(examples)
         if people is None and len(examples):
             rule = choose_row_rule(self._task.equal_rows)
-            if rule is None and has_likely_copies(
-                examples, no_check
-            ):  # keeping two equal patients together is harmless
-                rule = "assumed"
+            if rule is None and has_likely_copies(examples, no_check):
+                rule = "assumed"  # keeping two equal patients together is harmless
             people = CopyFinder()(examples, no_check, rule)
         return np.arange(len(examples)) if people is None else people.person_N
 

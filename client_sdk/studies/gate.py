@@ -60,7 +60,7 @@ from .terms import dump_priced_keys, find_excess, find_first_rounds, find_retire
 log = logging.getLogger(__name__)
 
 MAX_ANSWERS = 2  # the server tries a query, or a step of an analysis, twice
-AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
+AWAITING = "awaits the approval of the site's administrator"
 APPROVAL = "its approval"  # the source of a share that another approval can raise
 UNINVITED = "work from this site"  # of a study that is only for other sites
 

@@ -13,10 +13,7 @@ CASES = {
     "one-batchnorm": {"model": "cnn"},
     "one-adapters": {"model": "adapted"},
     "one-private": {"private": True},
-    **{
-        f"one-private-{clipper}": {"model": "cnn-grouped", "variant": "example-losses", "clipper": clipper}
-        for clipper in ("foedus", "hooks", "functorch", "ghost")
-    },
+    "one-private-batched": {"model": "cnn-grouped", "variant": "example-losses", "private": True},
     "one-class-weights": {"variant": "class-weights", "private": True},
     "one-constant": {"variant": "constant", "private": True},
     "one-dataclass": {"variant": "dataclass"},

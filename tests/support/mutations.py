@@ -1823,6 +1823,30 @@ MUTATIONS = {
     "retired-run-continues": Mutation(
         "end_retired_runs", "test_an_unfinished_run_ends_and_keeps_its_rounds_models_and_epsilon"
     ),
+    "retired-run-resumes": Mutation("require_not_retired", "test_a_finished_run_stays_finished_and_cannot_go_on"),
+    "client-of-another-version": Mutation(
+        "operations._require_version", "test_a_client_of_another_version_can_neither_submit_nor_change_a_plan"
+    ),
+    "site-follows-another-version": Mutation(
+        "ServerConnection._check_version",
+        "test_nothing_is_handled_before_the_version_is_known",
+        "require_compatible(",
+        "print(",
+    ),
+    "retired-study-gets-work": Mutation(
+        "terms.find_retirement", "test_a_retired_run_keeps_its_charges_and_loses_its_reservation"
+    ),
+    "work-without-a-proposal": Mutation(
+        "gate._require_proposed",
+        "test_work_without_a_proposal_is_refused_under_any_policy",
+        "latest is None or not latest.request_json",
+        "False",
+    ),
+    "noisy-metrics-pass-for-exact": Mutation(
+        "SiteWorker._choose_default_evaluation",
+        "test_a_server_that_omits_the_schedule_of_evaluations_gets_no_metrics",
+        "not assignment.evaluation_every or ",
+    ),
     "server-admits-another-version": Mutation(
         "session._require_version", "test_the_site_and_the_site_list_say_who_must_upgrade"
     ),

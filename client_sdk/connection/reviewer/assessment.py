@@ -29,7 +29,7 @@ from ....protos.objections import AWAITS_APPROVAL, hash_review
 from ....stored_plans import read_stored_plan
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
-from ...policy.history import read_model_uses, review_initial_model
+from ...policy.history import read_model_uses
 from ...policy.ledger.entries import Charge, Entry, Use
 from ...policy.ledger.forecast import BudgetState, read_budget
 from ...policy.ledger.reservations import Reservation
@@ -48,6 +48,7 @@ from ...studies.intake import check_proposal
 from ...studies.privacy_unit import save_unit
 from ...studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ...studies.review_notes import ReviewNotes, read_notes, save_notes
+from ...studies.secret_runs import review_initial_model
 from ...studies.size import PublicTerms, round_use
 from ...studies.surveys import SurveyStore, needs_survey
 from .base_state import review_base

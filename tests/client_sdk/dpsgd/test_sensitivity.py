@@ -305,11 +305,10 @@ def test_added_person_does_not_shift_dropout_masks():
     assert distance(clipped_sum(task, records), clipped_sum(task, fewer)) <= CLIP * (1 + 1e-4)
 
 
-@pytest.mark.parametrize("clipper", ["foedus", "hooks", "functorch", "ghost"])
-def test_plan_cannot_force_batches(clipper, logged):
-    check_bound(make_task(LAYERS["mixup"]), 2, clipper=clipper)
+def test_only_example_losses_select_batches(logged):
+    check_bound(make_task(LAYERS["mixup"]), 2)
     assert all(fields["path"] == "vmap" for fields in logged())
-    check_bound(make_task(example_losses=PER_EXAMPLE), 2, clipper=clipper)
+    check_bound(make_task(example_losses=PER_EXAMPLE), 2)
     assert logged()[-1]["path"] == "batched"
 
 
