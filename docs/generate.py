@@ -86,7 +86,7 @@ API = {
     "foedus.extensions.no_code.site.scoring": "Predictions",
     "foedus.client_sdk.losses": "",
     "foedus.client_sdk.tasks.huggingface.lora": "",
-    "foedus.client_sdk.training.conversion": "load_model",
+    "foedus.client_sdk.training.conversion": "load_model module_to_layout",
     "foedus.models.modelfile": "Model ModelFile write_model",
     "foedus.models.layout": "Layout TensorSpec",
     "foedus.aggregators": "",
@@ -96,6 +96,7 @@ API = {
     "foedus.simulations.history": "History Round",
     "foedus.simulations.gain": "Gain",
     "foedus.core.counts.intervals": "Interval",
+    "foedus.simulations.datasets.classifier": "classifier",
     "foedus.simulations.partitions": "",
     "foedus.simulations.attacks": "",
     "foedus.simulations.virtual.fleet": "Fleet Machine Line",
@@ -103,6 +104,7 @@ API = {
     "foedus.simulations.local": "LocalFederation",
     "foedus.simulations.launch": "RunningFederation",
     "foedus.simulations.flower": "",
+    "foedus.core.ray_start": "quiet_ray_start",
 }
 # Keys whose value is derived when a file omits them, whatever default the model declares.
 DERIVED = {
@@ -328,7 +330,7 @@ def render_definition(node: Definition | Assignment, name: str) -> Iterator[str]
 
 
 def render_api() -> Iterator[str]:
-    yield "A name that is new after 0.4.0 is [public](compatibility.md#stable-interfaces) only if this page lists it."
+    yield "A name is [public](compatibility.md#stable-interfaces) only if this page lists it."
     for module, names in API.items():
         yield f"## `{module}`"
         for name in [*vars(importlib.import_module(module)).get("__all__", ()), *names.split()]:
@@ -340,7 +342,7 @@ def make_plan(rule: str, protection: str, num_sites: int, **changes: Any) -> dic
     aggregator = {"name": rule} | ({} if rule == "mean" else {"f": 1}) | RULE_OPTIONS.get(rule, {})
     values = {"name": "plan", "task": "task", "rounds": 1, "training": {"epochs": 1}, "protection": protection}
     values |= {"aggregator": aggregator, "cohort": {} if protection == "auto" else {"minimum": num_sites}}
-    return values | ({"secure": {"group_size": 8}} if protection == "groups" else {}) | changes
+    return values | changes
 
 
 @cache
@@ -400,14 +402,10 @@ def render_combinations() -> Iterator[str]:
         "`committee.allow_unequal_weights` is enough. See also [who can see an update](../who-sees-what.md)."
     )
     yield "## Fewest sites in each mode"
-    modes = ("none", "auto", "groups", "sketch", "shares")
+    modes = ("none", "auto")
     fewest = [(f"`{rule}`", *(format_fewest(rule, mode) for mode in modes)) for rule in list_rules()]
     yield render_table(("Rule", *(f"`{mode}`" for mode in modes)), fewest)
-    yield (
-        "Sites have the default policy, and no dropout is allowed for. `groups` has groups of 8, and applies the rule "
-        "to their means. `shares` supports [further rules](../extensions/frozen-modes.md) if every site "
-        "opts in."
-    )
+    yield "Sites have the default policy, and no dropout is allowed for."
     yield from render_capabilities()
 
 
