@@ -170,7 +170,7 @@ class _Member:
         self._party = Party(self._position, job_keys, self.channel, job.pace)
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
-        if job.descriptor.is_weighted:
+        if job.descriptor.is_weighted and job.descriptor.stage is Stage.UPDATE:
             for index in range(len(job.descriptor.group_slices)):
                 sections[index] = replace(sections[index], halves=StoredHalves(self._scratch))
         distances: tuple[int, ...] = ()
