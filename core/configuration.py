@@ -171,7 +171,7 @@ def _suggest_table(model: type[BaseModel], location: Sequence[str], key: str, va
     """Show how to write the table ``key``, which was given a plain value."""
     parent, _, index = key.rpartition(".")
     header = f"[[{parent}]]" if index.isdigit() else f"[{key}]"
-    is_name = isinstance(value, str) and value == make_name(value) and (tuple(location), "name") in _list_keys(model)
+    is_name = isinstance(value, str) and value == make_name(value) and (tuple(location), "name") in list_keys(model)
     entry = f'name = "{value}"' if is_name else "key = value"
     return f"write {header} on a line of its own, with {entry} below it"
 
@@ -191,7 +191,7 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str], tag: str) -> s
     """Suggest the table that an unknown key belongs in, or the key that was meant, or list the valid keys."""
     *parents, key = location
     tables: dict[tuple[str, ...], set[str]] = {}
-    for path, name in _list_keys(model, tag=tag):
+    for path, name in list_keys(model, tag=tag):
         tables.setdefault(path, set()).add(name)
     enclosing = [
         path
@@ -212,17 +212,17 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str], tag: str) -> s
     return f"remove it, or use one of: {', '.join(known)}" if known else "remove it"
 
 
-def _list_keys(annotation: Any, path: tuple[str, ...] = (), tag: str = "") -> Iterator[tuple[tuple[str, ...], str]]:
+def list_keys(annotation: Any, path: tuple[str, ...] = (), tag: str = "") -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield every key that a type allows, with the path of its table. ``tag`` selects a member of a union."""
     if get_origin(annotation) is not None:
         members = get_args(annotation)
         for inner in [one for one in members if _has_tag(one, tag)] or members:
-            yield from _list_keys(inner, (*path, _ANY_NAME) if get_origin(annotation) is dict else path, tag)
+            yield from list_keys(inner, (*path, _ANY_NAME) if get_origin(annotation) is dict else path, tag)
     elif isinstance(annotation, type) and issubclass(annotation, BaseModel):
         for name, field in annotation.model_fields.items():
             yield path, name
             if name not in path:  # a model may contain itself
-                yield from _list_keys(field.annotation, (*path, name), tag)
+                yield from list_keys(field.annotation, (*path, name), tag)
 
 
 def _has_tag(member: Any, tag: str) -> bool:

@@ -12,7 +12,7 @@ from .server_name import SERVER_NAME as SERVER_NAME
 from .server_name import ServerChannel
 
 CHUNK_BYTES: Final = 1 << 20  # largest chunk of a file transfer
-SECURE_BYTES: Final = 4 << 20  # largest secure aggregation message; fits the sketch shares and proofs of 64 sites
+SECURE_BYTES: Final = 4 << 20  # largest secure aggregation message
 MAX_MESSAGE_BYTES: Final = SECURE_BYTES + 64 * 1024
 KEEPALIVE_MS: Final = 20_000
 

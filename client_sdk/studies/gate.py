@@ -446,7 +446,8 @@ class StudyGate:
             if reason:
                 text += f": {reason}"
             raise _veto(Objection(f"study/{consent}", text))
-        if (retired := find_retirement(history, run)) is not None:
+        retired = find_retirement(history, run)
+        if retired is not None:
             raise _veto(retired)
         latest = history.find_latest(run)
         refusal = check_proposal(policy, latest)
@@ -454,7 +455,9 @@ class StudyGate:
             raise refusal.error
         if not policy.approve_studies:
             return latest
-        if latest is None or not latest.request_json:
+        if latest is None:
+            raise _refuse_unproposed(run)
+        if not latest.request_json:
             raise _refuse_unproposed(run)
         approved = history.find_approved(run)
         if approved is None:

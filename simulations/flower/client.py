@@ -102,7 +102,7 @@ def client_app(
             broadcast=broadcast,
         )
         if is_tuned and number == 1 and not job.structure:
-            _require_head_last(node_task.layout(), read_structure(node_task, job))
+            require_head_last(node_task.layout(), read_structure(node_task, job))
         if is_tuned:
             _charge_tuned_round(context, rounds, number)
         elif privacy is not None:
@@ -198,7 +198,7 @@ def _charge_round(context: Context, rounds: int) -> None:
     context.state[PRIVACY_STATE_KEY] = ConfigRecord({"rounds": spent + 1})
 
 
-def _require_head_last(layout: Layout, observed: str) -> None:
+def require_head_last(layout: Layout, observed: str) -> None:
     """Raise ConfigError unless the last declared layer is the head. A strategy whose task has no data assumes that."""
     guessed = find_structure(layout).head
     head = find_structure(layout.with_structure(observed)).head

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 from foedus import cli
-from foedus.core.configuration import Settings, _list_keys
+from foedus.core.configuration import Settings, list_keys
 from foedus.plan import Plan
 from foedus.simulations.scenarios.settings import Scenario
 from manual import FORMATS
@@ -69,7 +69,7 @@ def list_known():
     """Return the flags, every end of a key's dotted path, the tables, and the words of the source but retired keys."""
     flags = {"--help", *list_flags(cli.root)}
     models = (Plan, Scenario, *(model for model, _ in FORMATS.values()))
-    paths = [(*path, name) for model in models for path, name in _list_keys(model)]
+    paths = [(*path, name) for model in models for path, name in list_keys(model)]
     keys = {".".join(path[start:]) for path in paths for start in range(len(path))}
     retired = {key for kind in list_subclasses(Settings) for key in kind.retired_keys} - keys
     words = {word for file in list_source_files() for word in re.findall(r"\w+", file.read_text())}

@@ -1847,6 +1847,11 @@ MUTATIONS = {
         "test_a_server_that_omits_the_schedule_of_evaluations_gets_no_metrics",
         "not assignment.evaluation_every or ",
     ),
+    "removed-mode-forgets-its-unmasking": Mutation(
+        "deserialise_state",
+        "test_unmasked_round_stays_spent",
+        "Stage.REVEALED if table['stage'] == Stage.REVEALED else ",
+    ),
     "server-admits-another-version": Mutation(
         "session._require_version", "test_the_site_and_the_site_list_say_who_must_upgrade"
     ),

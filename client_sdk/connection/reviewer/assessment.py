@@ -113,7 +113,8 @@ class Assessor:
     def review_proposal(self, message: StudyProposal, control: Control) -> StudyReview:
         """Review a recorded run. If the site accepts it, its cost is reserved on return."""
         run = message.run
-        if (retired := self.budgets.studies.find_retirement(run)) is not None:
+        retired = self.budgets.studies.find_retirement(run)
+        if retired is not None:
             self.budgets.ledger.unreserve(self.budgets.federation, run)
             return StudyReview(run, hash_review(message.request_json, message.num_sites), (retired,))
         plan, policy = read_stored_plan(message.request_json), load_policy(self.budgets.home)

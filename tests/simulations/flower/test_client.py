@@ -25,7 +25,7 @@ from foedus.examples.heart.task import task_for
 from foedus.models.layout import Role
 from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from foedus.simulations.flower import FoedusStrategy, arrays_of, client_app, model_of
-from foedus.simulations.flower.client import _require_head_last
+from foedus.simulations.flower.client import require_head_last
 from foedus.simulations.flower.grid import InProcessGrid
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -178,6 +178,6 @@ def test_parameters_arrive_and_unusable_metrics_cost_nothing_else(own_strategy: 
 def test_a_strategy_without_data_needs_the_head_to_be_declared_last():
     layers = {"head": nn.Linear(4, 2), "hidden": nn.Linear(3, 4)}
     layout = TorchTask(name="t", model=lambda: nn.ModuleDict(layers), loss=torch.sum, train_data=list).layout()
-    _require_head_last(layout, "head=2,first=0")
+    require_head_last(layout, "head=2,first=0")
     with pytest.raises(ConfigError, match=r"but the head is 'head\.weight'"):
-        _require_head_last(layout, "head=0,first=2")
+        require_head_last(layout, "head=0,first=2")
