@@ -32,7 +32,7 @@ def member(name, key=b"", state="active", role="site"):
 
 
 def drawn(*members, published=None):
-    return compare("hearts", PUBLIC, members, published)
+    return replace(compare("hearts", PUBLIC, members, published), has_members=True)
 
 
 def roster(version, *keys, by=OPERATOR, federation="hearts"):

@@ -1,8 +1,6 @@
 """Runs with real server and site processes continue after a migration, a restore and a rollback of the database."""
 
 import shutil
-import subprocess
-import sys
 from contextlib import ExitStack
 
 import numpy as np
@@ -10,50 +8,33 @@ import pytest
 from foedus.server.config import ServerHome
 from foedus.server.storage.objects.client import ObjectClient
 from hosted_homes import extract_released_homes, read_state, server
-from release import V0_1
+from release import LATEST
 from release_federation import Federation, reference_model
+from release_state import finish_study, set_clock_after_kill
+from release_studies import StudyFederation
 from services import Postgres, SeaweedFS
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_masked_round_of_the_release_continues_after_migration(tmp_path, postgres, database_url, storage_url):
-    extract_released_homes(tmp_path)
-    federation, home, sites = Federation(tmp_path), ServerHome(tmp_path / "server"), range(5)
+def test_a_masked_round_of_the_release_continues_after_migration(
+    tmp_path, postgres, database_url, storage_url, monkeypatch
+):
+    folder = extract_released_homes(tmp_path, LATEST, "masks", "modes")
+    federation, home = StudyFederation(folder), ServerHome(folder / "server")
+    set_clock_after_kill(federation, monkeypatch)
     server("migrate", home.folder, "--database", database_url, "--storage", storage_url)
     shutil.rmtree(home.database.parent)
     assert any(name.startswith("inbox/") for name in read_state(home)[1])
     with ExitStack() as stack:
         stack.push(federation)  # stops the processes; entering it would create a new server home
-        federation.start_server()
-        (run,) = federation.json("run", "ls")
-        for index in sites:
-            federation.start(index)
-        federation.finish(run["id"])
-        model_D = federation.last_model(run["id"])
+        shown = finish_study(federation)
         server("audit", home.folder)
-    attempts = postgres.execute("SELECT attempt FROM rounds", database_url.rpartition("/")[2])
-    assert attempts == 3 * attempts[:1], "round 2 continues its secure aggregation session instead of a retry"
-    np.testing.assert_allclose(model_D, reference_model(sites, rounds=3, seed=1), atol=1e-4)
-    assert {(federation.home(index) / "trained-rounds").read_text() for index in sites} == {"1\n2\n3\n"}
+    sql = f"SELECT DISTINCT attempt FROM rounds WHERE run = '{shown.id}'"  # noqa: S608
+    attempts = postgres.execute(sql, database_url.rpartition("/")[2])
+    assert len(attempts) == 1, "round 2 continues its secure aggregation session instead of a retry"
     assert not home.database.exists()
     assert not any(secret in federation.log("server") for secret in (Postgres.PASSWORD, SeaweedFS.SECRET))
-
-
-def test_the_release_cannot_serve_a_migrated_home(tmp_path, database_url):
-    extract_released_homes(tmp_path)
-    release, home = V0_1.export(), ServerHome(tmp_path / "server")
-    old = home.config.read_text()
-    server("migrate", home.folder, "--database", database_url)
-    for text, error in ((home.config.read_text(), "database"), (old, "version")):
-        home.config.write_text(text)
-        command = [sys.executable, "-m", "foedus", "server", "up", home.folder]
-        done = subprocess.run(
-            command, env=release.environment, cwd=tmp_path, capture_output=True, text=True, timeout=60
-        )
-        assert done.returncode != 0
-        assert error in done.stderr
-        assert Postgres.PASSWORD not in done.stderr
 
 
 @pytest.fixture

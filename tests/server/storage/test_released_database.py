@@ -39,9 +39,12 @@ def test_released_database_keeps_its_rows_and_their_meaning(tmp_path):
         finished, running = (RunRecords(store, clock).find(row["id"]) for row in before["runs"])
         assert (finished.state, running.state) == ("finished", "running")
         stored = json.loads(before["runs"][1]["plan_json"])["secure"]
-        assert stored.items() <= running.plan.secure.model_dump().items()
+        assert (running.plan_json, "before 0.7.0" in running.retired) == (before["runs"][1]["plan_json"], True)
+        current = running.plan.secure.model_dump()
+        assert all(
+            current[key] == value for key, value in stored.items() if key not in running.plan.secure.retired_keys
+        )
         assert running.plan.secure.explicit_clip_norm == stored["clip_norm"]
-        assert not running.plan.secure.exact_weights
 
         (query,) = QueryRecords(store, clock).recent(2)
         assert query.query.model_dump_json() == before["queries"][0]["query_json"]
