@@ -21,7 +21,6 @@ NEVER_SAMPLED = (
     "tests/models/",
     "tests/privacy/accounting/",
     "tests/privacy/committee/mpc/test_mpc_formats.py",
-    "tests/privacy/committee/mpc/test_mpc_protocol_1.py",
     "tests/privacy/mechanisms/",
     "tests/server/hosting/",
     "tests/server/storage/",
