@@ -21,6 +21,7 @@ from typing import Any
 
 import grpc
 import numpy as np
+from foedus import __version__
 from foedus.client_sdk.config import TaskEntry, format_toml_value
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import Plan
@@ -129,7 +130,10 @@ class LoadFederation(LocalFederation):
         model = make_task(self.values).initial(self._num_runs)
         content = write_model(self.folder / "initial.safetensors", model).path.read_bytes()
         header = operations_pb2.SubmitHeader(
-            plan_json=json.dumps(plan), model_bytes=len(content), model_sha256=hashlib.sha256(content).hexdigest()
+            plan_json=json.dumps(plan),
+            model_bytes=len(content),
+            model_sha256=hashlib.sha256(content).hexdigest(),
+            version=__version__,
         )
         messages = [operations_pb2.SubmitMessage(header=header)] + [
             operations_pb2.SubmitMessage(chunk=common_pb2.Chunk(offset=at, data=content[at : at + CHUNK_BYTES]))

@@ -137,7 +137,9 @@ class CommitteeJob:
         """Check the limits of every admitted upload, or raise ``TooFewUpdates``. See ``count_inputs``."""
         inputs = self.count_inputs(dropped, unranged)
         for index, header in enumerate(self.headers):
-            if index in dropped or header.limits is None:
+            if index in dropped:
+                continue
+            if header.limits is None:
                 continue
             violation = header.limits.find_violation(inputs)
             if violation:

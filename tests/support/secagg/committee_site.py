@@ -42,7 +42,7 @@ from foedus.privacy.pki.signing_keys import new_signing_key_pem
 from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.config_digest import training_sha256
-from foedus.protos.messages import Assignment, CommitteeOffer, Phase, Receipt, Refusal, UploadHeader, Work
+from foedus.protos.messages import Assignment, CodeReport, CommitteeOffer, Phase, Receipt, Refusal, UploadHeader, Work
 
 FEDERATION = "hearts"
 STRICT = 'protections = ["masks", "committee"]\n'
@@ -191,15 +191,17 @@ class CommitteeSite:
         home, outbox = self.home, Outbox.open(self.home.outbox, SystemClock())
         self.store = SecAggStore.open(home.sums)
         self.budgets = PrivacyBudgets(home, FEDERATION, open_ledger(home, LedgerSettings()))
-        secagg = SecAggClient(home, self.store, self.sent.append, Mock(), Mock(), Mock(), Mock())
+        secagg = SecAggClient(home, self.store, self._send, Mock())
         tasks = {"toy": InstalledTask(self.task, "0" * 64)}
         self.peer = Mock()
-        self.worker = SiteWorker("me", home, tasks, outbox, secagg, self.budgets, Mock(), self.sent.append, self.peer)
+        self.worker = SiteWorker("me", home, tasks, outbox, secagg, self.budgets, Mock(), self._send, self.peer)
         supervisor = asyncio.create_task(self.worker.run())
         try:
             with (
                 patch("foedus.client_sdk.protection.committee.contributor.upload", self._upload),
                 patch("foedus.client_sdk.rounds.upload.upload", self._upload),
+                # The offers belong to no plan, so that only the contributor's own checks can refuse them.
+                patch("foedus.client_sdk.studies.gate.StudyGate.admit"),
             ):
                 yield self
         finally:
@@ -208,6 +210,10 @@ class CommitteeSite:
             await asyncio.gather(supervisor, return_exceptions=True)
             self.store.close()
             outbox.close()
+
+    def _send(self, message) -> None:
+        if not isinstance(message, CodeReport):  # every job sends one
+            self.sent.append(message)
 
     async def _upload(self, _connect, payload, _moved) -> Receipt:
         self.uploads.append(Upload(payload.header, payload.path.read_bytes()))

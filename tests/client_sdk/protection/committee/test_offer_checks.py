@@ -6,11 +6,11 @@ import tomllib
 from dataclasses import replace
 
 import pytest
-from committee_site import STRICT, TRIMMED_MEAN, CommitteeSite, Party
+from committee_site import LAYOUT, STRICT, TRIMMED_MEAN, CommitteeSite, Party
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.policy import Policy, check_membership, format_policy_toml
 from foedus.plan import AggregatorPlan, AlgorithmPlan, ExamplePrivacy
-from foedus.privacy.committee.protocol.descriptor import Stage
+from foedus.privacy.committee.protocol.descriptor import Stage, group_tensors
 from foedus.privacy.committee.upload_limits import UploadLimits
 from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.protos.messages import Phase, Work
@@ -135,32 +135,22 @@ async def test_strict_site_signs_its_default_limits_and_refuses_a_cohort_that_ca
         assert (await site.accepts(offer)).signed.limits == UploadLimits(min_uploads=1)
 
 
-async def test_claim_of_an_old_release_does_not_strip_a_strict_site(tmp_path):
-    async with CommitteeSite(tmp_path, STRICT).running() as site:
-        old = site.offer(version=1)
-        assert "committee.allow_unchecked_rounds = true" in await site.refuses(old)
-        await site.accepts(site.offer())
-        assert "committee.allow_unchecked_rounds = true" in await site.refuses(old)
-        # Consent to exposure leaves the stated limit, and the server may call one of the six uploads invalid.
-        site.set_policy("secure.min_survivors = 6\ncommittee.allow_exposure = true")
-        assert "would cover 5 updates, but the site requires 6" in await site.refuses(old)
-        trusting = STRICT + "committee.allow_unchecked_rounds = true"
-        for policy in ("", "secure.min_survivors = 5\ncommittee.allow_exposure = true", trusting):
-            site.set_policy(policy)
-            assert (await site.accepts(old)).signed.limits is None
-        assert "one site's whole update" in await site.refuses(site.offer(version=1, **KRUM))
-
-
-@pytest.mark.parametrize("budget", ["", BUDGET], ids=["small epsilon", "budget"])
-async def test_dp_sgd_is_no_consent_to_protocol_1(tmp_path, budget):
-    async with CommitteeSite(tmp_path, STRICT + budget).running() as site:
+@pytest.mark.parametrize(
+    "policy",
+    ["", STRICT, STRICT + BUDGET, STRICT + "committee.allow_unchecked_rounds = true"],
+    ids=["relaxed", "strict", "budget", "retired consent"],
+)
+async def test_no_policy_accepts_another_protocol_or_rule_version(tmp_path, policy):
+    async with CommitteeSite(tmp_path, policy).running() as site:
         assignment = site.assignment(privacy=dp_sgd(2.0))
-        old = site.offer(assignment, version=1, **THREE)
-        assert "committee.allow_unchecked_rounds = true" in await site.refuses(old)
-        await site.accepts(site.offer(assignment, **THREE))
-        assert "committee.allow_unchecked_rounds = true" in await site.refuses(old)
-        site.set_policy(STRICT + "committee.allow_unchecked_rounds = true\n" + budget)
-        await site.accepts(old)
+        for version in (0, 1, 2, 3, 5):
+            assert f"offers committee protocol {version}" in await site.refuses(site.offer(assignment, version=version))
+        rule = AggregatorPlan(name="agreement", f=1)
+        fields = {"aggregator": rule, "groups": group_tensors(LAYOUT, rule)}
+        for version in (0, 1, 2, 4):
+            offer = site.offer(assignment, rule_version=version, **fields)
+            assert "not for version 3 of the rule" in await site.refuses(offer)
+        assert (await site.accepts(site.offer(assignment, **fields))).signed.limits is not None
 
 
 async def test_dp_sgd_replaces_consent_only_with_real_noise_or_a_budget(tmp_path):
@@ -202,7 +192,7 @@ async def test_stated_limits_hold_despite_consent(tmp_path):
         for policy, reason in (
             ("smallest_cohort = 8", "the round has 7 sites"),
             ("secure.min_noise_multiplier = 1.0", "adds no distributed DP noise"),
-            ('protections = ["none", "masks", "groups", "sketch", "shares"]', 'adds "committee" to protections'),
+            ('protections = ["none", "masks"]', 'adds "committee" to protections'),
         ):
             site.set_policy(policy)
             assert reason in await site.refuses(site.offer())

@@ -17,7 +17,7 @@ async def test_a_download_that_fails_as_the_job_is_cancelled_keeps_the_cancellat
     monkeypatch.setattr(upload_cache, "download", download)
     monkeypatch.setattr(upload_cache, "contribution_bytes", lambda _: 1)
     headers = [SimpleNamespace(sha256=bytes([index])) for index in range(2)]
-    job = SimpleNamespace(descriptor=None, headers=headers, resumes_links=True)
+    job = SimpleNamespace(descriptor=None, headers=headers)
     task = asyncio.create_task(upload_cache.fetch_uploads(job, tmp_path, None, None))
     await asyncio.wait({task})
     assert task.cancelled()

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from agreement_reference import VERSION_2, agree, draw_noisy
+from agreement_reference import LONG_RUN, agree, draw_noisy
 from foedus.aggregators.gossip.state import JOINING, GossipMessage, GossipState, TrainingStart
 from foedus.algorithms.tuning.recipe import divide_sensitivity
 from foedus.client_sdk.rounds.gossip.agreement import AgreementMerge, AgreementMixing
@@ -15,7 +15,7 @@ from foedus.models.structure import find_structure
 from foedus.plan import AggregatorPlan
 
 LAYOUT = infer_layout({"weight": np.zeros((10, 39), np.float32), "bias": np.zeros(10, np.float32)})
-RULE = AggregatorPlan(name="agreement", f=1, parameters=VERSION_2)
+RULE = AggregatorPlan(name="agreement", f=1, parameters=LONG_RUN)
 MIXING = AgreementMixing(RULE, LAYOUT)
 CENTRE, WEIGHTS = np.linspace(0, 1, 39), np.linspace(-1, 1, 400, dtype=np.float32)
 START = TrainingStart(WEIGHTS, np.array([1, 0.2, 1, 0.05, *CENTRE], np.float32))
@@ -56,7 +56,7 @@ def test_rounds_with_changing_sites_match_the_reference(combine):
     scores, expected_scores = {}, dict.fromkeys("abcde", 0.0)
     for number, sites in enumerate(["abce", "bcde", "abc", "abcde"]):
         steps = draw_noisy(len(sites), 400, number, attackers=sites.count("e"))
-        step, weights, after = agree(steps, 1, (390, 10), [expected_scores[site] for site in sites], **VERSION_2)
+        step, weights, after = agree(steps, 1, (390, 10), [expected_scores[site] for site in sites], **LONG_RUN)
         expected_scores |= zip(sites, after, strict=True)
         first, second = (combine(train(sites, steps, scores), site) for site in sites[:2])
         np.testing.assert_array_equal(first.values_D, second.values_D)

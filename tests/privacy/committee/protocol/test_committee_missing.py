@@ -48,13 +48,18 @@ def test_byzantine_site_cannot_choose_the_range_when_an_update_is_missing(f):
     assert case.compute().tolist() == [-3, -3]
 
 
-@pytest.mark.parametrize(("name", "count"), [("median", 5), ("trimmed-mean", 5), ("krum", 7)])
-def test_two_faults_with_buffers(name, count):
+@pytest.mark.parametrize(
+    ("name", "count", "num_invalid"), [("median", 5, 0), ("trimmed-mean", 5, 1), ("krum", 7, 0), ("krum", 7, 1)]
+)
+def test_two_faults_with_buffers(name, count, num_invalid):
     local, layout = LocalCommittee(count), create_layout([100], [30])
     descriptor = replace(local.describe(AggregatorPlan(name=name, f=2), layout), stage=Stage.UPDATE, exponents=(0, 0))
     values = np.random.default_rng(0).integers(-100, 100, (count - 2, 130)).astype(np.float32) / 128
     store_ranges(local, descriptor)
     headers = [local.upload(descriptor, site, row) for site, row in enumerate(values)]
+    if num_invalid:
+        header = local.upload(descriptor, count - 1, values[0])
+        headers.append(replace(header, boxes=header.boxes[::-1]).sign(local.signers[count - 1]))
     job, out = local.create_job(descriptor, headers), io.BytesIO()
     run = local.run(job)
     combine_update(job, run.reports, run.open_output, layout, out)
@@ -62,7 +67,7 @@ def test_two_faults_with_buffers(name, count):
         expected = apply_plain_rule(AggregatorPlan(name=name, f=0), values[:, :100])
         expected = np.concatenate([expected, np.median(values[:, 100:], axis=0)])
     else:
-        expected = np.median(np.vstack([values, np.zeros((2, 130))]), axis=0)
+        expected = np.median(np.vstack([values, np.zeros((2 - num_invalid, 130))]), axis=0)
     np.testing.assert_array_equal(np.frombuffer(out.getvalue(), "<f4"), expected)
 
 
