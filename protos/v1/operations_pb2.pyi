@@ -707,12 +707,10 @@ class ListSitesRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ListSitesReply(_message.Message):
-    __slots__ = ("sites", "version")
+    __slots__ = ("sites",)
     SITES_FIELD_NUMBER: _ClassVar[int]
-    VERSION_FIELD_NUMBER: _ClassVar[int]
     sites: _containers.RepeatedCompositeFieldContainer[Site]
-    version: str
-    def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ..., version: _Optional[str] = ...) -> None: ...
+    def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ...) -> None: ...
 
 class Site(_message.Message):
     __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "is_split_worker", "copy_origin", "must_upgrade")

@@ -348,7 +348,7 @@ class OperationsService(HistoryMethods):
         sites, hosts = [views.member_to_pb(self._fed, member) for member in members], self._fed.registry.hosts()
         for site in sites:
             site.without_data = site.role == "site" and site.name in hosts
-        return operations_pb2.ListSitesReply(sites=sites, version=__version__)
+        return operations_pb2.ListSitesReply(sites=sites)
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
         """Approve, suspend or revoke a member, or set an operator's role. A barred site's session is closed."""

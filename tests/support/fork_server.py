@@ -349,7 +349,9 @@ def preload(libraries):
             with suppress(ModuleNotFoundError):  # an extra that this environment lacks
                 # This file stays on each program's stack. With import_module, its folder would count as task source.
                 pkgutil.resolve_name(f"{name}:")
-    logging.basicConfig(handlers=[], level=logging.WARNING, force=True)  # importing a library can configure the root logger
+    logging.basicConfig(
+        handlers=[], level=logging.WARNING, force=True
+    )  # importing a library can configure the root logger
     gc.freeze()  # otherwise each program's collector visits, and so copies, every page
     gc.enable()
     return template

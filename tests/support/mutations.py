@@ -1852,6 +1852,21 @@ MUTATIONS = {
         "test_unmasked_round_stays_spent",
         "Stage.REVEALED if table['stage'] == Stage.REVEALED else ",
     ),
+    "client-trusts-another-version": Mutation(
+        "require_same_version", "test_nothing_is_sent_to_a_server_of_another_version"
+    ),
+    "rejections-without-evidence": Mutation(
+        "CommitteeJob.from_bytes",
+        "test_a_job_cannot_count_rejected_uploads",
+        "reader.take(len(_RESERVED)) != _RESERVED",
+        "not reader.take(len(_RESERVED))",
+    ),
+    "earlier-rule-accepted": Mutation(
+        "RoundDescriptor.verify",
+        "test_no_policy_accepts_another_protocol_or_rule_version",
+        "self.rule_version != RULE_VERSION",
+        "False",
+    ),
     "server-admits-another-version": Mutation(
         "session._require_version", "test_the_site_and_the_site_list_say_who_must_upgrade"
     ),
