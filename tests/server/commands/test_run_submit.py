@@ -89,7 +89,7 @@ def test_a_missing_or_conflicting_model_is_refused(client, line, more, message):
 def test_a_name_that_begins_another_id_changes_neither_run(client):
     first = client.submit(WAITING, load_toy())
     second = client.submit(WAITING | {"name": first.id[:8]}, load_toy())
-    for verb in ("stop", "delete", "pause"):
-        assert f"{first.id}, {second.id}" in str(invoke(f"run {verb} {second.name} --yes", fails=True).exception)
+    for verb in ("stop --yes", "delete --yes", "pause"):
+        assert f"{first.id}, {second.id}" in str(invoke(f"run {verb} {second.name}", fails=True).exception)
     assert client.status(second.name).id == first.id
     assert [client.stop(run).state for run in (first, second)] == ["stopped", "stopped"]

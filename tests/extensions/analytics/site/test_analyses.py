@@ -170,7 +170,7 @@ async def test_a_step_has_one_request_also_after_a_restart(site):
 
 async def test_only_steps_of_the_proposed_query_are_answered(site, reads):
     query = make_query(LINEAR)
-    assert "not a step" in await site.ask(at_step(query), run="unproposed")
+    assert "no plan or query" in await site.ask(at_step(query), run="unproposed")
     site.propose(query)
     site.propose(COUNT, "q2")
     swapped = {"sex": {"type": "category", "categories": {"male": ["M"], "female": ["F"]}}, "died": {"type": "boolean"}}
