@@ -11,7 +11,7 @@ from ...core import extensions
 from ...core.columns.dictionary import hash_dictionary
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
-from ...core.protections import MODES
+from ...core.protections import MODES, RETIRED_MODES
 from ...errors import ConfigError
 from ...models.modelfile import ModelFile
 from ...plan import MIN_MASKED_SITES
@@ -34,7 +34,7 @@ def inherit_settings(run: RunSummary, task: str | None) -> dict[str, Any]:
         ConfigError: The server must not see the run's model.
     """
     plan = run.plan
-    if MODES[plan["protection"]].hides_model:
+    if (MODES | RETIRED_MODES)[plan["protection"]].hides_model:
         raise ConfigError(
             f"the model of run {run.id} is encrypted, and evaluating it would reveal it to the server",
             hint=f"to accept that, evaluate the file from 'foedus run fetch {run.id}'",

@@ -18,6 +18,7 @@ from ...rounds.objections import refuses_finished_round
 from ...runs import RunManager
 from ...sessions import LiveSession
 from ...storage.audit_log import append_event
+from ...storage.noise import load_accounts
 from ...storage.records import ALIVE, Notice, RoundState, Run, RunState
 from .lost_rounds import (
     ENDED,
@@ -132,7 +133,9 @@ class RollbackGuard:
         if run.state in ENDED:
             sentences = [f"The sites had reached round {loss.through}, but those rounds are lost."]
         if plan.site_privacy is not None or plan.secure.noise != "none":
-            sentences.append("Its ε includes the lost rounds.")
+            # Without an account, only a further release would charge the lost rounds.
+            is_uncharged = run.retired and not load_accounts(fed.runs.store, run.id)
+            sentences.append(f"{'Only the ε of each site' if is_uncharged else 'Its ε'} includes the lost rounds.")
         can_continue = run.state is not RunState.STOPPED and not run.retired
         if plan.mode.hides_updates and can_continue and not loss.allows_repeats:
             sentences.append(

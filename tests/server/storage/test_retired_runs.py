@@ -7,6 +7,7 @@ import foedus
 import pytest
 from dashboards import TABS, open_dashboard
 from foedus.models.modelfile import ModelFile
+from foedus.server.api.evaluation import inherit_settings
 from foedus.server.storage.records import PLAN_LEVEL
 from histories import store_run
 from loopback import loopback, plan
@@ -52,6 +53,7 @@ async def test_a_stored_run_says_why_it_is_retired_and_has_every_page(tmp_path, 
         for tab in TABS:
             assert run in await dashboard.read(f"runs/{run}/{tab}")
         shown = await asyncio.to_thread(lambda: foedus.connect(local.home.operator).show(run))
+        assert inherit_settings(shown, None)["task"] == shown.plan["task"]  # its model can be evaluated again
         assert (shown.plan["protection"], shown.verdict.sites) == (stored.get("protection", "none"), ("a", "b"))
 
 
