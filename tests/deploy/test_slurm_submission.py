@@ -14,8 +14,8 @@ TOY_JOB = Path(__file__).parents[1] / "support/cluster/cluster_jobs.py"
 IMPORTS = """
 import sys
 from pathlib import Path
-from foedus.client_sdk.cluster.elastic import slurm, slurm_address
-from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.extensions.slurm import address as slurm_address, jobs as slurm
+from foedus.client_sdk.config.cluster import ClusterSettings
 settings = ClusterSettings(sbatch=tuple(sys.argv[1:]))
 """
 SUBMIT = f"""{IMPORTS}

@@ -33,7 +33,7 @@ TASK = f"""
 import time
 from pathlib import Path
 import numpy as np
-from foedus.client_sdk.algorithm.shared_noise import build_clipped_sum
+from foedus.client_sdk.training.algorithm.shared_noise import build_clipped_sum
 from foedus.algorithms.private_training.fixed import calibrate_dp_sgd
 from foedus.client_sdk.tasks.array_task import ArrayTask
 
