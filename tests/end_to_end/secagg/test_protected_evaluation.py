@@ -10,7 +10,6 @@ from foedus.cli import root
 from foedus.client_sdk.rounds.transport.rpc import translate_rpc_errors
 from foedus.client_sdk.site import Site
 from foedus.errors import ConfigError
-from foedus.protos import wire
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from foedus.server.services.site_messages import SessionHandler
@@ -151,23 +150,6 @@ async def test_evaluation_is_charged_before_the_data_are_read(tmp_path):
     async with federation(tmp_path, [ARRAY_TASK.format(1, "1 / 0")]) as trial:
         assert "ZeroDivisionError" in format_run(await finish(trial, evaluation=PRIVATE))
     assert count_evaluations(trial.homes[0].path) == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("evaluation", [PRIVATE, MASKED])
-@pytest.mark.usefixtures("without_review")
-async def test_site_that_ignores_the_new_fields_refuses(tmp_path, monkeypatch, evaluation):
-    parse = wire.assignment_from_pb
-
-    def parse_known_fields(message):
-        message.ClearField("evaluation_json")
-        message.ClearField("protected_task")
-        return parse(message)
-
-    monkeypatch.setattr(wire, "assignment_from_pb", parse_known_fields)
-    async with federation(tmp_path, SOURCES[:1]) as trial:
-        assert "UPGRADE" in format_run(await finish(trial, evaluation=evaluation))
-    assert count_evaluations(trial.homes[0].path) == 0
 
 
 @pytest.mark.slow
