@@ -115,6 +115,7 @@ def find_missing(text):
             yield name
 
 
+@pytest.mark.quick
 def test_every_name_flag_and_key_of_the_user_docs_exists():
     pages = read_user_docs(ROOT)
     assert {"docs/quickstart.md", "docs/guides/python-api.ipynb"} <= pages.keys()

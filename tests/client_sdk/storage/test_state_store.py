@@ -150,7 +150,7 @@ def test_state_does_not_pass_to_another_task_or_into_dp_sgd(store, change):
         assert store.select(assign(8, counted, **change)).open().get("log", exact=False) == {}
 
 
-def test_older_server_is_taken_to_count_every_update(store):
+def test_every_update_counts_in_gossip(store):
     assert [train(store, assign(round, None)) for round in (1, 2, 2, 4, 4)] == [[], [1], [1], [1, 2], [1, 2]]
 
 
