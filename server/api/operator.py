@@ -170,12 +170,12 @@ async def submit(
         LayoutMismatch: The checkpoint does not match the task.
         UpgradeRequired: The server runs another minor version of foedus.
     """
-    await require_same_version(stub)
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         patterns = [skip] if isinstance(skip, str) else skip
         path = await prepare_initial_model(
             stub, plan, model, Path(scratch), skip=patterns, wait_seconds=wait_seconds, warn=warn
         )
+        await require_same_version(stub)  # only now, so that a mistake in a file is found without a server
         return await upload_submission(stub, plan, path, tabular_json=tabular_json)
 
 

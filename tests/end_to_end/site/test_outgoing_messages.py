@@ -1,6 +1,7 @@
 """The declaration of outgoing fields, compared with what the sites of a real federation send."""
 
 from collections import defaultdict
+from contextvars import ContextVar
 
 import foedus
 import pytest
@@ -47,14 +48,13 @@ def collect_values(message, found):
 def wire(monkeypatch):
     """The messages that each site has handed to gRPC on its session, and the headers of all its uploads."""
     sent, encode = defaultdict(list), session._encode_messages
-    sites, run_session = {}, session.ServerConnection._run_session
+    current, run_session = ContextVar("site"), session.ServerConnection._run_session
 
     async def note_site(self, background):
-        sites[id(self)] = self
+        current.set(self.site)
         return await run_session(self, background)
 
-    async def tap(outgoing):
-        site = next(one.site for one in list(sites.values()) if one._outgoing is outgoing)
+    async def tap(outgoing, site):
         async for message in encode(outgoing):
             sent[site].append(message)
             yield message
@@ -66,7 +66,7 @@ def wire(monkeypatch):
         disclose(self, header, *arguments)
 
     monkeypatch.setattr(session.ServerConnection, "_run_session", note_site)
-    monkeypatch.setattr(session, "_encode_messages", tap)
+    monkeypatch.setattr(session, "_encode_messages", lambda outgoing: tap(outgoing, current.get()))
     monkeypatch.setattr(PrivacyBudgets, "disclose_upload", tap_upload)
     return sent
 

@@ -6,12 +6,13 @@ from foedus import __version__
 from foedus.errors import UpgradeRequired
 from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.submission import submit_tabular
+from foedus.models.modelfile import write_model
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api import operator
 from foedus.server.api.review import ask_for_review
 from foedus.server.api.versions import require_same_version
 from foedus.server.commands.roster_signing import draft
-from loopback import loopback, plan
+from loopback import loopback, plan, toy_model
 from query_federation import asked
 from shell import Shell
 
@@ -39,7 +40,9 @@ class Server:
 
 @pytest.mark.parametrize("request_name", REQUESTS)
 @pytest.mark.parametrize(("version", "behind"), [("0.7.0", "the server"), ("99.0.0", "this client")])
-async def test_nothing_is_sent_to_a_server_of_another_version(request_name, version, behind):
+async def test_nothing_is_sent_to_a_server_of_another_version(request_name, version, behind, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_model(tmp_path / "model.safetensors", toy_model())
     with pytest.raises(UpgradeRequired, match=f"the server runs foedus {version} .* so {behind} must upgrade"):
         await REQUESTS[request_name](Server(version))
 
