@@ -1,5 +1,7 @@
 """A client submits and signs nothing for a server of another minor version, and the site list says who must upgrade."""
 
+from pathlib import Path
+
 import pytest
 from dashboards import open_dashboard
 from foedus import __version__
@@ -18,7 +20,7 @@ from shell import Shell
 
 TABULAR = {"name": "t", "tabular": {"target": "y", "features": ["x"], "model": "linear"}}
 REQUESTS = {
-    "submit": lambda stub: operator.submit(stub, plan(), "model.safetensors"),
+    "submit": lambda stub: operator.submit(stub, plan(), Path("model.safetensors")),
     "review": lambda stub: ask_for_review(stub, operations_pb2.ReviewRunRequest()),
     "extend": lambda stub: operator.extend(stub, "run", 1),
     "amend": lambda stub: operator.amend(stub, "run", quorum=2),
