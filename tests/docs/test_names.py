@@ -86,6 +86,8 @@ def find_imported(text):
 
 
 def can_import(name):
+    if ROOT.joinpath(*name.split(".")[1:]).with_suffix(".py").is_file():  # the module may need an extra
+        return True
     try:
         pkgutil.resolve_name(name)
     except ModuleNotFoundError as error:
