@@ -865,7 +865,10 @@ MUTATIONS = {
         "False",
     ),
     "evaluation-uploads-encrypted-model": Mutation(
-        "inherit_settings", "test_an_encrypted_model_is_not_uploaded", "MODES[plan['protection']].hides_model", "False"
+        "inherit_settings",
+        "test_an_encrypted_model_is_not_uploaded",
+        "(MODES | RETIRED_MODES)[plan['protection']].hides_model",
+        "False",
     ),
     "repeat-after-exact-update": Mutation(
         "check_earlier_noise", "test_dp_sgd_does_not_repeat_a_start_that_had_no_noise", "not use.noised", "False"
