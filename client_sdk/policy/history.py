@@ -1,4 +1,4 @@
-"""What a site's stores say about its past: its updates from a model, and the runs that had secret splits."""
+"""Read a site's earlier updates from a model, and the runs that used secret train/test splits."""
 
 from __future__ import annotations
 
