@@ -31,7 +31,6 @@ from ...core.retired_keys import Retired, UserInput, note_ignored
 from ...core.rounding import round_up
 from ...errors import BudgetExhausted, SiteVeto
 from ...plan import (
-    PROTECTIONS,
     Evaluation,
     Name,
     Plan,
@@ -53,7 +52,7 @@ from ...privacy.secagg.parameters.descriptor import Mode
 from ..config import quote_toml
 from ..config.data_rules import EqualRows
 from .algorithms import ORDINARY
-from .ledger.settings import DatasetSettings
+from .ledger.settings import DEFAULT_MAX_EPSILON, SITE_DATASET, Budget, DatasetSettings
 from .tables.options import fold_name
 from .tables.registered import DataSettings
 
@@ -409,7 +408,9 @@ class Policy(Settings):
 
     Attributes:
         tasks: The allowed tasks, by name.
-        datasets: Privacy budgets, by dataset. An unlisted dataset has no limit.
+        datasets: The details of a privacy budget, by dataset. The site's own dataset is named "site".
+        max_epsilon: The total ε of all runs and queries, or "none" for no limit. With a limit, releases without noise
+            are refused, except the analyses in ``analytics.exact_methods``.
         approve_studies: Make every run and query wait until ``foedus site studies approve`` has approved it.
         hours: Working hours in local time, such as "20:00-06:00" (end excluded); always if unset.
         smallest_cohort: Refuse rounds with fewer sites, where a single update is easier to infer.
@@ -434,7 +435,8 @@ class Policy(Settings):
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
             ``dp_sgd_epsilon``, and of noisy statistics if the budget of its tables is. Limits that are set in
-            ``[secure]`` still apply. The profile "secure" sets this.
+            ``[secure]`` still apply. It defaults to false if the policy sets ``protections``, or a task of the site's
+            own sets them without "none".
         default_dataset: The entry of ``datasets`` that is charged for tasks without a dataset of
             their own. ``foedus site join --max-epsilon`` sets it.
         one_example_at_a_time: Run DP-SGD and private evaluation on one example at a time and without the cache of
@@ -444,13 +446,14 @@ class Policy(Settings):
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
     datasets: dict[Name, DatasetSettings] = Field(default_factory=dict)
-    approve_studies: bool = False
+    max_epsilon: Budget = DEFAULT_MAX_EPSILON
+    approve_studies: bool = True
     hours: str | None = None
     smallest_cohort: PositiveInt = 1
     max_rounds: PositiveInt | None = None
     evaluate: bool = True
     evaluation_counts: Literal["none", "protected", "any"] | None = None
-    protections: Protections = PROTECTIONS
+    protections: Protections = ("masks", "committee")
     algorithms: tuple[PeerName, ...] = (ORDINARY,)
     secure: SecAggSettings = SecAggSettings()
     committee: CommitteeSettings = CommitteeSettings()
@@ -458,7 +461,7 @@ class Policy(Settings):
     data: DataSettings = DataSettings()
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
     submitters: tuple[PeerName, ...] | None = None
-    small_sums: bool = False
+    small_sums: bool = True
     default_dataset: Name | None = None
     one_example_at_a_time: bool = False
 
@@ -727,15 +730,25 @@ class Policy(Settings):
         allowed = self.tasks.get(task)
         if allowed and allowed.dataset:
             return allowed.dataset
-        if self.trains_on_tables(task):
-            return self.data.dataset
-        if allowed is None or task in self.datasets:
+        if task in self.datasets:
             return task
-        return self.default_dataset or task
+        return self.default_dataset or SITE_DATASET
 
     def limits_of(self, dataset: str) -> DatasetSettings:
         """Return a dataset's privacy budget."""
-        return self.datasets.get(dataset, DatasetSettings())
+        limits = self.datasets.get(dataset, DatasetSettings())
+        if "max_epsilon" in limits.model_fields_set:
+            return limits
+        return limits.model_copy(update={"max_epsilon": self.max_epsilon})
+
+    @model_validator(mode="after")
+    def _resolve_small_sums(self) -> Policy:
+        """Keep the strict minimum of sites where the administrator has chosen the modes."""
+        modes = [task.protections for name, task in self.tasks.items() if name != TABULAR_TASK]
+        is_strict = any(one is not None and "none" not in one for one in modes)
+        if "small_sums" not in self.model_fields_set and (is_strict or "protections" in self.model_fields_set):
+            vars(self)["small_sums"] = False
+        return self
 
     @model_validator(mode="after")
     def _check_default_dataset(self) -> Policy:
@@ -752,7 +765,7 @@ class Policy(Settings):
 
     @model_validator(mode="after")
     def _require_datasets_used(self) -> Policy:
-        used = {self.default_dataset, self.analytics.dataset, *map(self.dataset_of, self.tasks)}
+        used = {SITE_DATASET, self.default_dataset, self.analytics.dataset, *map(self.dataset_of, self.tasks)}
         used |= {self.data.dataset} if "data" in self.model_fields_set else set()
         if unused := sorted(set(self.datasets) - used):
             raise ValueError(

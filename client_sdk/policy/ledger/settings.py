@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Annotated, Literal
 
-from pydantic import Field, NonNegativeInt
+from pydantic import BeforeValidator, Field, NonNegativeInt
 
 from ....core.configuration import Settings
 from ....core.rounding import round_up
@@ -15,7 +15,12 @@ from ....privacy.guarantee import Unit
 from .entries import Use
 from .units import has_unit
 
+SITE_DATASET = "site"
+DEFAULT_MAX_EPSILON = 8.0
+NO_LIMIT = "none"
+
 Limit = Annotated[float, Field(gt=0)]
+Budget = Annotated[Limit | None, BeforeValidator(lambda value: None if value == NO_LIMIT else value)]
 
 
 class DatasetSettings(Settings):
@@ -37,7 +42,7 @@ class DatasetSettings(Settings):
             With "example", the budget is per person only as long as every release has been.
     """
 
-    max_epsilon: Limit | None = None
+    max_epsilon: Budget = None
     max_epsilon_per_round: Limit | None = None
     max_epsilon_per_study: Limit | None = None
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
