@@ -8,9 +8,7 @@ import json
 import committee_task
 import numpy as np
 from foedus.client_sdk.config import TaskEntry
-from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
 from foedus.privacy.committee.protocol.contribution import contribute
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor
 from foedus.privacy.committee.upload_limits import UploadLimits
@@ -21,6 +19,7 @@ from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import fetch, operations
 from load_clock import LoadCompensatedClock
 from loopback import Credentials, RawSite
+from plain_runs import plain_plan
 from real_sites import LoopbackFederation, stop_sites
 
 
@@ -34,9 +33,9 @@ class SkippingClock(LoadCompensatedClock):
 
 
 def make_plan(rule="trimmed-mean", rounds=1, aggregator=(), **fields):
-    """A committee plan with f = 1 and otherwise default settings."""
+    """A committee plan with f = 1 and without DP."""
     values = {"name": "toy", "task": "toy", "rounds": rounds, "protection": "committee", "training": {"steps": 1}}
-    return validate(Plan, values | {"aggregator": {"name": rule, "f": 1, **dict(aggregator)}} | fields, "a test")
+    return plain_plan(**values | {"aggregator": {"name": rule, "f": 1, **dict(aggregator)}} | fields)
 
 
 class Consortium(LoopbackFederation):
@@ -51,12 +50,14 @@ class Consortium(LoopbackFederation):
             path.unlink()
         await super().__aexit__(*error)
 
-    async def enrol(self, count, *, scales=None, policies=None, arguments=None):
+    async def enrol(self, count, *, scales=None, policies=None, arguments=None, **options):
         for index in range(count):
             parameters = {"index": index, "folder": str(self.folder), "scale": (scales or {}).get(index, 1.0)}
             task = TaskEntry(entry=committee_task.ENTRY, parameters=parameters | (arguments or {}).get(index, {}))
             policy = (policies or {}).get(index, "")
-            self.homes[f"s{index}"] = await self.add_site(f"s{index}", tasks={"toy": task}, policy_tables=policy)
+            self.homes[f"s{index}"] = await self.add_site(
+                f"s{index}", tasks={"toy": task}, policy_tables=policy, **options
+            )
 
     @property
     def submitter(self):

@@ -3,8 +3,7 @@
 import compressed_task
 from compressed_task import make
 from foedus.client_sdk.config import TaskEntry
-from foedus.core.configuration import validate
-from foedus.plan import Plan
+from plain_runs import plain_plan
 
 
 async def enrol(group, count, **task):
@@ -21,7 +20,7 @@ async def set_up(group, count, **task):
 
 async def submit(group, rounds, sites, model=None, **keys):
     values = {"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}, "cohort": {"minimum": sites}}
-    return await group.local.submit(validate(Plan, values | keys, "a test"), model or make().initial(0))
+    return await group.local.submit(plain_plan(**values | keys), model or make().initial(0))
 
 
 def hold(group, index, round):

@@ -25,9 +25,10 @@ from foedus import __version__
 from foedus.errors import FoedusError
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
-from foedus.plan import Cohort, Plan
+from foedus.plan import Cohort
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
+from plain_runs import plain_plan
 
 LAUNCHERS = Path(__file__).parents[1] / "faults"
 FIVE = {"a": 0.5, "b": -1.0, "c": 2.0, "d": 0.25, "e": 1.0}
@@ -85,7 +86,7 @@ def make_secure_plan(num_sites, **keys):
         "protection": "masks",
         "aggregator": {"weighting": "uniform"},
     }
-    return Plan(name="toy", task="toy", training={"steps": 1}, **defaults | keys)
+    return plain_plan(name="toy", task="toy", training={"steps": 1}, **defaults | keys)
 
 
 class Sweep:

@@ -14,7 +14,7 @@ import grpc
 import numpy as np
 from foedus import __version__
 from foedus.core.clock import Clock, ManualClock, SystemClock
-from foedus.core.configuration import load, validate
+from foedus.core.configuration import load
 from foedus.errors import FoedusError
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model, ModelFile, write_model
@@ -45,6 +45,7 @@ from foedus.server.app import Server, open_server
 from foedus.server.commands.init import initialise
 from foedus.server.config import ServerConfig, ServerHome
 from load_clock import LoadCompensatedClock
+from plain_runs import plain_plan
 from server_constants import make_config
 
 CODE = "ab" * 32
@@ -69,7 +70,7 @@ def update_bytes(value: float, buffers: float = 1.0, counter: int = 3) -> bytes:
 
 
 def plan(**changes: object) -> Plan:
-    """A short plan for the toy task: two sites, one of which suffices, no evaluation."""
+    """A short plain plan for the toy task: two sites, one of which suffices, no evaluation."""
     values: dict[str, object] = {
         "name": "toy",
         "task": TASK,
@@ -79,7 +80,7 @@ def plan(**changes: object) -> Plan:
         "training": {"steps": 1},
         "evaluation": {"every": 0},
     }
-    return validate(Plan, {**values, **changes}, "a test")
+    return plain_plan(**values | changes)
 
 
 @dataclass

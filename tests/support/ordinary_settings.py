@@ -3,8 +3,11 @@
 import copy
 import itertools
 
+from plain_runs import plain_keys
+
 NUM_SITES = 9
-BASE = {"name": "sweep", "task": "sweep", "rounds": 1, "training": {"steps": 1}}
+KEYS = {"name": "sweep", "task": "sweep", "rounds": 1, "training": {"steps": 1}}
+BASE = plain_keys(KEYS)
 
 SETTINGS = {
     "auto": {"protection": "auto"},
@@ -33,8 +36,8 @@ SETTINGS = {
 
 
 def combine(*names):
-    """Return the values of a plan with these settings, or None if two of them give one key different values."""
-    values, given = copy.deepcopy(BASE), {}
+    """Return the values of a plain plan with these settings, or None if two of them give one key different values."""
+    values, given = copy.deepcopy(KEYS), {}
     for name in names:
         for table, content in copy.deepcopy(SETTINGS[name]).items():
             for key, value in content.items() if isinstance(content, dict) else [(None, content)]:
@@ -44,7 +47,7 @@ def combine(*names):
                     values[table] = value
                 else:
                     values.setdefault(table, {})[key] = value
-    return values
+    return copy.deepcopy(plain_keys(values))
 
 
 def list_plans(size=2):

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from foedus import ArrayTask
 from foedus.plan import Evaluation, LocalTraining, Plan
+from plain_runs import plain_plan
 
 SIZE = 50
 
@@ -38,4 +39,4 @@ def pulling(rounds: int, *, steps: int = 2, evaluated: int = 1, **changed: Any) 
     """A plan for such tasks."""
     training = LocalTraining(steps=steps, learning_rate=0.1)
     evaluation = Evaluation(every=evaluated)
-    return Plan(name="pull", task="pull", rounds=rounds, training=training, evaluation=evaluation, **changed)
+    return plain_plan(name="pull", task="pull", rounds=rounds, training=training, evaluation=evaluation, **changed)

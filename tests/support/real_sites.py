@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import tomllib
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
+import tomlkit
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.connection.enrolment import join
@@ -19,6 +21,7 @@ from foedus.privacy.submitters.members import Role, RosterMember, create_member_
 from foedus.privacy.submitters.roster import create_submitter_roster
 from foedus.protos.v1 import operations_pb2
 from loopback import loopback, until
+from opt_outs import OPEN_POLICY
 
 TASK = """
 import numpy as np
@@ -71,15 +74,18 @@ def make_adder(value, *, examples=1, num_values=3):
     return ADDER.replace("NUM_VALUES", str(num_values)).replace("VALUE", str(value)).replace("EXAMPLES", str(examples))
 
 
-async def enrolled(local, name, operator=None, *, source=TASK, tasks=None, policy="", policy_tables="", config=""):
+async def enrolled(
+    local, name, operator=None, *, source=TASK, tasks=None, policy="", policy_tables="", config="", opt_out=True
+):
     """Enrol a site by invitation, and return its home.
 
     Args:
         operator: The private roster key, whose public key the site pins.
         source: The code of the task "toy", unless ``tasks`` gives the site's entries.
-        policy: Text to put before the default policy.
+        policy: Text to put before the policy that joining writes.
         policy_tables: Text to put after it.
         config: Text to append to ``site.toml``.
+        opt_out: Whether the keys that the test does not state are those of the open policy, instead of the defaults.
     """
     home = SiteHome(local.folder / name)
     if tasks is None:
@@ -91,7 +97,9 @@ async def enrolled(local, name, operator=None, *, source=TASK, tasks=None, polic
     if operator:
         invitation = replace(invitation, roster_key=operator.public_key().public_bytes_raw())
     await join(invitation, home, clock=SystemClock(), tasks=tasks)
-    home.policy.write_text(policy + home.policy.read_text() + policy_tables)
+    text = policy + home.policy.read_text() + policy_tables
+    opt_outs = {key: value for key, value in OPEN_POLICY.items() if opt_out and key not in tomllib.loads(text)}
+    home.policy.write_text(tomlkit.dumps(opt_outs) + text)
     home.config.write_text(home.config.read_text() + config)
     return home
 

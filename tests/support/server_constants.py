@@ -8,7 +8,7 @@ import runpy
 import sys
 
 from foedus.server.config import Limits, ServerConfig
-from foedus.simulations.local import LocalFederation
+from plain_runs import OpenFederation
 
 SERVER_CONSTANTS = ("heartbeat_seconds",)
 LIMIT_CONSTANTS = ("burst", "open_calls", "relayed_parcels")
@@ -35,8 +35,8 @@ def _subclass(base, constants):
     return type(base.__name__, (base,), {"__module__": __name__, **constants}) if constants else base
 
 
-class TunedFederation(LocalFederation):
-    """A local federation whose server and standbys, with any launcher, get the constants in its ``settings``."""
+class TunedFederation(OpenFederation):
+    """An open federation whose server and standbys, with any launcher, get the constants in its ``settings``."""
 
     def _create_home(self):
         self.settings, *self.constants = split_settings(self.settings)

@@ -18,11 +18,10 @@ import psutil
 from foedus.errors import ConnectionFailed
 from foedus.models.layout import Role
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
 from foedus.server.storage.database.postgres import PostgresBackend
-from foedus.simulations.local import LocalFederation
+from plain_runs import OpenFederation, plain_plan
 from services import reserve_port
 
 FAULTY = [sys.executable, str(Path(__file__).with_name("faulty_server.py"))]
@@ -61,7 +60,7 @@ class Trial:
 
     def make_plan(self, **fields):
         values = {"name": "toy", "task": "toy", "rounds": ROUNDS, "training": {"steps": 1}}
-        return Plan(**values | {"cohort": {"minimum": self.num_sites}} | fields)
+        return plain_plan(**values | {"cohort": {"minimum": self.num_sites}} | fields)
 
     def submit(self, seed=0, **fields):
         return self.fed.submit(self.make_plan(**fields), failover_task.make(size=self.size).initial(seed))
@@ -247,7 +246,7 @@ class ServerPair(Trial):
 def open_federation(folder, **options):
     """Yield a local federation whose processes are killed at the end, even if they are frozen."""
     folder.mkdir(exist_ok=True)
-    with LocalFederation(folder, **options) as fed:
+    with OpenFederation(folder, **options) as fed:
         try:
             yield fed
         finally:

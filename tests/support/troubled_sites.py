@@ -4,7 +4,8 @@ from pathlib import Path
 
 import numpy as np
 from foedus.client_sdk.tasks.entry import load_task
-from foedus.plan import LocalTraining, Plan
+from foedus.plan import LocalTraining
+from plain_runs import plain_plan
 
 TROUBLED = Path(__file__).parents[1] / "faults" / "troubled.py"
 SITES = {"a": (0.005, 10), "b": (-0.01, 200), "c": (0.02, 30), "d": (0.0025, 400), "e": (0.01, 50)}  # value, examples
@@ -21,7 +22,7 @@ def add(trial, site, *, size=4, settings="", start=True):
 
 
 def submit(trial, rounds, *, size=4, **fields):
-    plan = Plan(name="toy", task="toy", rounds=rounds, training=LocalTraining(steps=1), **fields)
+    plan = plain_plan(name="toy", task="toy", rounds=rounds, training=LocalTraining(steps=1), **fields)
     task = load_task(f"{TROUBLED}:make", {"folder": "", "site": "", "value": 0, "size": size}, trial.folder)
     return trial.fed.submit(plan, task.initial(0))
 

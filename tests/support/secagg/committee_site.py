@@ -43,6 +43,7 @@ from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.config_digest import training_sha256
 from foedus.protos.messages import Assignment, CodeReport, CommitteeOffer, Phase, Receipt, Refusal, UploadHeader, Work
+from opt_outs import format_open_policy
 
 FEDERATION = "hearts"
 STRICT = 'protections = ["masks", "committee"]\n'
@@ -133,7 +134,7 @@ class CommitteeSite:
         self.sign()
 
     def set_policy(self, policy: str) -> None:
-        self.home.policy.write_text(f'{policy}\n[tasks.toy]\ncode_sha256 = "any"\n')
+        self.home.policy.write_text(format_open_policy(f'{policy}\n[tasks.toy]\ncode_sha256 = "any"\n'))
 
     def sign(self, candidates=tuple("abcdef"), sites=("me", *"abcdefghi"), operator=None) -> None:
         """Sign the next roster and its committee."""

@@ -42,12 +42,12 @@ class SecureTrial(LoopbackFederation):
         super().__init__(folder, **settings)
         self.homes = []
 
-    async def enrol(self, *values: float, policy: str = "", names: tuple[str, ...] = ()) -> list[SiteHome]:
+    async def enrol(self, *values: float, policy: str = "", names: tuple[str, ...] = (), **options) -> list[SiteHome]:
         """Homes of sites that add these values."""
         first = len(self.homes)
         names = names or tuple(f"site-{first + n}" for n in range(len(values)))
         made = [
-            await self.add_site(name, source=make_adder(value), policy=policy)
+            await self.add_site(name, source=make_adder(value), policy=policy, **options)
             for name, value in zip(names, values, strict=True)
         ]
         self.homes += made
