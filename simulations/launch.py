@@ -77,8 +77,8 @@ class RunningFederation(LocalFederation):
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
-    def _start_in_threads(self, tasks: Mapping[str, Task], policy: Mapping[str, Any] | None) -> None:
-        homes = {name: self._enrol(name, {}, policy) for name in tasks}
+    def _start_in_threads(self, tasks: Mapping[str, Task]) -> None:
+        homes = {name: self.add_host(name) for name in tasks}
         for name, task in tasks.items():
             with homes[name].policy.open("a") as file:
                 file.write(f'\n[tasks."{task.name}"]\ncode_sha256 = "any"\n')
@@ -86,30 +86,22 @@ class RunningFederation(LocalFederation):
             site.tasks[task.name] = InstalledTask(task, NO_DIGEST)
             self._threads[name] = BackgroundCall(site.serve())
 
-    def _start_in_processes(
-        self,
-        entry: str,
-        sites: Mapping[str, Mapping[str, Any]],
-        policy: Mapping[str, Any] | None,
-        split_worker: str | None,
-    ) -> None:
+    def _start_in_processes(self, entry: str, sites: Mapping[str, Mapping[str, Any]], split_worker: str | None) -> None:
         source, colon, attribute = entry.partition(":")
         if source.endswith(".py"):  # a site resolves a relative path in its home
             entry = f"{Path(source).expanduser().absolute()}{colon}{attribute}"
         for name, parameters in sites.items():
-            _assign_split_role(self.add_site(name, entry, parameters, policy=policy), name, split_worker)
+            _assign_split_role(self.add_site(name, entry, parameters), name, split_worker)
             self.start_site(name)
 
-    def _start_with_tables(
-        self, files: Mapping[str, SiteFile], columns: Sequence[str], policy: Mapping[str, Any] | None, allow_exact: bool
-    ) -> None:
+    def _start_with_tables(self, files: Mapping[str, SiteFile], columns: Sequence[str], allow_exact: bool) -> None:
         from ..client_sdk.policy.consent import Consent, register_table
         from ..client_sdk.policy.consent import allow_exact as allow_methods
 
         consent = Consent(allow_exact=allow_exact or None)
         for name, file in files.items():
             entry, _ = extensions.table_readers.describe_file(file.path, list(columns), file.person, file.options)
-            home = self.add_host(name, policy=policy)
+            home = self.add_host(name)
             register_table(home, "table", entry, consent, ())
             if allow_exact:
                 allow_methods(home, ["expressions"], {})
@@ -143,7 +135,9 @@ def local_federation(
     """Start a server and its sites on this machine, and return once all sites are connected.
 
     Unlike a simulation, this runs the deployed code: mutual TLS, site policies, privacy ledgers and the cryptography of
-    secure aggregation. Ctrl-C does not stop it. ::
+    secure aggregation. Each site has the default policy, so it requires secure aggregation and has a budget of ε = 8.
+    It approves every study by itself, and accepts the exposures that its administrator would be asked about. Ctrl-C
+    does not stop the federation. ::
 
         with foedus.local_federation(task, sites=4) as federation:
             run = federation.client.wait(federation.client.submit("plan.toml", task))
@@ -155,14 +149,14 @@ def local_federation(
             mapping from site names to its keyword arguments, such as ``{"north": {"path": "/data/north.csv"}}``.
         seed: The seed for splitting examples among a number of sites. ``simulate`` uses the plan's seed.
         tables: Instead of a task, each site's table, for tabular plans and queries, in any form that
-            ``simulate_analysis`` takes. It is registered as by ``foedus site data add``, with that command's default
-            privacy budget. Each site runs in its own process.
+            ``simulate_analysis`` takes. It is registered as by ``foedus site data add``. Each site runs in its own
+            process.
         columns: The columns of ``tables`` that may be used.
         person: The column of ``tables`` with the person ID.
         allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions, also of subgroups.
         folder: A new or empty folder in which to keep the homes and logs. By default they are deleted on closing.
-        policy: Top-level keys for each site's ``policy.toml``, such as ``{"protections": ["masks"]}``. Gossip needs
-            ``{"peers": {"*": "any"}}``.
+        policy: Top-level keys for each site's ``policy.toml``, such as ``{"max_epsilon": "none"}`` for a plan
+            without differential privacy. With ``{"approve_studies": True}``, the approvals are left to you.
         split_worker: For an entry point: also start a split worker with this name and the first site's arguments. The
             sites then allow split learning. A plan's ``split.worker`` defaults to "split-worker".
 
@@ -194,19 +188,19 @@ def local_federation(
         given = {**given, split_worker: next(iter(given.values()))}
     if "server" in given:
         raise ConfigError('a local site cannot be named "server", which is the name of the server\'s folder')
-    federation = RunningFederation(_make_folder(folder), _temporary=folder is None)
+    federation = RunningFederation(_make_folder(folder), policy=policy or {}, approves=True, _temporary=folder is None)
     atexit.register(federation.close)
     try:
         LocalFederation.__enter__(federation)
         federation.start_server()
         if task is None:
-            federation._start_with_tables(given, columns, policy, allow_exact)
+            federation._start_with_tables(given, columns, allow_exact)
         elif isinstance(task, str):
-            federation._start_in_processes(task, given, policy, split_worker)
+            federation._start_in_processes(task, given, split_worker)
         else:
-            federation._start_in_threads(given, policy)
+            federation._start_in_threads(given)
         federation._wait_for_sites()
-        federation.sign_roster(as_submitter="homomorphic" in (policy or {}).get("protections", ()))
+        federation.sign_roster(as_submitter="homomorphic" in federation.policy.get("protections", ()))
     except BaseException:
         federation.close()
         raise

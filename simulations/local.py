@@ -32,7 +32,7 @@ from ..core.configuration import load, read_toml
 from ..core.files import private_folder, write, write_private
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
 from ..models.modelfile import Model, write_model
-from ..plan import Plan
+from ..plan import PROTECTIONS, Plan
 from ..privacy.committee.proposal import Request
 from ..privacy.submitters.members import Role
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
@@ -51,10 +51,13 @@ from ..server.commands.roster_signing import (
     read_roster_key,
 )
 from ..server.config import URL_VARIABLES, ServerHome
+from .approvals import Approver
 
 START_SECONDS = 180.0  # longest wait for the server to respond; on a crowded machine its imports take over a minute
 STOP_SECONDS = 30.0  # longest wait for a process to exit after SIGTERM
 POLL_SECONDS = 0.05
+# The policy of a site that has opted out of the budget, of approvals and of requiring secure aggregation.
+OPEN_POLICY: Mapping[str, Any] = {"max_epsilon": "none", "approve_studies": False, "protections": list(PROTECTIONS)}
 
 
 @dataclass(slots=True)
@@ -71,6 +74,9 @@ class LocalFederation:
         database: A ``postgresql://`` URL of an empty database. By default the server uses SQLite.
         storage: The URL of an empty prefix in an object store. By default the server keeps its files in its home.
         other_addresses: ``HOST:PORT`` of each standby, on loopback. ``start_standby`` starts one.
+        policy: Top-level keys for every site's ``policy.toml``. By default a site has the default policy.
+        approves: Approve each study, and accept its exposures, at the sites whose policy is not given the key
+            ``approve_studies``.
     """
 
     folder: Path
@@ -83,13 +89,17 @@ class LocalFederation:
     database: str | None = field(default=None, kw_only=True, repr=False)
     storage: str | None = field(default=None, kw_only=True, repr=False)
     other_addresses: Sequence[str] = field(default=(), kw_only=True)
+    policy: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    approves: bool = field(default=False, kw_only=True)
     _ports: ExitStack = field(default_factory=ExitStack, init=False, repr=False, compare=False)
+    _approver: Approver | None = field(default=None, init=False, repr=False, compare=False)
 
     def __enter__(self) -> LocalFederation:
         with ExitStack() as ports:
             self.port, self.web_port = _reserve_port(ports), _reserve_port(ports)
             self._create_home()
             self._ports = ports.pop_all()
+        self._approver = Approver() if self.approves else None
         return self
 
     def _create_home(self) -> None:
@@ -112,6 +122,8 @@ class LocalFederation:
     def __exit__(
         self, _kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
     ) -> None:
+        if self._approver is not None:
+            self._approver.close()
         for process in self.processes.values():
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
@@ -196,7 +208,7 @@ class LocalFederation:
             site: The site name.
             entry: The task entry point, as ``module:function`` or ``file.py:function``.
             parameters: Keyword arguments for the entry point.
-            policy: Additional top-level keys for ``policy.toml``, such as ``{"secure": {"min_sites": 4}}``.
+            policy: Top-level keys for ``policy.toml``, such as ``{"max_rounds": 4}``. They replace the federation's.
             layout: The parallel layout for cluster training. By default one worker process trains.
             cluster: The ``[cluster]`` table of ``site.toml``.
         """
@@ -366,7 +378,10 @@ class LocalFederation:
         home = SiteHome(self.folder / site)
         # As in a simulation, the task's own ``device`` decides.
         run_blocking(join(invitation, home, clock=SystemClock(), tasks=tasks, devices=None))
-        home.policy.write_text(_format_toml(policy or {}) + home.policy.read_text())
+        keys = {**self.policy, **(policy or {})}
+        home.policy.write_text(_format_toml(keys) + home.policy.read_text())
+        if self._approver is not None and "approve_studies" not in keys:
+            self._approver.watch(home)
         return home
 
     def _spawn(self, name: str, command: list[str]) -> None:

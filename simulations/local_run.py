@@ -8,7 +8,6 @@ import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from ..algorithms.personalised import find_personal, personalise_all
 from ..algorithms.private_training.selection import select_private_training
@@ -30,6 +29,7 @@ from ..server.rounds.pausing import was_paused
 from .history import History, Round
 from .launch import RunningFederation, local_federation
 from .ledger import SimulatedLedger
+from .local import OPEN_POLICY
 from .notices import describe_early_end
 from .progress import show_round
 from .reporting import Reporter
@@ -51,7 +51,9 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         RoundFailed: The run failed. The error of a task is in this process's log.
     """
     sites = _name_members(tasks)
-    policy: dict[str, Any] = {"secure": {"shared_noise": True}} if plan.shares_noise else {}
+    policy = dict(OPEN_POLICY)
+    if plan.shares_noise:
+        policy["secure"] = {"shared_noise": True}
     if plan.protection not in PROTECTIONS:
         policy["protections"] = [*PROTECTIONS, plan.protection]
     if plan.algorithm:  # some need consent
