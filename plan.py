@@ -39,7 +39,7 @@ MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # outside this range, float32 clipping
 ClipNorm = Annotated[float, Field(ge=MIN_CLIP_NORM, le=MAX_CLIP_NORM)]
 
 Protection = Literal["none", "masks", "committee", "homomorphic"]  # see Plan
-# The modes that a site allows unless its policy lists others.
+# The modes that the profile "open" allows.
 PROTECTIONS: tuple[Protection, ...] = ("none", "masks", "committee")
 
 
@@ -64,8 +64,11 @@ if TYPE_CHECKING:  # validation resolves "auto", so code that reads a plan never
 else:
     _ProtectionOrAuto = Annotated[Literal["auto", Protection], WrapValidator(accept_registered)]
 
+_AUTO: Any = "auto"
+
 AGREEMENT = "agreement"  # the rule for updates with DP-SGD noise
 ROBUST = "robust"  # the aggregator.name that submission replaces by a rule
+DEFAULT_EPSILON = 8.0  # of a plan without [privacy], and the default budget of a site
 SEED_LIMIT = 1 << 63
 UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · rounds modulo an epoch, varies by round
 DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
@@ -507,7 +510,8 @@ class AggregatorPlan(Settings):
 
     Attributes:
         name: A rule from ``foedus.aggregators`` or an installed plugin, such as "median" or "multi-krum". With
-            "robust", submission selects a rule that suits the plan.
+            "robust", submission selects a rule that suits the plan. That is the default under DP-SGD, unless the plan
+            asks for a sum (masks, encryption, shared noise, example weights or gossip) or has fewer than three sites.
         f: Number of Byzantine updates to tolerate per round. Defaults to 1 for every rule that needs it.
         m: For "multi-krum": number of updates to average. Defaults to n − f − 2 of the n updates.
         iterations: Iterations of "geometric-median", "centered-clipping" or "dnc".
@@ -542,6 +546,11 @@ class AggregatorPlan(Settings):
     buckets: Annotated[int, Field(ge=2)] = 2
     reference: Name | None = None
     buffers: Literal["average", "local"] = "average"
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_name(cls, values: Any) -> Any:
+        return {"name": values} if isinstance(values, str) else values
 
     @model_validator(mode="after")
     def _validate_parameters(self) -> AggregatorPlan:
@@ -1057,14 +1066,18 @@ def _add_tuned_length(values: dict[str, Any]) -> dict[str, Any]:
 class Plan(_AdaptiveSettings):
     """Configuration of one training run.
 
+    With only ``name`` and ``task``, it has DP-SGD at ε = 8, secure aggregation and a robust rule. The opt-outs are
+    ``privacy = "none"``, ``protection = "none"`` and ``aggregator = "mean"``.
+
     Attributes:
         name: Name of the run.
         task: Name of the task, as installed at the sites.
         model: Path of the initial model, relative to the plan file. It is read once, at submission.
         rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer. With 0, the sites
             only evaluate the model, once. The default is "auto". With automatic DP-SGD settings, that is 31 short
-            rounds, or fewer for a large model. Without ``[privacy]``, foedus chooses the optimizer and the learning
-            rate, and ends the run within 60 rounds, once the validation loss stops falling. Other plans need a number.
+            rounds, or fewer for a large model. Without DP, foedus chooses the optimizer and the learning rate, and
+            ends the run within 60 rounds, once the validation loss stops falling. A number only changes that limit,
+            unless the plan has ``[training]`` or ``algorithm``. Other plans need a number.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator. Without the table, the buffer spares a fifth of the sites,
@@ -1076,29 +1089,30 @@ class Plan(_AdaptiveSettings):
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,
             the distances ("committee", beta: two colluding members can read every update). Under "homomorphic" it
             sees neither updates nor trained models, but any site or submitter who colludes with it reads every update.
-            A result can still reveal an update: run ``foedus plan check``.
+            A result can still reveal an update: run ``foedus plan check``. If the key is left out and there are fewer
+            than three sites, a run with DP-SGD has "none", which each site is asked to accept.
         secure: Secure aggregation settings.
         retry_seconds: Time for which a round that misses its quorum is retried, with backoff, before the run fails. The
             default is seven days.
         max_failed_rounds: If set, the largest number of retries of a round. The listed default limits only retries that
             waiting cannot help or that cost privacy budget. Also limits consecutive rounds that abort after unmasking.
         cohort: Site sampling, quorum and deadlines.
-        training: Local training settings. Optional for DP-SGD with ``privacy.target_epsilon``, and if ``rounds`` is
-            "auto" or 0.
+        training: Local training settings. By default, foedus chooses them.
         algorithm: Algorithm for non-IID data, personalisation or continual learning. A name alone selects its default
             options. Defaults to FedAvg.
         split: Split learning, for sites that are too small for the model.
-        aggregator: Aggregation rule.
+        aggregator: Aggregation rule. A name alone selects its default options.
         server_optimizer: Optimizer that applies the aggregated update to the global model.
         compression: Compression of uploads and downloads.
         evaluation: Evaluation and early stopping.
         privacy: Differential privacy: DP-SGD with ``unit = "example"``, or central DP with ``unit = "site"``.
-            ``target_epsilon`` alone selects DP-SGD with automatic settings.
+            ``target_epsilon`` alone selects DP-SGD with automatic settings, and the default is ``target_epsilon = 8``.
+            "none", or None in Python, turns it off. A plan with ``[training]`` or ``algorithm`` must state it.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
 
-    adaptive_keys = ("max_failed_rounds",)
+    adaptive_keys = ("max_failed_rounds", "protection")
 
     name: Name
     task: Name
@@ -1108,7 +1122,7 @@ class Plan(_AdaptiveSettings):
     coordinator: Literal["synchronous", "asynchronous", "gossip"] = "synchronous"
     buffer: Buffer | None = None
     gossip: Gossip | None = None
-    protection: _ProtectionOrAuto = "none"
+    protection: _ProtectionOrAuto = _AUTO
     secure: SecureAggregation = SecureAggregation()
     retry_seconds: NonNegative = DEFAULT_RETRY_SECONDS
     max_failed_rounds: Annotated[int, Field(ge=0)] = 3
@@ -1205,12 +1219,13 @@ class Plan(_AdaptiveSettings):
     @model_validator(mode="before")
     @classmethod
     def _add_auto_schedule(cls, values: Any) -> Any:
-        """Give a plan without privacy and rounds the automatic schedule, and one epoch unless it has a length."""
+        """Without privacy, add the automatic schedule unless the plan has both rounds and local training."""
         if not isinstance(values, dict) or values.get("privacy") is not None:
             return values
         is_open = values.get("rounds", "auto") == "auto"
         name = _name_algorithm(values.get("algorithm"))
-        if is_open and name == "fedavg":
+        is_limit = "training" not in values and bool(_read_integer(values.get("rounds")))
+        if (is_open or is_limit) and name == "fedavg":
             values = values | {"algorithm": AUTO_SCHEDULE}
         elif name != AUTO_SCHEDULE:
             return values
@@ -1221,12 +1236,45 @@ class Plan(_AdaptiveSettings):
             values = values | {"training": training | {"epochs": 1}}
         return values
 
+    @model_validator(mode="before")
+    @classmethod
+    def _add_default_defences(cls, values: Any) -> Any:
+        """Read the opt-out of DP, and add DP-SGD if the plan is silent. Defined last, so that it runs first."""
+        if not isinstance(values, dict):
+            return values
+        listed, rule = values.get("defaulted"), values.get("aggregator")
+        if (
+            isinstance(listed, list)
+            and "aggregator" in listed
+            and isinstance(rule, dict)
+            and rule.get("name") == ROBUST
+        ):
+            values = values | {"aggregator": {key: value for key, value in rule.items() if key != "name"}}
+        if _read_integer(values.get("rounds")) == 0:
+            values = {"privacy": None, "protection": "none"} | values
+        elif (_list_given(values.get("secure")) or {}).get("noise", "none") != "none":  # distributed DP
+            values = {"privacy": None} | values
+        elif values.keys().isdisjoint({"training", "algorithm"}):
+            values = {"privacy": {"target_epsilon": DEFAULT_EPSILON}} | values
+        return values | {"privacy": None} if values.get("privacy") == "none" else values
+
+    @model_validator(mode="after")
+    def _require_choice_of_privacy(self) -> Plan:
+        """Settings that were tuned without DP-SGD must not get its noise by surprise."""
+        if "privacy" not in self.model_fields_set:
+            raise ValueError(
+                "a plan with [training] or an algorithm must say whether it has differential privacy. For DP-SGD, add "
+                f"privacy = {{ target_epsilon = {DEFAULT_EPSILON:g} }} above the first table. To train without it, add "
+                'privacy = "none" (privacy=None in Python)'
+            )
+        return self
+
     @field_validator("rounds", mode="before")
     @classmethod
     def _refuse_open_rounds(cls, rounds: object) -> object:
         if isinstance(rounds, str) and rounds == "auto":
             raise ValueError(
-                '"auto" needs privacy.target_epsilon, or a plan without [privacy] and [algorithm]: give a number'
+                '"auto" needs privacy.target_epsilon, or privacy = "none" without [algorithm]: give a number'
             )
         return rounds
 
@@ -1298,6 +1346,18 @@ class Plan(_AdaptiveSettings):
         return self
 
     @model_validator(mode="after")
+    def _default_rule(self) -> Plan:
+        """Select the rule if the plan names none, and leave its name unset so that submission can fit it."""
+        if "name" in self.aggregator.model_fields_set:
+            return self
+        asks_for_sum = self.noises_sum or self.gossip is not None or self.aggregator.weighting == "examples"
+        is_robust = self.example_privacy and not asks_for_sum and str(self.protection) in ("auto", "none", "committee")
+        rule = self.aggregator.model_copy()
+        object.__setattr__(rule, "name", ROBUST if is_robust else "mean")
+        object.__setattr__(self, "aggregator", rule)
+        return self
+
+    @model_validator(mode="after")
     def _apply_secure_defaults(self) -> Plan:
         if str(self.protection) == "auto":
             self._auto_choice = "masks" if self.aggregator.name == "mean" else "committee"
@@ -1311,6 +1371,8 @@ class Plan(_AdaptiveSettings):
     def _list_defaulted(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Also write "auto" back, so that the choice follows a later edit of the rule."""
         values = self._add_defaulted(handler(self))
+        if self.leaves_rule_open and "aggregator" in values:
+            values["defaulted"] = [*values.get("defaulted", ()), "aggregator"]
         if self.algorithm is None:
             values.pop("algorithm", None)
         if self.split is None:
@@ -1335,13 +1397,23 @@ class Plan(_AdaptiveSettings):
         """True if ``protection`` was selected by "auto"."""
         return self._auto_choice == self.protection
 
+    @property
+    def leaves_protection_open(self) -> bool:
+        """True if ``protection`` is "auto" only by default."""
+        return "protection" not in self.model_fields_set
+
+    @property
+    def leaves_rule_open(self) -> bool:
+        """True if the rule is "robust" only by default."""
+        return self.aggregator.name == ROBUST and "name" not in self.aggregator.model_fields_set
+
     def leaves_open(self, table: str) -> bool:
         """Return whether submission is still to choose the coordinator's table, "buffer" or "gossip"."""
         return getattr(self, table) is not None and table not in self.model_fields_set
 
     def pin_protection(self) -> Plan:
         """Return the plan as if it had named the mode that "auto" selected."""
-        pinned = self.model_copy()
+        pinned = self.model_copy(update={"protection": self.protection})
         pinned._auto_choice = None
         return pinned
 

@@ -25,7 +25,10 @@ def read_stored_plan(text: str, source: str = "the plan") -> Plan:
         values = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ConfigError(f"{source}: Invalid JSON: {error}") from None
-    lost = [*_drop_keys(values), *_drop_rule_version(values)] if isinstance(values, dict) else []
+    lost = []
+    if isinstance(values, dict):
+        lost = [*_drop_keys(values), *_drop_rule_version(values)]
+        values = {"privacy": None, "protection": "none", "aggregator": "mean"} | values  # no default of a new plan
     plan = validate_json(Plan, json.dumps(values), source, STORED)
     if plan.protection in RETIRED_MODES:
         lost = [f'protection = "{plan.protection}"']

@@ -198,7 +198,7 @@ SETTINGS = (
         "an algorithm's server half",
         lambda plan: _has_server_half(plan, noised=False),
         {Access.EXTRAS},
-        'set protection = "masks" and remove [aggregator], or choose another algorithm',
+        'set protection = "masks" and aggregator = "mean", or choose another algorithm',
     ),
     Setting(
         "noised-server-half",
@@ -247,7 +247,7 @@ SETTINGS = (
         "split learning",
         lambda plan: plan.split,
         {Coordination.COHORT, Access.SINGLE_UPDATES},
-        'set coordinator = "synchronous" and remove protection',
+        'set coordinator = "synchronous" and protection = "none"',
     ),
 )
 

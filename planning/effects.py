@@ -157,7 +157,7 @@ def _list_stated(table: BaseModel) -> set[str]:
     fields, given = type(table).model_fields, table.model_fields_set
     changed = {key for key, value in table if value != fields[key].get_default(call_default_factory=True)}
     adaptive = set(table.adaptive_keys) if isinstance(table, SecureAggregation) else set()
-    if not given >= table.model_dump().keys() - adaptive - {"defaulted"}:
+    if not given >= table.model_dump().keys() - adaptive - {"defaulted", "name"}:  # a default rule has no name
         return changed | {key for key in given if getattr(table, key) not in (None, "none", False, 0)}
     return changed | (given & adaptive)  # serialisation keeps track of the adaptive keys
 

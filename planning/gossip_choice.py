@@ -32,7 +32,7 @@ def choose_gossip(plan: Plan, num_sites: int = 0) -> Plan:
             cohort = cohort.model_copy(update={"minimum": max(cohort.minimum, MIN_MASKED_SITES)})
     elif plan.protection_is_auto and plan.example_privacy is None:
         text = f'protection = "auto" cannot hide the models of this gossip run: {describe_readers(gossip)}'
-        hint = "set privacy.target_epsilon = 8 for DP-SGD, or remove coordinator and [gossip]"
+        hint = 'set privacy.target_epsilon = 8 for DP-SGD, remove coordinator and [gossip], or set protection = "none"'
         raise_conflicts([Conflict("gossip/not-hidden", text, hint)])
     return plan.model_copy(update={"gossip": gossip, "aggregator": aggregator, "cohort": cohort})
 

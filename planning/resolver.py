@@ -13,6 +13,7 @@ from ..errors import ConfigError
 from ..models.layout import Layout
 from ..plan import Plan, drop_derived_limits
 from ..privacy.mechanisms.central_dp import calibrate_plan
+from .defences import fit_defaults_to_sites
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
 from .layers import add_head_schedule, plan_head_schedule
@@ -101,6 +102,10 @@ def resolve(
     if layout is not None:
         plan = add_measured_columns(plan, layout)
     num_sites = len(plan.cohort.sites) or num_sites
+    had_masks = plan.mode.hides_updates
+    plan, few_sites = fit_defaults_to_sites(plan, num_sites)
+    if had_masks and not plan.mode.hides_updates:  # these limits were derived
+        stated = frozenset(key for key in stated if not key.startswith("secure."))
     fitting = Fitting(_transmit(plan), num_sites, stated)
     fitting.run()
     conflicts = find_conflicts(fitting.plan)
@@ -124,6 +129,7 @@ def resolve(
     if calibrate:
         fitted = calibrate_plan(fitted)
     notices = (
+        *few_sites,
         *fitting.notices,
         *warn_of_other_keys(fitted, stated),
         *_check_tolerance(fitted, num_sites),

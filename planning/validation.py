@@ -215,7 +215,8 @@ def _check_split(plan: Plan) -> Iterator[Conflict]:
     checks = {
         "dp-sgd": (
             plan.example_privacy is not None,
-            "DP-SGD's guarantee does not cover the activations, which leave a site without noise: remove [privacy]",
+            "DP-SGD's guarantee does not cover the activations, which leave a site without noise: "
+            'set privacy = "none"',
         ),
         "protected-evaluation": (
             plan.evaluation.protected,

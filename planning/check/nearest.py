@@ -1,7 +1,8 @@
 """Search for the nearest plan that can run.
 
 The search never gives up secure aggregation or differential privacy. It prefers the same number of sites, then the same
-mode, then the same rule, and keeps every other setting that is not in the way.
+mode, then the same rule, and keeps every other setting that is not in the way. If the rule is robust only by default,
+the mean is preferred to removing keys that the author has set.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ class NearestPlan:
 
 def apply_changes(values: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a plan's TOML values with the changes made."""
-    changed = copy.deepcopy(dict(values))
+    changed = copy.deepcopy(_spell_out(values))
     for key, value in changes.items():
         table, _, name = key.rpartition(".")
         if value is not None:
             (changed.setdefault(table, {}) if table else changed)[name] = value
         else:
-            (changed.get(table, {}) if table else changed).pop(name, None)
+            (changed.get(table) or {} if table else changed).pop(name, None)
     return changed
 
 
@@ -77,7 +78,9 @@ def find_nearest(
             return False
         return True
 
-    plan = validate(Plan, values, "the plan")
+    plan, values = validate(Plan, values, "the plan"), _spell_out(values)
+    if plan.leaves_rule_open and passes(mean := {"aggregator.name": "mean"}, num_sites or MIN_MASKED_SITES):
+        return NearestPlan(mean, num_sites or MIN_MASKED_SITES)
     for choice, n in _list_choices(plan, num_sites):
         changes = _reset_options(plan, min(n, MAX_UPLOADS), choice) | choice
         changes = {key: value for key, value in changes.items() if value != _look_up(values, key)}
@@ -154,6 +157,14 @@ def _reset_options(plan: Plan, num_sites: int, choice: Changes) -> Changes:
     return changes
 
 
+def _spell_out(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values with a table in place of ``aggregator = "NAME"``, and None for ``privacy = "none"``."""
+    spelt = dict(values)
+    if isinstance(rule := spelt.get("aggregator"), str):
+        spelt["aggregator"] = {"name": rule}
+    return spelt | {"privacy": None} if spelt.get("privacy") == "none" else spelt
+
+
 def _look_up(values: Mapping[str, Any], key: str) -> Any:
     table, _, name = key.rpartition(".")
-    return (values.get(table, {}) if table else values).get(name)
+    return (values.get(table) or {} if table else values).get(name)

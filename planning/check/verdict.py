@@ -206,8 +206,14 @@ def _list_stated(plan: Plan) -> dict[str, Any]:
     """Return TOML values for a plan that arrived in serialised form, which lists every default."""
     values = plan.model_dump(mode="json", exclude_defaults=True)
     values = {key: value for key, value in values.items() if value is not None}  # a table that is left open
-    if plan.protection_is_auto:  # under gossip it selects "none", which is the default
-        values["protection"] = "auto"
+    values.pop("defaulted", None)
+    if plan.leaves_protection_open:
+        values.pop("protection", None)
+    if not plan.leaves_rule_open:
+        values["aggregator"] = values.get("aggregator", {}) | {"name": plan.aggregator.name}
+    else:
+        del values["aggregator"]["name"]
+    values.setdefault("privacy", "none")
     if plan.privacy is not None:
         values["privacy"]["unit"] = plan.privacy.unit
     if "server_optimizer" in values:

@@ -1,0 +1,84 @@
+"""The three defences of a study: what a federation that is too small for them gets, and which of them a plan lacks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from ..core.conflict import Conflict, raise_conflicts
+from ..core.notice import Notice
+from ..errors import ConfigError
+from ..plan import MIN_MASKED_SITES, Plan, SecureAggregation
+
+
+@dataclass(frozen=True, slots=True)
+class MissingDefence:
+    """A defence that a study lacks, with one sentence on what follows from that."""
+
+    name: Literal["secure aggregation", "differential privacy", "robust aggregation"]
+    text: str
+
+
+def list_missing_defences(plan: Plan) -> list[MissingDefence]:
+    """Return the defences that a resolved or stored plan lacks. A plan that only evaluates needs none of them."""
+    if not plan.trains:
+        return []
+    missing, mixing = [], plan.gossip.mixing if plan.gossip else None
+    if not plan.mode.hides_updates and mixing != "masked":
+        reader = "other sites see each site's model" if plan.gossip else "the server sees each site's update"
+        noise = ", with its DP-SGD noise" if plan.example_privacy else ""
+        missing.append(MissingDefence("secure aggregation", f"Secure aggregation is off: {reader}{noise}."))
+    if plan.privacy is None and not plan.noises_sum:
+        text = "Differential privacy is off: the model and the metrics can reveal single records."
+        missing.append(MissingDefence("differential privacy", text))
+    if plan.aggregator.name == "mean" and mixing != "clipped":
+        text = "Robust aggregation is off: one malicious site can ruin the model."
+        missing.append(MissingDefence("robust aggregation", text))
+    return missing
+
+
+def refuse_without_dp_sgd(what: str) -> ConfigError:
+    """Return the error for a plan with DP-SGD and a task, such as "a Flower client", that cannot use it."""
+    return ConfigError(
+        f"the plan has DP-SGD, which is the default, but {what} cannot use it",
+        hint='to train without differential privacy, write privacy = "none" in the plan (privacy=None in Python), '
+        "and have each site join with --max-epsilon none; for DP-SGD, use a TorchTask",
+    )
+
+
+def fit_defaults_to_sites(plan: Plan, num_sites: int) -> tuple[Plan, list[Notice]]:
+    """Give up the default rule and the default secure aggregation if there are only one or two sites.
+
+    A sum of two updates hides neither from the other site, and neither site can be outvoted. DP-SGD still protects the
+    records, and each site must accept that the server sees its noisy update. What the plan states stays as it is.
+
+    Raises:
+        ConfigError: The plan has no DP-SGD, so that nothing would protect the updates.
+    """
+    if not num_sites or max(num_sites, plan.cohort.sites_needed) >= MIN_MASKED_SITES:
+        return plan, []
+    lost, sites = [], "one site" if num_sites == 1 else f"{num_sites} sites"
+    if _leaves_masks_open(plan):
+        if plan.example_privacy is None or plan.shares_noise:
+            text = f"secure aggregation needs {MIN_MASKED_SITES} sites, but the plan has {sites}"
+            hint = 'add sites, use DP-SGD with local noise, or write protection = "none" to send plain updates'
+            raise_conflicts([Conflict("defaults/too-few-sites", text, hint)])
+        plan = plan.model_copy(update={"protection": "none", "secure": SecureAggregation()}).pin_protection()
+        lost.append("secure aggregation")
+    if plan.leaves_rule_open and plan.aggregator.f is None and not plan.mode.hides_updates:
+        plan = plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"name": "mean"})})
+        lost.append("robust aggregation")
+    if not lost:
+        return plan, []
+    text = (
+        f"With {sites}, the run has DP-SGD but no {' and no '.join(lost)}. To wait for more sites instead, submit it "
+        f"with cohort.minimum = {MIN_MASKED_SITES}."
+    )
+    return plan, [Notice("too_few_to_hide", text)]
+
+
+def _leaves_masks_open(plan: Plan) -> bool:
+    """Return whether the plan has secure aggregation only by default. Serialisation states the derived limits."""
+    if not plan.leaves_protection_open or (plan.gossip is not None and plan.gossip.mixing == "masked"):
+        return False
+    return plan.secure == plan.model_copy(update={"secure": SecureAggregation()}).resolve_secure_defaults()
