@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 GOSSIP = "gossip"  # the exposure of a model to peers, which the approval of a study can accept
+PLAIN = "plain"  # likewise, that of a noisy update to the server
 NO_DP = "no-dp"  # likewise, that of an update without noise in a small sum or in a committee's result
 
 

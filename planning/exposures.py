@@ -7,11 +7,15 @@ import math
 from ..errors import SiteVeto
 from ..plan import Plan
 from ..privacy.committee.upload_limits import RoundShape
-from .consents import GOSSIP, MIXED_MODELS, NO_DP
+from .consents import GOSSIP, MIXED_MODELS, NO_DP, PLAIN
 from .outline import NOMINAL_LAYOUT, outline_cohort
 from .requirements import Requirements
 
 _REVEALS_RECORDS = "This study has no differential privacy, so its model can reveal this site's records."
+_SERVER_READS = (
+    "The server sees this site's noisy update, because the study has no secure aggregation. "
+    "It also learns this site's exact size."
+)
 _READERS = {
     "masks": "A sum can have as few as three updates, so two other sites together can read this site's update.",
     "committee": "Any two committee members together can read this site's update, and the server may be one of them. "
@@ -40,12 +44,23 @@ def list_exposures(site: Requirements, plan: Plan, num_sites: int = 0) -> dict[s
         if site.allows_mode("none") and site.has_peers:
             return {}
         return {GOSSIP: _describe_gossip(plan.gossip.mixing)}
-    if plan.buffer is None or not plan.mode.hides_updates:
+    if not plan.mode.hides_updates:
+        return _list_plain(site, plan)
+    if plan.buffer is None:
         return {}
     if site.for_updates().mixed_models:
         return {}
     text = "A malicious server alone can read this site's noisy update, because the run is asynchronous."
     return {MIXED_MODELS.key: text}
+
+
+def _list_plain(site: Requirements, plan: Plan) -> dict[str, str]:
+    """Return the exposure of a noisy update to the server. A site that refuses small noisy sums refuses this too."""
+    if site.allows_mode("none") or not site.small_sums:
+        return {}
+    if plan.split is not None:
+        return {}
+    return {PLAIN: _SERVER_READS}
 
 
 def _needs_consent_without_dp(site: Requirements, plan: Plan, num_sites: int) -> bool:

@@ -17,8 +17,10 @@ from ..plan import MIN_MASKED_SITES, PROTECTIONS, Protection
 from ..privacy.committee.limits import describe_unequal_weights, is_weighted
 from ..privacy.committee.upload_limits import RoundShape, UploadLimits, merge_limits
 from ..privacy.secagg.client.policy import SumPolicy, describe_cause
-from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, NO_DP, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
+from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, NO_DP, PLAIN, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
 
+DEFAULT_MAX_EPSILON = 8.0
+DEFAULT_MODES: tuple[Protection, ...] = ("masks", "committee")
 DP_SGD_EPSILON = 10.0  # by default, the largest ε with which DP-SGD replaces a consent
 _SIZE_LIMITS = ("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but")
 _STRICT_SUMS = SumPolicy(example_weights=False)
@@ -64,25 +66,25 @@ class Requirements:
     """
 
     task: str = ""
-    modes: tuple[Protection, ...] = PROTECTIONS
+    modes: tuple[Protection, ...] = DEFAULT_MODES
     task_modes: tuple[Protection, ...] | None = None
-    strict_key: str = ""
-    needs_roster_key: bool = False
+    strict_key: str = "protections"
+    needs_roster_key: bool = True
     secure: SumPolicy = _STRICT_SUMS
     stated: frozenset[str] = frozenset()
     consents: frozenset[str] = frozenset()
     smallest_cohort: int = 1
     table_sites: int = 0
     max_rounds: int | None = None
-    has_budget: bool = False
+    has_budget: bool = True
     delta: float = 1e-5
     sum_epsilon: float = DP_SGD_EPSILON
     committee_epsilon: float = DP_SGD_EPSILON
     repeats_dp_sgd: bool = False
-    max_epsilon: float = math.inf
-    small_sums: bool = False
+    max_epsilon: float = DEFAULT_MAX_EPSILON
+    small_sums: bool = True
     has_peers: bool = False
-    approves_studies: bool = False
+    approves_studies: bool = True
     limits_exposure: bool = False
     accepted: frozenset[str] = frozenset()
 
@@ -127,7 +129,7 @@ class Requirements:
         sums, modes_key = self.for_training(), ""
         if self.task_modes is not None:
             modes_key = f"tasks.{self.task}.protections"
-        elif self.modes != PROTECTIONS:
+        elif self.modes != DEFAULT_MODES:
             modes_key = "protections"
         modes = [mode for mode in self.modes if self.task_modes is None or mode in self.task_modes]
         fewest = max(("min_sites", "min_survivors"), key=lambda name: getattr(sums, name))
@@ -167,7 +169,12 @@ class Requirements:
             reason = f"the round has {cohort_size} sites, but the site's smallest_cohort is {self.smallest_cohort}"
             yield Objection("policy/smallest-cohort", reason, "smallest_cohort", "", "sites", self.smallest_cohort)
         if protection is not None:
-            yield from self._check_gossip() if gossips else self._check_mode(protection)
+            if gossips:
+                yield from self._check_gossip()
+            elif protection == "none":
+                yield from self._check_plain()
+            else:
+                yield from self._check_mode(protection)
             if cohort_size < self.table_sites:
                 reason = f"the round has {cohort_size} sites, but the site's tables need {self.table_sites}"
                 yield Objection("policy/table-sites", reason, "data.min_sites", "", "sites", self.table_sites)
@@ -191,10 +198,16 @@ class Requirements:
             fix = self.describe_study_consent(f'adds "none" to {objection.key}')
             yield replace(objection, reason=f"gossip sends models to peers, so {objection.reason}", fix=fix)
 
+    def _check_plain(self) -> Iterator[Objection]:
+        if PLAIN in self.accepted:
+            return
+        for objection in self._check_mode("none"):
+            change = f'adds "none" to {objection.key}'
+            fix = self.describe_study_consent(change) if self.small_sums else f"the site {change} in its policy.toml"
+            yield replace(objection, fix=f'set protection = "auto" in the plan; or {fix}')
+
     def _check_mode(self, protection: Protection) -> Iterator[Objection]:
         start, fix = f"the run's protection is {protection}, but the site", ""
-        if protection == "none":
-            fix = 'set protection = "auto" in the plan'
         if self.task_modes is not None:  # an empty list allows no mode
             allowed = ", ".join(self.task_modes)
             if not allowed:
@@ -412,10 +425,10 @@ class Requirements:
 
 
 DEFAULT_REQUIREMENTS = Requirements()
-# Those of a site that requires secure aggregation and sets nothing else.
-STRICT_REQUIREMENTS = Requirements(
-    modes=tuple(mode for mode in PROTECTIONS if mode != "none"), strict_key="protections", needs_roster_key=True
-)
+# Those of a site that lists the default protections, and has neither a budget nor approvals.
+STRICT_REQUIREMENTS = Requirements(has_budget=False, max_epsilon=math.inf, small_sums=False, approves_studies=False)
+# Those of a site that has given up secure aggregation too.
+OPEN_REQUIREMENTS = replace(STRICT_REQUIREMENTS, modes=PROTECTIONS, strict_key="", needs_roster_key=False)
 
 
 def require_sites(limits: SumPolicy, fewest: int, key: str) -> SumPolicy:

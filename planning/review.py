@@ -21,7 +21,7 @@ from .exposures import list_exposures
 from .outline import RoundOutline, make_flat_layout, outline_cohort, outline_metrics_session, outline_session
 from .requirements import STRICT_REQUIREMENTS, Requirements
 
-_APPROVING = replace(STRICT_REQUIREMENTS, approves_studies=True, small_sums=True)  # as in the quickstart
+_APPROVING = replace(STRICT_REQUIREMENTS, approves_studies=True, small_sums=True)  # the default site without its budget
 _SIZES_TRIED = 16  # beyond the size that an objection names
 _SMALL_MODEL = make_flat_layout(1000)  # a site's limits do not depend on the model
 
