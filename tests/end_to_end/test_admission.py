@@ -146,7 +146,7 @@ async def test_join_writes_the_limits_and_never_raises_a_budget(local, tmp_path)
     assert "would raise" in await run(f"{command} 4", succeeds=False)
     policy = tomllib.loads((tmp_path / "a" / "policy.toml").read_text())
     assert (tmp_path / "a" / ".gitignore").read_text() == "*\n"
-    assert (policy["default_dataset"], policy["datasets"]) == ("study", {"study": {"max_epsilon": 3}})
+    assert policy["max_epsilon"] == 3
     without_task = f"site join {read_invitation(local, 'b').encode()} --home b --max-epsilon 2"
     assert "privacy budget of site: ε = 2" in await run(without_task)
     assert (policy["approve_studies"], policy["protections"]) == (True, ["masks", "committee"])

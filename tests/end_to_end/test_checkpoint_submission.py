@@ -13,6 +13,7 @@ from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.initial_model import choose_schema
 from foedus.server.api.operator import submit
 from loopback import TASK, loopback, plan, toy_model
+from opt_outs import OPEN_TOML
 from real_sites import enrolled, start_site, stop_sites
 from safetensors.numpy import save_file
 
@@ -96,7 +97,7 @@ async def test_a_site_that_is_still_starting_describes_the_task_and_trains_from_
 
 
 async def test_a_site_does_not_describe_a_task_that_its_policy_forbids(tmp_path):
-    async with loopback(tmp_path) as local, run_site(local, edit_policy=lambda text: ""):
+    async with loopback(tmp_path) as local, run_site(local, edit_policy=lambda text: OPEN_TOML):
         with pytest.raises(ConfigError, match="real: the site's policy does not allow the task toy"):
             await submit(local.operator(), plan(), save(tmp_path))
 

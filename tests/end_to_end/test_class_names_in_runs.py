@@ -7,9 +7,10 @@ from class_folders import NAMES, task_for
 from foedus.client_sdk.connection.results import fetch_site_model
 from foedus.models.modelfile import ModelFile
 from foedus.server.commands.run_format import format_run
+from opt_outs import OPEN_POLICY, PLAIN
 
 SITES = {"anna": "atypical,malignant", "bert": "malignant,Benign,atypical", "carl": ",".join(NAMES)}
-PLAN = {"name": "p", "task": "toy", "rounds": 3, "training": {"epochs": 2, "learning_rate": 0.5}}
+PLAN = PLAIN | {"name": "p", "task": "toy", "rounds": 3, "training": {"epochs": 2, "learning_rate": 0.5}}
 
 
 def build_tasks(sites):
@@ -30,7 +31,7 @@ def list_warnings(run):
 
 
 def test_sites_use_the_numbers_of_the_initial_model(tmp_path):
-    with foedus.local_federation(build_tasks(SITES), folder=tmp_path / "federation") as federation:
+    with foedus.local_federation(build_tasks(SITES), folder=tmp_path / "federation", policy=OPEN_POLICY) as federation:
         run, model = finish(federation, task_for(",".join(NAMES)))
         own = fetch_site_model(federation.folder / "anna", run.id, tmp_path / "own")
     assert model.layout.labels == ModelFile.open(own.path).layout.labels == NAMES
@@ -43,7 +44,7 @@ def test_sites_use_the_numbers_of_the_initial_model(tmp_path):
 @pytest.mark.slow
 def test_workers_use_the_numbers_under_masks_and_dp_sgd():
     sites = {site: {"classes": own, "seed": seed} for seed, (site, own) in enumerate(SITES.items())}
-    with foedus.local_federation(f"{class_folders.__file__}:task_for", sites=sites) as federation:
+    with foedus.local_federation(f"{class_folders.__file__}:task_for", sites=sites, policy=OPEN_POLICY) as federation:
         privacy = {"unit": "example", "noise_multiplier": 0.5}
         _, model = finish(federation, task_for(",".join(NAMES)), protection="masks", privacy=privacy)
     assert model.arrays()["weight"].argmax(axis=0).tolist() == [0, 1, 2]
@@ -51,7 +52,7 @@ def test_workers_use_the_numbers_under_masks_and_dp_sgd():
 
 @pytest.mark.slow
 def test_without_names_a_site_with_fewer_classes_is_left_out():
-    with foedus.local_federation(build_tasks(SITES | {"bert": SITES["carl"]})) as federation:
+    with foedus.local_federation(build_tasks(SITES | {"bert": SITES["carl"]}), policy=OPEN_POLICY) as federation:
         run, model = finish(federation, task_for("benign"))
     assert model.layout.labels == ()
     assert {one.site for one in run.rounds[-1].participations} == {"bert", "carl"}
@@ -60,7 +61,9 @@ def test_without_names_a_site_with_fewer_classes_is_left_out():
 
 @pytest.mark.slow
 def test_sites_that_all_leave_an_output_unused_train_with_a_warning():
-    with foedus.local_federation(build_tasks(dict.fromkeys(SITES, "atypical,benign"))) as federation:
+    with foedus.local_federation(
+        build_tasks(dict.fromkeys(SITES, "atypical,benign")), policy=OPEN_POLICY
+    ) as federation:
         run, _ = finish(federation, task_for("atypical,benign"))
     assert run.rounds[-1].evaluation_metrics["accuracy"] == 1
     assert ["anna, bert, carl" in text for text in list_warnings(run)] == [True]

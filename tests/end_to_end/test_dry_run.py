@@ -10,13 +10,14 @@ from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.server.storage.bases import hash_as_stored, split_model
 from foedus.server.storage.blobs import WrittenFile
+from opt_outs import PLAIN
 from tabular_data import FEATURES, make_patients, make_plan, write_sites
 from validated_sites import BUDGET, SIZES, TRAINED, give_all, open_sites
 
 pytestmark = pytest.mark.slow
 
-PLAN = {"name": "study", "task": "toy", "rounds": 2, "training": {"steps": 1}}
-TOML = 'name = "study"\ntask = "toy"\nrounds = 2\n{}\n[training]\nsteps = 1\n'
+PLAN = PLAIN | {"name": "study", "task": "toy", "rounds": 2, "training": {"steps": 1}}
+TOML = 'name = "study"\ntask = "toy"\nrounds = 2\nprivacy = "none"\n{}\n[training]\nsteps = 1\n'
 STRICT = 'protections = ["masks", "committee"]\n'
 
 
@@ -38,7 +39,7 @@ async def test_all_objections_come_at_once_and_nothing_is_stored(tmp_path):
         "dora": ("", ""),
     }
     async with open_sites(tmp_path, policies, offline=["dora"]) as sites:
-        (plan := tmp_path / "plan.toml").write_text(TOML.format("cohort = { minimum = 3 }"))
+        (plan := tmp_path / "plan.toml").write_text(TOML.format('protection = "none"\ncohort = { minimum = 3 }'))
         before = list_files(sites)
         printed = await sites.command("submit", plan, "--model", sites.model, "--dry-run")
         print(printed.output)
@@ -129,7 +130,7 @@ async def test_a_tabular_plan_is_reviewed_without_any_query(tmp_path):
         assert (review.state, review.reason) == ("accepted", "")
         assert [one.metrics for one in review.sites] == ["private"] * 4
         assert (await sites.call("review", make_plan(epsilon=6, rounds=2))).state == "refused"
-        assert (await sites.call("review", make_plan(rounds=2))).state == "refused"
+        assert (await sites.call("review", make_plan(rounds=2, privacy=None))).state == "refused"
         assert (await sites.call("queries"), sites.list_charges("anna")) == ([], [])
 
 

@@ -17,6 +17,7 @@ from foedus.privacy import epsilon
 from foedus.privacy.events import event_from_dict
 from foedus.server.api.evaluation import inherit_settings
 from foedus.server.storage.records import RoundState
+from opt_outs import PLAIN
 from real_sites import make_adder
 from sklearn.metrics import accuracy_score, log_loss, roc_auc_score
 from tabular_data import FEATURES, make_patients, make_plan, write_sites
@@ -25,7 +26,7 @@ from validated_sites import BUDGET, FAILING, SIZES, TRAINED, WEIGHTS_D, Sites, g
 pytestmark = pytest.mark.slow
 
 PLAN = {"name": "check", "task": "toy", "rounds": 0}
-TRAINING = PLAN | {"rounds": 1, "training": {"steps": 1}}
+TRAINING = PLAN | PLAIN | {"rounds": 1, "training": {"steps": 1}}
 NO_EVALUATION = "evaluate = false\n"
 
 

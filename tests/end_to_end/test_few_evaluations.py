@@ -15,7 +15,7 @@ from reviewed_sites import approve, find_study, list_charges, list_homes, make_t
 pytestmark = pytest.mark.slow
 
 LIMITS = {"max_epsilon": 8.0, "unit": "person"}
-POLICY = {"protections": ["masks", "committee"], "approve_studies": True, "datasets": {"risk": LIMITS}}
+POLICY = {"protections": ["masks", "committee"], "approve_studies": True, "datasets": {"site": LIMITS}}
 PLAN = {"rounds": 31, "protection": "auto", "training": {"steps": 1}, "privacy": {"tune": "auto", "target_epsilon": 8}}
 STATED = {"privacy": {"bounds": {"loss": (0, 3)}, "target_epsilon": 8}}
 EVALUATED = [1, 11, 22, 31]

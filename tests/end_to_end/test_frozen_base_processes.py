@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import release_frozen_task
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 from release_federation import Federation
 from release_frozen_task import BOUND_BYTES, EMBEDDING_BYTES, reference, save_pretrained, task_for
 
@@ -50,8 +50,8 @@ def federation_of(folder, num_sites, pretrained_seed=0):
         pretrained = str(save_pretrained(folder / "pretrained.npy", pretrained_seed))
         for index in range(num_sites):
             parameters = {"pretrained": pretrained, "index": index}
-            home = federation.add_site(f"site-{index}", f"{release_frozen_task.__file__}:task_for", parameters)
-            home.policy.write_text(home.policy.read_text() + '\n[peers]\n"*" = "any"\n')
+            policy = OPEN_POLICY | {"peers": {"*": "any"}}
+            federation.add_site(f"site-{index}", f"{release_frozen_task.__file__}:task_for", parameters, policy=policy)
         yield federation
 
 
@@ -65,7 +65,7 @@ def submit(federation, seed, sites=NUM_SITES, rounds=ROUNDS, **settings):
     initial = task_for(pretrained=save_pretrained(federation.folder / "operator.npy")).initial(seed)
     values = {"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}}
     cohort = {"minimum": sites} | ({} if "buffer" in settings else {"quorum": sites})
-    return federation.submit(validate(Plan, values | {"cohort": cohort} | settings, "a test"), initial), initial
+    return federation.submit(plain_plan(**values | {"cohort": cohort} | settings), initial), initial
 
 
 def check_result(federation, run, initial, sites=NUM_SITES, rounds=ROUNDS, mode=""):

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 from foedus.client_sdk.tasks.entry import load_task
-from foedus.plan import Cohort, LocalTraining, Plan
+from foedus.plan import Cohort, LocalTraining
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 from stream_server import stream_server
 
 TASK = """
@@ -79,12 +81,12 @@ def proxy() -> Iterator[ConnectProxy]:
 def test_a_site_takes_part_through_a_proxy(tmp_path: Path, proxy: ConnectProxy) -> None:
     (tmp_path / "task.py").write_text(TASK)
     entry = f"{tmp_path / 'task.py'}:task"
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         federation.add_site("st-anna", entry)
         federation.environment = {"https_proxy": f"http://127.0.0.1:{proxy.port}", "no_proxy": ""}
         federation.start_site("st-anna")
-        plan = Plan(name="add", task="add", rounds=2, cohort=Cohort(minimum=1), training=LocalTraining(steps=1))
+        plan = plain_plan(name="add", task="add", rounds=2, cohort=Cohort(minimum=1), training=LocalTraining(steps=1))
         run = federation.wait(federation.submit(plan, load_task(entry, {}, tmp_path).initial(0)))
         assert run.state == "finished"
         assert run.rounds[-1].evaluation_metrics["loss"] == 4.0

@@ -12,6 +12,7 @@ from foedus.server.api.card import build_card
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import format_run
 from huggingface_hub import ModelCard
+from opt_outs import OPEN_POLICY, PLAIN
 from safetensors.torch import load_file
 from sklearn.metrics import recall_score, roc_auc_score
 
@@ -33,9 +34,9 @@ def study(tmp_path_factory):
         metrics=foedus.PooledMetrics("binary"),
         labels=LABELS,
     )
-    with foedus.local_federation({"north": task}) as federation:
+    with foedus.local_federation({"north": task}, policy=OPEN_POLICY) as federation:
         client = federation.client
-        plan = {"rounds": 2, "purpose": "Triage of scans", "training": {"epochs": 1, "learning_rate": 0.2}}
+        plan = PLAIN | {"rounds": 2, "purpose": "Triage of scans", "training": {"epochs": 1, "learning_rate": 0.2}}
         run = client.wait(client.submit(plan, task))
         (folder / "best.md").write_text("my notes")
         fetched = {which: client.fetch(run, which, folder / which) for which in ("last", "best", "initial")}

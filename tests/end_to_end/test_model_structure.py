@@ -8,6 +8,7 @@ from committee_federation import Consortium
 from foedus.algorithms.tuning.run_structure import get_structure
 from foedus.client_sdk.config import TaskEntry
 from foedus.plan import Plan
+from plain_runs import plain_plan
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -27,7 +28,7 @@ async def enrol(world, heads, tables=""):
 
 
 async def submit(world, **keys):
-    return await world.local.submit(Plan.model_validate(PLAN | keys), unordered_site.make(10).initial(0))
+    return await world.local.submit(plain_plan(**PLAN | keys), unordered_site.make(10).initial(0))
 
 
 async def wait_for_end(world, run):

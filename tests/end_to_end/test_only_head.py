@@ -11,13 +11,14 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError
 from foedus.models.layout import Role, names
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
 from foedus.server.api.operator import fetch, operations
+from opt_outs import set_policy
+from plain_runs import plain_plan
 from reviewed_sites import list_charges
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-BUDGET = "[datasets.toy]\nmax_epsilon = 8.0\ndelta = 1e-5\n"
+BUDGET = "[datasets.site]\nmax_epsilon = 8.0\ndelta = 1e-5\n"
 STRICT = f'protections = ["masks", "committee"]\n{BUDGET}'
 PLAN = {"name": "toy", "task": "toy", "privacy": {"target_epsilon": 8.0}}
 DEFENCES = {"protection": "auto", "aggregator": {"name": "robust"}, "evaluation": {"protection": "masks"}}
@@ -34,14 +35,14 @@ async def start_sites(world, policy, sizes=SIZES, *, approves=False, layouts=(),
         )
         world.homes[f"s{index}"] = await world.add_site(f"s{index}", tasks={"toy": task}, policy_tables=policy)
     for home in world.homes.values() if approves else ():
-        home.policy.write_text("approve_studies = true\n" + home.policy.read_text())
+        set_policy(home, {"approve_studies": True})
     world.sign(range(4) if len(sizes) > 3 else (), lists_submitter=True)
     await world.start(range(len(sizes)))
 
 
 async def submit(world, model, **keys):
     async with operations(world.submitter) as stub:
-        return await world.local.submit(Plan.model_validate(PLAN | keys), model, stub=stub)
+        return await world.local.submit(plain_plan(**PLAN | keys), model, stub=stub)
 
 
 async def wait_for(world, run, state="finished"):

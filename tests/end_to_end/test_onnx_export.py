@@ -45,7 +45,7 @@ def test_a_private_model_gives_the_same_outputs_in_onnxruntime(tmp_path):
     rng, entry, data = np.random.default_rng(0), f"{tmp_path}/task.py:make", tmp_path / "records.npy"
     (tmp_path / "task.py").write_text(TASK)
     np.save(data, rng.standard_normal((400, 13), np.float32))
-    with LocalFederation(tmp_path / "federation") as federation:
+    with LocalFederation(tmp_path / "federation", approves=True) as federation:
         federation.start_server()
         home = federation.add_site("only", entry, {"path": str(data)})
         federation.start_site("only")

@@ -8,19 +8,18 @@ import pytest
 import torch
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.storage.columns import ColumnStore
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
 from laboratory_task import SITES, build, draw, export, to_micromoles
+from opt_outs import OPEN_POLICY, set_policy
 from reviewed_sites import find_study, list_charges
 from sklearn.metrics import roc_auc_score
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-PLAN = {"name": "risk", "task": "risk", "protection": "auto", "aggregator": {"name": "robust"}}
-PRIVATE = PLAN | {"rounds": 6, "privacy": {"target_epsilon": 8.0}}
+PRIVATE = {"name": "risk", "task": "risk", "rounds": 6}
 
 
 def until(condition, seconds=400):
@@ -37,11 +36,8 @@ def start(federation, *, strict):
     for site in SITES:
         path = federation.folder / f"{site}.npz"
         export(path, site, *[to_micromoles] * (site == "west"))
-        entry, policy = f"{laboratory_task.__file__}:make", {"approve_studies": strict}
-        homes[site] = home = federation.add_site(site, entry, {"path": str(path)}, policy=policy)
-        if strict:
-            home.policy.write_text(home.policy.read_text() + "\n[datasets.risk]\nmax_epsilon = 8.0\n")
-            select_profile(home, "secure")
+        entry, policy = f"{laboratory_task.__file__}:make", {} if strict else OPEN_POLICY
+        homes[site] = federation.add_site(site, entry, {"path": str(path)}, policy=policy)
     federation.sign_roster()
     for site in SITES:
         federation.start_site(site)
@@ -98,7 +94,7 @@ def test_study_waits_until_the_unit_is_corrected(tmp_path):
 
 
 def test_runs_without_approvals_name_the_site_and_a_later_approval_is_refused(tmp_path):
-    plan = {"name": "risk", "task": "risk", "rounds": 3, "protection": "auto", "training": {"steps": 10}}
+    plan = {"name": "risk", "task": "risk", "rounds": 3, "privacy": None, "training": {"steps": 10}}
     with LocalFederation(tmp_path) as federation:
         homes, model = start(federation, strict=False), tmp_path / "model.safetensors"
         client = federation.client
@@ -113,7 +109,7 @@ def test_runs_without_approvals_name_the_site_and_a_later_approval_is_refused(tm
         assert ModelFile.open(model).read_scale()[2] < 2  # west has not shifted the centre of creatinine
 
         west = homes["west"]
-        west.policy.write_text(west.policy.read_text().replace("approve_studies = false", "approve_studies = true"))
+        set_policy(west, {"approve_studies": True})
         third = client.submit(plan, model).id
         wait_for_proposal(west, third)
         until(lambda: ColumnStore(west, third).read().scale)

@@ -13,7 +13,6 @@ import pytest
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.errors import DiskFull, RoundFailed, RunStateError
 from foedus.examples.display import watch
-from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import epsilon
 from foedus.privacy.events import DiscreteGaussianSum
 from foedus.privacy.secagg.client.state import Stage
@@ -22,6 +21,7 @@ from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
 from foedus.server.rounds import retries
 from loopback import typed
+from plain_runs import plain_plan
 from real_sites import serving
 from rich.console import Console
 from secure_trial import SecureTrial
@@ -84,7 +84,7 @@ async def federation(folder, values, policy="", task=TASK, **settings):
 
 def default_plan(num_sites, cohort=(), **changes):
     values = {"name": "toy", "task": "toy", "rounds": 3, "training": {"steps": 1}, "evaluation": {"every": 0}}
-    return Plan(**values | {"cohort": {"minimum": num_sites, **dict(cohort)}} | changes)
+    return plain_plan(**values | {"cohort": {"minimum": num_sites, **dict(cohort)}} | changes)
 
 
 def reason(trial, run):
@@ -313,7 +313,7 @@ async def test_dp_sgd_that_is_under_way_when_the_run_fails_is_not_charged_again(
 @pytest.mark.parametrize("protection", ["none", "masks"])
 async def test_site_that_restarts_while_training_can_still_pay_for_the_last_round(tmp_path, protection):
     noise = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)
-    budget = f"datasets.toy = {{ max_epsilon = {epsilon([noise] * 3, 1e-5) + 1e-6}, delta = 1e-5 }}\n"
+    budget = f"datasets.site = {{ max_epsilon = {epsilon([noise] * 3, 1e-5) + 1e-6}, delta = 1e-5 }}\n"
     async with federation(tmp_path, (1, 2, 3), budget) as trial:
         await trial.start_sites(trial.homes)
         home = trial.homes[0]

@@ -6,6 +6,7 @@ import torch
 from foedus import TorchTask, local_federation, simulate
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
+from opt_outs import OPEN_POLICY, PLAIN
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -46,8 +47,8 @@ def list_codes(result):
 @pytest.mark.sample
 def test_pure_noise_pauses_a_run_until_it_is_resumed(tmp_path):
     tasks = make_tasks(broken=SIZES)
-    plan = {"name": "noise", "task": "toy", "rounds": 4, "privacy": PRIVACY, "cohort": {"minimum": 3}}
-    with local_federation(tasks) as federation:
+    plan = PLAIN | {"name": "noise", "task": "toy", "rounds": 4, "privacy": PRIVACY, "cohort": {"minimum": 3}}
+    with local_federation(tasks, policy=OPEN_POLICY) as federation:
         client = federation.client
         run = client.submit(plan, tasks["anna"].initial(0))
         while client.status(run).state in ("queued", "running"):

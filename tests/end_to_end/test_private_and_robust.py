@@ -23,7 +23,7 @@ from foedus.server.protection.committee import substitution
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-STRICT = 'protections = ["masks", "committee"]\n[datasets.toy]\nmax_epsilon = 8.0\ndelta = 1e-5\n'
+STRICT = 'protections = ["masks", "committee"]\n[datasets.site]\nmax_epsilon = 8.0\ndelta = 1e-5\n'
 PLAN = {
     "name": "toy",
     "task": "toy",

@@ -5,6 +5,7 @@ import json
 import foedus
 import pytest
 import torch
+from opt_outs import OPEN_POLICY, PLAIN
 from reviewed_sites import README_PLAN, make_rows, make_task, settle
 from torch.utils.data import random_split
 
@@ -36,7 +37,7 @@ def test_patients_come_and_go_between_runs_with_exact_metrics(person, tmp_path):
         site: make_task(person=person, train_data=lambda s=site: load(s, 0), test_data=lambda s=site: load(s, 1))
         for site in sizes
     }
-    policy = {"datasets": {"risk": {"max_epsilon": 8.0, "metrics": "non-private"}}}
+    policy = OPEN_POLICY | {"max_epsilon": 8.0, "datasets": {"site": {"metrics": "non-private"}}}
     plan = README_PLAN | {"rounds": 3, "privacy": {"tune": "auto", "target_epsilon": 4}}
     with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "federation") as federation:
         for _ in range(2):
@@ -64,8 +65,8 @@ def test_a_task_that_is_divided_among_sites_evaluates_no_trained_record():
         test_data=lambda: random_split(rows, [0.8, 0.2])[1],
         metrics=lambda _model, batches: {"trained": sum(float(x[0]) in trained for xs, _ in batches for x in xs)},
     )
-    with foedus.local_federation(task, sites=2) as federation:
-        run = settle(federation.client, federation.client.submit({"rounds": 1, "training": {"steps": 1}}, task))
+    with foedus.local_federation(task, sites=2, policy=OPEN_POLICY) as federation:
+        run = settle(federation.client, federation.client.submit(PLAIN | {"rounds": 1, "training": {"steps": 1}}, task))
     assert run.curve("trained") == [(1, 0)]
 
 
@@ -78,8 +79,8 @@ def test_sites_in_one_process_use_the_public_seed():
         return training
 
     tasks = {site: make_task(train_data=lambda s=site: load(s), test_data=lambda: None) for site in ("anna", "bert")}
-    plan = {"rounds": 2, "training": {"steps": 1}, "privacy": {"unit": "example", "target_epsilon": 8}}
-    with foedus.local_federation(tasks) as federation:
+    plan = PLAIN | {"rounds": 2, "training": {"steps": 1}, "privacy": {"unit": "example", "target_epsilon": 8}}
+    with foedus.local_federation(tasks, policy=OPEN_POLICY) as federation:
         assert settle(federation.client, federation.client.submit(plan, make_task())).state == "finished"
     public = torch.randperm(200, generator=torch.Generator().manual_seed(0))[:160]
     assert seen["anna"] == seen["bert"] == {tuple(public.tolist())}

@@ -8,8 +8,8 @@ import pytest
 import torch
 from foedus import PooledMetrics
 from foedus.core import extensions
+from opt_outs import OPEN_POLICY
 from reviewed_sites import (
-    README_PLAN,
     approve,
     list_charges,
     list_homes,
@@ -20,11 +20,9 @@ from reviewed_sites import (
 )
 from safetensors.torch import load_file
 
-POLICY = {
-    "protections": ["masks", "committee"],
-    "approve_studies": True,
-    "datasets": {"risk": {"max_epsilon": 8.0, "unit": "person"}},
-}
+# Stating the default of approve_studies leaves the approvals to the test.
+POLICY = {"approve_studies": True, "datasets": {"site": {"unit": "person"}}}
+PLAN = {"rounds": 6}
 
 
 def list_warnings(run):
@@ -36,7 +34,7 @@ def make_unequal_tasks(num_sites):
 
 
 @pytest.mark.quick
-def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path, caplog, monkeypatch):
+def test_four_default_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(extensions, "load_module", load := Mock(wraps=extensions.load_module))
     caplog.set_level(logging.INFO, "foedus")
     sizes = {"anna": 120, "bert": 180, "cleo": 240, "dora": 360}
@@ -44,8 +42,8 @@ def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path
     tasks = {site: make_task(seed, size, metrics=metrics) for seed, (site, size) in enumerate(sizes.items())}
     with foedus.local_federation(tasks, policy=POLICY, folder=tmp_path / "federation") as federation:
         client, homes = federation.client, list_homes(federation)
-        assert list_warnings(client.review(README_PLAN, tasks["anna"])) == []
-        run = client.submit(README_PLAN, tasks["anna"])
+        assert list_warnings(client.review(PLAN, tasks["anna"])) == []
+        run = client.submit(PLAN, tasks["anna"])
         assert list_warnings(run) == []
         for site in ("anna", "bert", "cleo"):
             assert homes[site].pinned_roster_key() is not None
@@ -86,7 +84,7 @@ def test_more_sites_get_no_warning(num_sites):
     tasks = make_unequal_tasks(num_sites)
     with foedus.local_federation(tasks, policy=POLICY | {"approve_studies": False}) as federation:
         client = federation.client
-        run = client.submit(README_PLAN, tasks["site-0"])
+        run = client.submit(PLAN, tasks["site-0"])
         until(lambda: client.status(run).state not in ("queued", "running"), seconds=280)
         run = client.show(run)
     assert (run.state, run.reason, list_warnings(run)) == ("finished", "", [])
@@ -95,15 +93,17 @@ def test_more_sites_get_no_warning(num_sites):
 @pytest.mark.slow
 @pytest.mark.parametrize("num_sites", [4, 5, 10])
 def test_a_simulation_logs_no_warning(num_sites, caplog):
-    history = foedus.simulate(make_unequal_tasks(num_sites), README_PLAN)
+    history = foedus.simulate(make_unequal_tasks(num_sites), PLAN)
     assert list_warnings(history) == []
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 @pytest.mark.slow
-def test_sites_without_a_budget_cause_a_warning_about_exact_metrics():
-    tasks, plan = make_unequal_tasks(2), {"rounds": 2, "privacy": README_PLAN["privacy"]}
-    with foedus.local_federation(tasks) as federation:
+def test_sites_without_a_budget_send_noisy_metrics_under_dp_sgd():
+    tasks, plan = make_unequal_tasks(2), {"rounds": 2}
+    with foedus.local_federation(tasks, policy=OPEN_POLICY) as federation:
         client = federation.client
-        for result in (client.review(plan, tasks["site-0"]), settle(client, client.submit(plan, tasks["site-0"]))):
-            assert [notice.level for notice in result.notices if notice.code == "evaluation_exact"] == ["warning"]
+        review, run = client.review(plan, tasks["site-0"]), settle(client, client.submit(plan, tasks["site-0"]))
+    assert [site.metrics for site in review.sites] == ["private"] * 2
+    assert "evaluation_exact" not in {notice.code for notice in (*review.notices, *run.notices)}
+    assert all(0 < run.privacy_by_site[site].held_out_epsilon <= 8 for site in tasks)

@@ -108,7 +108,7 @@ async def test_a_run_that_had_failed_in_the_backup_is_resumed_after_its_lost_rou
     assert (await trial.ended(run)).state == "failed"
     trial.backup()
     policy, resume = trial.homes[0].policy, operations_pb2.ChangeRunRequest(run=run, action="resume")
-    policy.write_text(policy.read_text().removeprefix("max_rounds = 1\n"))
+    policy.write_text(policy.read_text().replace("max_rounds = 1\n", ""))
     await trial.local.operator().ChangeRun(resume)
     await trial.lose(run)
     await trial.restore()
@@ -154,7 +154,7 @@ async def test_a_failed_run_that_was_deleted_after_the_backup_is_resumed(trial, 
     await trial.server.aclose()
     await trial.restore()
     policy = trial.homes[0].policy
-    policy.write_text(policy.read_text().removeprefix("max_rounds = 1\n"))
+    policy.write_text(policy.read_text().replace("max_rounds = 1\n", ""))
     await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume"))
     np.testing.assert_allclose(await trial.finished_model(run), [1.5] * 3, atol=1e-5)
 

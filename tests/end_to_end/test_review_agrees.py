@@ -1,9 +1,11 @@
 """Over pairs of policies and plans, a run that the review accepts is never refused later, and any other is free."""
 
 import logging
+from types import SimpleNamespace
 
 import foedus
 import pytest
+from opt_outs import OPEN_POLICY, PLAIN
 from reviewed_sites import README_PLAN, approve, list_charges, list_homes, make_task, settle, write_policy
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -22,7 +24,7 @@ POLICIES = {  # the policy's keys, the task's, and the dataset's
     "few rounds": ({"max_rounds": 2, "smallest_cohort": 5}, {}, None),
     "shared split": ({}, {}, BUDGET | {"split": "shared", "max_epsilon_per_round": 5.0}),
 }
-STEPS = {"rounds": 2, "training": {"steps": 1, "batch_size": 1000}}
+STEPS = PLAIN | {"rounds": 2, "training": {"steps": 1, "batch_size": 1000}}
 DP_SGD = {"privacy": {"unit": "example", "target_epsilon": 6.0}}
 PLANS = {
     "plain": STEPS,
@@ -41,12 +43,19 @@ MUST_RUN = {("reference", "readme"), ("budget", "private"), ("secure", "readme")
 
 
 WITH_FIVE = ("secure", "reference", "competitors", "masked task", "five stated", "few rounds")  # the size matters
+COHORT = SimpleNamespace(seed=0)  # selects the patients that the sites load
 
 
 @pytest.fixture(scope="module")
 def federation(request, tmp_path_factory):
-    tasks = {f"s{number}": make_task(number, 48 + 6 * number) for number in range(request.param)}
-    with foedus.local_federation(tasks, folder=tmp_path_factory.mktemp("pairs") / "federation") as federation:
+    def make(number):
+        def load():
+            return make_task(1000 * (number + 1) + COHORT.seed, 48 + 6 * number)
+
+        return make_task(train_data=lambda: load().train_data(), test_data=lambda: load().test_data())
+
+    tasks, folder = {f"s{number}": make(number) for number in range(request.param)}, tmp_path_factory.mktemp("pairs")
+    with foedus.local_federation(tasks, policy=OPEN_POLICY, folder=folder / "federation") as federation:
         yield federation
 
 
@@ -60,10 +69,11 @@ def test_review_and_run_agree(federation, policy, caplog):
     client, homes = federation.client, list_homes(federation)
     keys, task, limits = POLICIES[policy]
     for number, (name, plan) in enumerate(PLANS.items()):
-        # Each pair has an unused budget and, through its seed, a model of its own.
+        # Each pair has patients, and so a budget, and a model of its own.
         dataset, seed = f"{policy} {name}".replace(" ", "-"), 100 * list(POLICIES).index(policy) + number
+        COHORT.seed = seed
         for home in homes.values():
-            write_policy(home, keys | {"datasets": {dataset: limits or {}}}, dataset=dataset, **task)
+            write_policy(home, OPEN_POLICY | keys | {"datasets": {dataset: limits or {}}}, dataset=dataset, **task)
         caplog.clear()
         if (name, len(homes)) == ("krum", 4):  # the run would wait for a fifth site
             continue

@@ -158,7 +158,7 @@ async def test_an_operators_invitation_carries_no_roster_key(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
         await shell.run("roster", "key", "--on-server-anyway")
-        out, err = await shell.run("server", "invite", "ada", "--as-operator")
+        out, err = await shell.run("server", "invite", "ada", "--role", "admin")
         assert Invitation.decode(out).roster_key == b""
         assert "roster key" not in err
         out, _ = await shell.run("server", "invite", "a", "--json")

@@ -16,6 +16,7 @@ from foedus.server.notices import record_notice
 from foedus.server.storage.database.migrations import MIGRATIONS
 from foedus.server.storage.records import Notice
 from loopback import loopback, plan, toy_model, update_bytes
+from opt_outs import PLAIN_TOML
 
 
 async def invoke(local, *words):
@@ -76,7 +77,8 @@ async def test_misspelt_task_lists_what_sites_offer(tmp_path):
 async def test_notices_survive_a_restart_and_are_shown_once_everywhere(tmp_path):
     write_model(tmp_path / "model", toy_model())
     (tmp_path / "plan.toml").write_text(
-        'name = "a"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\nevaluation.metric = "wobble"\nmodel = "model"'
+        PLAIN_TOML
+        + 'name = "a"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\nevaluation.metric = "wobble"\nmodel = "model"'
     )
     async with loopback(tmp_path) as local:
         assert (await invoke(local, "submit", tmp_path / "plan.toml")).output.count("warning: metric 'wobble'") == 1

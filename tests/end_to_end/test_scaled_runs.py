@@ -21,11 +21,13 @@ from foedus.extensions.homomorphic.encoding import count_ciphertexts
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.simulations.task_wrapper import TaskWrapper
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_keys
 from raw_columns import QUICKSTART, check_model, check_scale, draw, make_task, make_tasks
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-PLAIN = {"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}, "evaluation": {"every": 4}}
+PLAIN = plain_keys({"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}, "evaluation": {"every": 4}})
 PRIVATE = QUICKSTART | {"rounds": 6, "evaluation": {"every": 6}}
 ROBUST = {"aggregator": {"name": "robust"}}
 ASYNCHRONOUS = {"coordinator": "asynchronous"}
@@ -87,8 +89,7 @@ def test_simulation_learns(name):
 @pytest.mark.parametrize("name", REAL)
 def test_federation_learns(name, tmp_path):
     plan = REAL[name]
-    policy = {"datasets": {"wards": {"max_epsilon": 8.0}}} if "privacy" in plan else {}
-    policy["peers"] = {"*": "any"}
+    policy = OPEN_POLICY | {"max_epsilon": 8.0 if plan["privacy"] else "none", "peers": {"*": "any"}}
     tasks = make_tasks(3 if name == "private committee" else 4)
     with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "homes") as federation:
         with pytest.raises(ConfigError, match="cannot measure the columns"):
@@ -126,7 +127,7 @@ def test_site_can_neither_forge_nor_overwrite_the_scale():
         extras = {name: np.roll(values, 7) * 1e6 for name, values in result.extras.items()}
         return replace(result, extras=extras, model=result.model.with_scale(np.full(12, 1e9, "float32")))
 
-    check_model(foedus.simulate(make_tasks(2) | {"liar": TaskWrapper(liar, train)}, **PLAIN, **ROBUST).model)
+    check_model(foedus.simulate(make_tasks(2) | {"liar": TaskWrapper(liar, train)}, **PLAIN | ROBUST).model)
 
 
 def test_columns_without_values_pause_the_run():
@@ -228,12 +229,14 @@ def test_task_check_warns_a_site_that_is_too_small():
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_preview_names_the_histograms(tmp_path):
-    with foedus.local_federation(f"{raw_columns.__file__}:make_task", sites={"ward": {}}, folder=tmp_path / "homes"):
+    entry = f"{raw_columns.__file__}:make_task"
+    with foedus.local_federation(entry, sites={"ward": {}}, policy=OPEN_POLICY, folder=tmp_path / "homes"):
         home = next(tmp_path.glob("homes/**/site.toml")).parent
     plans = [None]
     for name in ("masks", "private committee"):
+        keys = REAL[name] | {"privacy": REAL[name]["privacy"] or "none"}
         plans.append(tmp_path / f"{name}.toml")
-        plans[-1].write_text(tomlkit.dumps({"name": "a", "task": "wards"} | REAL[name]))
+        plans[-1].write_text(tomlkit.dumps({"name": "a", "task": "wards"} | keys))
     for index, plan in enumerate(plans):
         shown = preview(home, "wards", tmp_path / str(index), model=None, plan=plan, num_sites=5)
         assert "histograms of its columns" in shown["holds"]

@@ -38,6 +38,7 @@ from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.submission_upload import find_signer
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
 from loopback import loopback, plan, toy_model, typed, update_bytes
+from opt_outs import format_open_policy
 
 DESCRIBED = {"purpose": "Readmission <b>risk</b>", "approval_reference": "EC 2026-114"}
 QUERY = Query(name="ages", question={"kind": "count", "column": "age"}, min_sites=3, **DESCRIBED)
@@ -273,7 +274,7 @@ async def test_only_listed_submitters_are_verified(tmp_path):
 
 def open_gate(made):
     """Return the gate of site a, which limits submitters, and a function that proposes a run and returns its work."""
-    made.home.policy.write_text('submitters = ["*"]\n')
+    made.home.policy.write_text(format_open_policy({"submitters": ["*"]}))
     gate = StudyGate(made.home)
 
     def propose(run):
@@ -383,7 +384,7 @@ async def test_an_approval_covers_only_the_unsigned_rounds_of_a_restore(tmp_path
         restore(rounds=9)
         with pytest.raises(SiteVeto, match="differs from the signed one in rounds"):
             gate.admit(assignment)
-        made.home.policy.write_text('submitters = ["*"]\napprove_studies = true\n')
+        made.home.policy.write_text(format_open_policy({"submitters": ["*"], "approve_studies": True}))
         assert "added 6 rounds that nobody has signed" in gate.list_decisions()[0].reason
         approve()
         gate.admit(assignment)

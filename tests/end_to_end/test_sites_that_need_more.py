@@ -7,6 +7,7 @@ from foedus import __version__
 from foedus.protos.v1 import operations_pb2
 from foedus.server.rounds import site_sizes
 from loopback import typed
+from opt_outs import format_open_policy
 
 STRICT, FIVE = 'protections = ["masks", "committee"]\n', "smallest_cohort = 5\n"
 MEAN = {"aggregator": {"name": "mean", "f": None, "weighting": "uniform"}}
@@ -30,7 +31,7 @@ def plan_for(mode, **changes):
 
 def set_policy(home, policy):
     tasks = home.policy.read_text().partition("\n[tasks.")[2]
-    home.policy.write_text(f"{policy}\n[tasks.{tasks}")
+    home.policy.write_text(format_open_policy(policy, f"[tasks.{tasks}"))
 
 
 async def set_up(made, policies, started):

@@ -10,15 +10,15 @@ import tuning_site
 from committee_federation import Consortium
 from foedus.client_sdk.policy.ledger.balance import list_events
 from foedus.client_sdk.rounds.gossip.model_store import GossipStore
-from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import compute_privacy_loss
 from peer_sites import EVERYBODY
+from plain_runs import plain_plan
 from reviewed_sites import list_charges
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 EPSILON, NUM_SITES, ROUNDS = 4.0, 5, 8
-BUDGET = "\n[datasets.toy]\nmax_epsilon = 5.0\n"
+BUDGET = "\n[datasets.site]\nmax_epsilon = 5.0\n"
 STRICT = 'protections = ["masks", "committee"]\n[secure]\nmixed_models = true\n'
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 4}}
 PROTECTED = {"protection": "auto", "evaluation": {"every": 4, "protection": "masks", "metrics": ["accuracy"]}}
@@ -37,7 +37,7 @@ async def set_up(world, policy):
 async def submit(world, keys):
     values = {"name": "toy", "task": "toy", "rounds": ROUNDS, "privacy": {"target_epsilon": EPSILON, "tune": "auto"}}
     values |= {"evaluation": {"every": 4}}
-    return await world.local.submit(Plan.model_validate(values | keys), tuning_site.make().initial(0))
+    return await world.local.submit(plain_plan(**values | keys), tuning_site.make().initial(0))
 
 
 def has_stopped(world, run):

@@ -74,7 +74,7 @@ async def test_strict_sites_take_the_steps_that_their_sizes_allow_within_their_b
     values = {"name": "toy", "task": "toy", "rounds": 6, "protection": "auto", "aggregator": {"name": rule}}
     values |= {"cohort": {"minimum": 5}, "evaluation": {"every": 0}, "privacy": privacy}
     async with Consortium(tmp_path) as world:
-        await world.set_up(5, range(4), policies=dict.fromkeys(range(5), STRICT + "[datasets.toy]\nmax_epsilon = 8\n"))
+        await world.set_up(5, range(4), policies=dict.fromkeys(range(5), STRICT + "[datasets.site]\nmax_epsilon = 8\n"))
         run = await world.local.submit(validate(Plan, values, "a test"), tuning_site.make().initial(0))
         await world.until(lambda: world.fed.runs.find(run).state != "running", seconds=400)
 

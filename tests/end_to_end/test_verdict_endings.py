@@ -2,6 +2,7 @@
 
 import foedus
 import pytest
+from opt_outs import OPEN_POLICY
 from planted_faults import CHECKS, SIZES, check_verdict, make_plan, make_tasks
 from reviewed_sites import settle, until
 
@@ -60,9 +61,9 @@ def test_a_fault_is_named_or_its_check_is_reported_as_impossible(tmp_path, mode,
     tasks, plan = make_tasks(fault), make_plan(ending, fault, is_private=is_private) | MODES[mode]
     policy = {"evaluation_counts": "any"}
     if is_private:
-        policy = {"datasets": {"planted": {"max_epsilon": 8.0}}}
+        policy = {"max_epsilon": 8.0}
     policy["peers"] = {"*": "any"}
-    with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "federation") as federation:
+    with foedus.local_federation(tasks, policy=OPEN_POLICY | policy, folder=tmp_path / "federation") as federation:
         run = run_until(federation.client, plan, tasks["north"], ending)
     assert run.state == ("stopped" if ending == "stop" else "finished"), run.reason
     if ending in ("schedule", "target", "budget", "stop"):

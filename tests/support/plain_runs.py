@@ -18,8 +18,5 @@ def plain_plan(**keys):
 class OpenFederation(LocalFederation):
     """Its sites have the open policy, except for the keys in their ``policy``."""
 
-    def add_site(self, *arguments, policy=None, **options):
-        return super().add_site(*arguments, policy=OPEN_POLICY | dict(policy or {}), **options)
-
-    def add_host(self, site, *, policy=None):
-        return super().add_host(site, policy=OPEN_POLICY | dict(policy or {}))
+    def __init__(self, *arguments, policy=OPEN_POLICY, **options):
+        super().__init__(*arguments, policy=policy, **options)

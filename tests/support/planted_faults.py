@@ -6,6 +6,7 @@ Training only raises one weight. At 0 the model guesses wildly, and from 1 on it
 import foedus
 import numpy as np
 import torch
+from opt_outs import PLAIN
 from torch.nn.functional import binary_cross_entropy_with_logits
 from torch.utils.data import TensorDataset
 
@@ -65,7 +66,7 @@ def make_tasks(fault):
 
 def make_plan(ending, fault, *, is_private):
     """Return a plan whose model is complete after round 2."""
-    plan = {"name": "planted", "task": "planted", "aggregator": {"name": "robust"}}
+    plan = PLAIN | {"name": "planted", "task": "planted", "aggregator": {"name": "robust"}}
     if ending == "schedule":
         return plan
     plan |= {"rounds": 6, "training": {"steps": 1, "learning_rate": 0.6, "batch_size": 128, "optimizer": "sgd"}}

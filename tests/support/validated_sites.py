@@ -15,7 +15,7 @@ from real_sites import LoopbackFederation
 
 SIZES = {"anna": 3000, "bert": 700, "cleo": 1500, "dora": 200}
 WEIGHTS_D = np.float32([1.5, -1.0, 0.2])
-BUDGET = "\n[datasets.toy]\nmax_epsilon = 8.0\n"
+BUDGET = "\n[datasets.site]\nmax_epsilon = 8.0\n"
 TRAINED = []  # the sites that have trained in this process
 FAILING = set()  # the sites whose evaluation raises
 
@@ -84,7 +84,7 @@ class Sites(LoopbackFederation):
 
 @asynccontextmanager
 async def open_sites(folder, policies, *, offline=(), signed=True):
-    """Enrol a site for each of ``policies``, which are pairs of text to put before and after the default policy."""
+    """Enrol a site for each of ``policies``, which are pairs of text to put before and after the open policy."""
     TRAINED.clear()
     FAILING.clear()
     async with Sites(folder) as sites:

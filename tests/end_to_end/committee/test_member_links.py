@@ -35,6 +35,7 @@ from foedus.server.protection.committee import jobs as server_jobs
 from foedus.server.protection.committee.jobs import release_rounds
 from foedus.server.secagg_state.committee_relay import RunningJob
 from loopback import RawSite, until
+from opt_outs import set_policy
 
 pytestmark = pytest.mark.slow
 LISTEN = 'listen = "127.0.0.1:0"'
@@ -461,7 +462,7 @@ async def test_a_policy_edit_reaches_the_server_without_a_restart(tmp_path, monk
 async def test_no_policy_lets_a_member_serve_in_another_protocol(tmp_path, monkeypatch, policy):
     async with committee(tmp_path) as group:
         for home in group.homes.values():
-            home.policy.write_text(policy + home.policy.read_text())
+            set_policy(home, policy)
         job = group.make_job()
         encoded = job.to_bytes()
         # Protocol 1 ended before the version. The attempt and the witnesses follow it, and from protocol 3 on the pace.

@@ -24,12 +24,13 @@ from foedus.server.commands.roster_signing import make_roster_key, read_roster_k
 from foedus.server.commands.run_format import describe_run
 from foedus.server.protection.committee import jobs, substitution
 from foedus.server.studies import proposals
+from opt_outs import set_policy
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 APPROVING = "approve_studies = true\n"
 STRICT = APPROVING + 'protections = ["masks", "committee"]\n'
-BUDGET = "[datasets.toy]\nmax_epsilon = 8.0\ndelta = 1e-5\n"
+BUDGET = "[datasets.site]\nmax_epsilon = 8.0\ndelta = 1e-5\n"
 PLAN = {
     "name": "toy",
     "task": "toy",
@@ -51,7 +52,7 @@ async def world(tmp_path):
 async def set_up(world, policy, tables="", count=4):
     await world.set_up(count, range(4) if count > 3 else (), started=())
     for home in world.homes.values():
-        home.policy.write_text(policy + home.policy.read_text() + tables)
+        set_policy(home, policy, tables)
     await world.start(range(count))
 
 

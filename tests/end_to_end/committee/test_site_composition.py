@@ -11,8 +11,9 @@ from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.policy.ledger.entries import Charge, Released
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -30,7 +31,7 @@ def run_trimmed_mean(federation, sites, **tables):
     for site in sites:
         federation.start_site(site)
     initial = regression.task(0).initial(0)
-    shown = federation.wait(federation.submit(Plan.model_validate(plan | tables), initial), seconds=800)
+    shown = federation.wait(federation.submit(plain_plan(**plan | tables), initial), seconds=800)
     assert (shown.state, shown.reason) == ("finished", "")
     federation.fetch(shown.id, "last", path := federation.folder / "last.safetensors")
     return initial.trainable_D, ModelFile.open(path).read().trainable_D - initial.trainable_D
@@ -48,7 +49,7 @@ def test_fedprox_with_a_cluster_site_as_contributor_and_member(tmp_path):
     """There are only four candidates, so the cluster site is a member."""
     steps, learning_rate, mu = 5, 0.02, 4.0
     policy = STRICT | {"committee": {"allow_exposure": True}}
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         for index, site in enumerate("abcd"):
             layout = ParallelLayout(dp=2) if site == "b" else None
@@ -72,7 +73,7 @@ def test_fedprox_with_a_cluster_site_as_contributor_and_member(tmp_path):
 @pytest.mark.sample
 def test_three_strict_sites_run_with_dp_sgd_and_are_charged_once(tmp_path):
     steps, batch_size, noise_multiplier = 4, 16, 1.5
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         homes = [
             federation.add_site(site, ENTRY, {"site": index, "record": str(tmp_path)}, policy=STRICT)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from committee_federation import Consortium, make_plan
 from committee_task import assert_close, follow, trimmed_mean
+from opt_outs import format_open_policy
 
 pytestmark = pytest.mark.slow
 
@@ -14,7 +15,7 @@ STRICT = 'protections = ["committee"]\n'
 def set_policies(made, policy):
     for home in made.homes.values():
         tasks = home.policy.read_text().partition("\n[tasks.")[2]
-        home.policy.write_text(f"{policy}\n[tasks.{tasks}")
+        home.policy.write_text(format_open_policy(policy, f"[tasks.{tasks}"))
 
 
 def list_refusals(made, run, rounds):

@@ -13,6 +13,7 @@ from foedus.models.modelfile import ModelFile
 from foedus.server.coordinators import round_loop as rounds
 from gossip_sites import gossip, gossiping
 from loopback import loopback
+from opt_outs import set_policy
 from shell import Shell
 
 
@@ -138,8 +139,7 @@ async def test_a_site_that_is_told_to_stop_waits_for_no_run_that_has_ended(tmp_p
 
 async def test_who_refuses_is_not_told_of_as_absent(tmp_path):
     async with loopback(tmp_path) as local, gossiping(local, dict.fromkeys("abc", 1)) as (homes, _):
-        policy = homes["c"].policy
-        policy.write_text('protections = ["masks"]\n' + policy.read_text())
+        set_policy(homes["c"], {"protections": ["masks"]})
         run = await local.submit(gossip(cohort={"minimum": 3}))
         assert (await local.happened(run, "round_closed")).detail == "2 of 6 deliveries between sites succeeded"
 

@@ -10,6 +10,7 @@ from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY
 from torch import nn
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -43,7 +44,7 @@ def test_aggregate_matches_the_noised_updates_and_each_round_is_charged_once(tmp
     plan = {"name": "mlp", "task": "mlp", "rounds": ROUNDS, "protection": "masks", "evaluation": {"every": 0}}
     plan |= {"cohort": {"minimum": 3, "deadline_seconds": 300}, "training": {"steps": 2, "batch_size": 16}}
     plan |= {"privacy": {"unit": "example", "clip_norm": 1.0, "noise_multiplier": 1.5}}
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         homes = [
             federation.add_site(site, f"{__file__}:task", {"site": index, "record": str(tmp_path)})

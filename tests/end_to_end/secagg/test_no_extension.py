@@ -11,7 +11,7 @@ from foedus.privacy.secagg.client.policy import SumPolicy
 from real_sites import serving
 from secure_trial import VALUES, SecureTrial, secure_plan
 
-PLAN = {"name": "study", "task": "toy", "rounds": 2, "training": {"epochs": 1}}
+PLAN = {"name": "study", "task": "toy", "rounds": 2, "privacy": None, "training": {"epochs": 1}}
 
 
 @pytest.fixture

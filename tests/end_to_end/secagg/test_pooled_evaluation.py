@@ -94,7 +94,7 @@ async def test_private_auc_reaches_the_operator_with_its_error_and_epsilon(tmp_p
 @pytest.mark.parametrize(
     ("evaluation", "policy"),
     [
-        ({}, {"policy_end": "[datasets.toy]\nmin_examples = 10\n"}),
+        ({}, {"policy_end": "[datasets.site]\nmin_examples = 10\n"}),
         pytest.param({}, {"policy": 'evaluation_counts = "protected"\n'}, marks=pytest.mark.slow),
         pytest.param(MASKED, {"policy": 'evaluation_counts = "none"\n'}, marks=pytest.mark.slow),
     ],

@@ -1,4 +1,4 @@
-"""Pairwise masking under the default plan and site policy, and under strict policies."""
+"""Pairwise masking with its default settings, under the open policy and under strict ones."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from loopback import plan
+from opt_outs import set_policy
 from real_sites import serving
 from secure_trial import VALUES, SecureTrial, kept, secure_plan
 
@@ -125,7 +126,7 @@ async def test_tightened_site_trusts_only_the_key_its_administrator_pins(trial):
         assert isinstance(pin("no key").exception, ConfigError)
         assert pin(key).exit_code == pin(key.upper()).exit_code == 0
         assert isinstance(pin("ab" * 32).exception, ConfigError)
-        home.policy.write_text(STRICT + home.policy.read_text())
+        set_policy(home, STRICT)
         trial.let_go(home)
         await assert_mean(trial, run, VALUES)
         assert "without verifying the roster" in trial.reason(run, "site-5")

@@ -11,6 +11,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.v1 import operations_pb2
 from foedus.server.storage.secagg import SecAggRecords
 from loopback import typed
+from opt_outs import format_open_policy
 from real_sites import serving
 from secure_trial import VALUES, SecureTrial, secure_plan
 
@@ -124,7 +125,7 @@ async def test_a_site_that_left_while_it_trained_takes_part_in_the_next_attempt(
     begins = "def train(arrays, job):\n"
     touch = '    (__import__("pathlib").Path(__file__).parent / "began").touch()\n'
     code.write_text(code.read_text().replace("if job.should_stop():", "if False:").replace(begins, begins + touch))
-    policy = '[tasks.toy]\ncode_sha256 = "any"\n'
+    policy = format_open_policy('[tasks.toy]\ncode_sha256 = "any"\n')
     left.policy.write_text(policy)
     trial.hold(*homes)
     async with serving(trial.local, *homes):

@@ -100,7 +100,7 @@ def require_noisy_step(trial, shown, deviation):
 
 async def test_a_step_has_the_noise_that_each_site_is_charged_for(tmp_path):
     async with SecureTrial(tmp_path) as trial:
-        await enrol(trial, policy=f'protections = ["masks"]\n{CONSENT}[datasets.toy]\nmax_epsilon = 3.0\n')
+        await enrol(trial, policy=f'protections = ["masks"]\nmax_epsilon = 3.0\n{CONSENT}')
         async with serving(trial.local, *trial.homes):
             shown = await trial.local.ended(await submit(trial))
         assert (shown.state, shown.reason) == ("finished", "")

@@ -28,7 +28,7 @@ async def trial(tmp_path):
 
 
 async def enrol(trial, *policies):
-    """Enrol the five unequal sites. Those without a policy keep the default."""
+    """Enrol the five unequal sites. Those without a policy have the open one."""
     for index, (value, examples) in enumerate(zip(VALUES, EXAMPLES, strict=True)):
         policy = policies[index] if index < len(policies) else ""
         home = await enrolled(
@@ -196,7 +196,7 @@ ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 5}}
     [
         pytest.param("", {"rounds": 2}, BY_EXAMPLES, id="within"),
         pytest.param("", {"rounds": 5}, EQUAL, id="whole-run-above"),
-        pytest.param("datasets.toy.max_epsilon = 20.0\n", {"rounds": 5}, BY_EXAMPLES, id="budget"),
+        pytest.param("max_epsilon = 20.0\n", {"rounds": 5}, BY_EXAMPLES, id="budget"),
         pytest.param("secure.example_weights = false\n", {"rounds": 1}, EQUAL, id="forbidden"),
         pytest.param("secure.mixed_models = true\n", {"rounds": 1} | ASYNCHRONOUS, BY_EXAMPLES, id="asynchronous"),
     ],

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 from foedus.client_sdk.tasks.entry import code_sha256, load_task
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
 from foedus.simulations.local import FOEDUS, LocalFederation
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +48,7 @@ def test_run_continues_with_approved_code(tmp_path, released_pin):
     (study / "training.py").write_text(TRAINING)
     (study / "steps" / "size.py").write_text("STEP = 1\n")
     entry = f"{study}/training.py:task"
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         home = federation.add_site("anna", entry)
         if released_pin:
@@ -62,7 +63,7 @@ def test_run_continues_with_approved_code(tmp_path, released_pin):
             "cohort": {"count": 1},
             "evaluation": {"every": 0},
         }
-        run = federation.submit(Plan.model_validate(plan), load_task(entry, {}, home.path).initial(0))
+        run = federation.submit(plain_plan(**plan), load_task(entry, {}, home.path).initial(0))
         federation.wait(run, lambda _: (study / "started-1").exists())
         (study / "steps" / "size.py").write_text("STEP = 100\n")
         (study / "edited").touch()
@@ -98,7 +99,7 @@ task = ArrayTask(name="toy", initial=lambda seed: {"w": np.zeros(2, np.float32)}
 
 @pytest.mark.parametrize(("protection", "rule"), [("masks", "mean"), ("committee", "median")])
 def test_a_stored_update_is_aggregated_without_running_changed_code(tmp_path, protection, rule):
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         for name in "abc":
             (tmp_path / f"{name}.py").write_text(HELD_TRAINING)
@@ -115,7 +116,7 @@ def test_a_stored_update_is_aggregated_without_running_changed_code(tmp_path, pr
             "training": {"steps": 1},
             "evaluation": {"every": 0},
         }
-        run = federation.submit(Plan.model_validate(plan), load_task(f"{tmp_path}/b.py:task", {}, tmp_path).initial(0))
+        run = federation.submit(plain_plan(**plan), load_task(f"{tmp_path}/b.py:task", {}, tmp_path).initial(0))
         federation.wait(run, lambda _: "training_finished" in federation.log("a"))
         federation.kill("a")
         (tmp_path / "a.py").write_text(HELD_TRAINING + "(HERE / 'unapproved-code-ran').touch()\n")

@@ -45,7 +45,7 @@ toy = ArrayTask(
 )
 """
 SIZES = (400, 600, 1000, 1600)
-BUDGET = '[datasets.toy]\nmax_epsilon = 8.0\nunit = "person"\n'
+BUDGET = '[datasets.site]\nmax_epsilon = 8.0\nunit = "person"\n'
 ONLY_EVALUATE = {"name": "check", "task": "toy", "rounds": 0}
 
 

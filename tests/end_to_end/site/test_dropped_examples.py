@@ -6,7 +6,6 @@ import time
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
 from reviewed_sites import README_PLAN, approve, find_study, list_charges
@@ -30,15 +29,13 @@ task = foedus.TorchTask(
 def test_the_administrator_sees_the_share_and_the_researcher_only_the_doubt(tmp_path):
     (tmp_path / "study.py").write_text(CODE)
     entry = f"{tmp_path}/study.py:task"
-    policy = {"approve_studies": True, "datasets": {"risk": {"max_epsilon": 8.0}}}
     with LocalFederation(tmp_path) as federation:
         federation.start_server()
-        homes = {site: federation.add_site(site, entry, policy=policy) for site in ("anna", "bert", "cleo")}
+        homes = {site: federation.add_site(site, entry) for site in ("anna", "bert", "cleo")}
         result = CliRunner().invoke(root, ["site", "approve", "risk", "--home", str(homes["anna"].path), "--json"])
         (question,) = json.loads(result.stdout)["data"]["tasks"][0]["questions"]
         assert "have no finite gradient" in question
-        for site, home in homes.items():
-            select_profile(home, "secure")
+        for site in homes:
             federation.start_site(site)
         federation.sign_roster()
         run = federation.client.submit(README_PLAN, load_task(entry, {}, tmp_path))

@@ -7,10 +7,10 @@ import sys
 import pytest
 import torch
 from foedus.client_sdk.config.cluster import ParallelLayout
-from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY, PLAIN
 from reviewed_sites import README_PLAN, approve, find_study, list_charges, settle
 from safetensors.torch import load_file
 
@@ -53,20 +53,16 @@ def run_command(folder, *words):
 def test_patients_with_imputed_values_keep_their_risk(tmp_path):
     (tmp_path / "study.py").write_text(CODE)
     entry = f"{tmp_path}/study.py:task"
-    policy = {"approve_studies": True, "datasets": {"risk": {"max_epsilon": 8.0}}}
     with LocalFederation(tmp_path) as federation:
         federation.start_server()
         homes = {
-            site: federation.add_site(site, entry, {"size": size, "equal_rows": "patients"}, policy=policy)
+            site: federation.add_site(site, entry, {"size": size, "equal_rows": "patients"})
             for site, size in {"bert": 500, "cleo": 750, "dora": 1500}.items()
         }
-        for home in homes.values():
-            select_profile(home, "secure")
         operator = "--operator", federation.operator, "--roster-key", federation.roster_key
         invitation = run_command(tmp_path, "server", "invite", "anna", "--approved", *operator).strip()
-        limits = "--profile", "secure", "--max-epsilon", 8, "--approve-studies"
         joined = run_command(
-            tmp_path, "site", "join", invitation, "--home", "anna", "--task", entry, "--with", "size=1000", *limits
+            tmp_path, "site", "join", invitation, "--home", "anna", "--task", entry, "--with", "size=1000"
         )
         assert "398 of the rows" in joined
         assert "foedus site approve risk --home anna --equal-rows" in joined
@@ -95,7 +91,7 @@ def test_the_ranks_of_a_cluster_follow_the_sites_answer(tmp_path):
     distinct = {(*values.tolist(), int(label)) for values, label in task.train_data()}
     with LocalFederation(tmp_path) as federation:
         federation.start_server()
-        federation.add_site("anna", entry, layout=ParallelLayout(dp=2))
+        federation.add_site("anna", entry, policy=OPEN_POLICY, layout=ParallelLayout(dp=2))
         answered = run_command(
             tmp_path, "site", "approve", "risk", "--equal-rows", "copies", "--home", "anna", "--json"
         )
@@ -103,5 +99,5 @@ def test_the_ranks_of_a_cluster_follow_the_sites_answer(tmp_path):
         federation.start_site("anna")
         privacy = {"unit": "example", "noise_multiplier": 1.0}
         plan = {"rounds": 1, "training": {"steps": 1}, "privacy": privacy, "cohort": {"sites": ["anna"], "minimum": 1}}
-        run = settle(federation.client, federation.client.submit(plan | {"evaluation": {"every": 0}}, task))
+        run = settle(federation.client, federation.client.submit(PLAIN | plan | {"evaluation": {"every": 0}}, task))
     assert run.rounds[-1].participations[0].num_examples == len(distinct) < len(task.train_data())

@@ -26,7 +26,7 @@ def list_shares(home):
 
 @pytest.mark.parametrize("line", ["", 'evaluation.protection = "masks"', ASYNCHRONOUS, GOSSIP])
 async def test_each_last_model_is_measured_well(tmp_path, monkeypatch, line):
-    monkeypatch.setattr(mode_matrix, "BUDGET", "[datasets.toy]\nmax_epsilon = 13.0\n")
+    monkeypatch.setattr(mode_matrix, "BUDGET", "[datasets.site]\nmax_epsilon = 13.0\n")
     features = np.random.default_rng(0).normal(size=(7000, 10)).astype(np.float32)
     write_shares(tmp_path, features, features.argmax(1), 0)
     cell = Cell((line, "rounds = 4", "training.steps = 8"))

@@ -34,7 +34,7 @@ toy = foedus.TorchTask(
     [
         ("torch.default_generator", "", False),
         ("unseeded()", "", True),
-        ("unseeded()", '\n[datasets.toy]\nsplit = "shared"\n', False),
+        ("unseeded()", '\n[datasets.site]\nsplit = "shared"\n', False),
     ],
 )
 async def test_the_run_has_a_notice_only_of_a_real_overlap(generator, policy, is_reported, tmp_path):

@@ -64,7 +64,7 @@ async def test_the_site_spends_nothing_until_its_records_are_back(tmp_path, monk
         privacy={"unit": "example", "clip_norm": 1.0, "noise_multiplier": 2.0},
     )
     async with loopback(tmp_path) as local:
-        home = await enrolled(local, "north", source=source, policy="datasets.toy.max_epsilon = 8.0\n")
+        home = await enrolled(local, "north", source=source, policy="max_epsilon = 8.0\n")
         async with serving(local, home):
             run = await local.submit(study, runpy.run_path(str(home.path / "toy.py"))["toy"].initial(0))
             await local.happened(run, "round_committed")

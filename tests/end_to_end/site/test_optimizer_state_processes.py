@@ -9,6 +9,7 @@ from foedus.errors import RoundFailed
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
 from loopback import plan
+from opt_outs import OPEN_POLICY
 from optimizer_task import TRAINING, make, measure_distance, run_reference
 
 pytestmark = pytest.mark.slow
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 def test_optimizer_state_survives_kill(tmp_path):
     initial, gate = make().initial(0), tmp_path / "gate"
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         for index in (0, 1):
             federation.add_site(f"site-{index}", f"{optimizer_task.__file__}:make", {"index": index, "gate": str(gate)})
@@ -45,7 +46,7 @@ def test_optimizer_state_survives_kill(tmp_path):
 @pytest.mark.parametrize("consents", [False, True])
 def test_strict_sites_train_with_dp_sgd_only_after_consent(consents):
     tasks = {f"site-{index}": make(index % 3) for index in range(5)}
-    policy = {"protections": ["masks"], "secure": {"optimizer_state": consents}}
+    policy = OPEN_POLICY | {"protections": ["masks"], "secure": {"optimizer_state": consents}}
     wanted = {
         "name": "kept",
         "task": "toy",

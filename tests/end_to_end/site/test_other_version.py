@@ -24,6 +24,7 @@ from foedus.server.services import enrolment, site_messages
 from foedus.server.sessions import LiveSession
 from foedus.simulations.local import LocalFederation
 from loopback import loopback, plan
+from opt_outs import OPEN_POLICY
 from real_sites import enrolled, start_site, stop_sites
 
 MAJOR, MINOR = map(int, __version__.split(".")[:2])
@@ -141,7 +142,7 @@ def launch(version):
 @pytest.mark.slow
 @pytest.mark.no_fork
 async def test_a_site_that_is_refused_waits_renews_and_connects_after_the_upgrade(tmp_path, caplog, waits):
-    with LocalFederation(tmp_path, settings={"certificate_seconds": 30, "drain_seconds": 1}) as fed:
+    with LocalFederation(tmp_path, settings={"certificate_seconds": 30, "drain_seconds": 1}, policy=OPEN_POLICY) as fed:
         await asyncio.to_thread(fed.start_server, launch(LATER))
         home = await asyncio.to_thread(fed.add_host, "anna")
         async with running(home) as until:

@@ -18,7 +18,7 @@ from reviewed_sites import README_PLAN, approve, find_study, list_charges, list_
 POLICY = {
     "protections": ["masks", "committee"],
     "approve_studies": True,
-    "datasets": {"risk": {"max_epsilon": 8.0, "unit": "person"}},
+    "datasets": {"site": {"unit": "person"}},
 }
 # Anna trains on 600 people, and Bert on the same ones and one more. Both are larger than a batch.
 SIZES = {"anna": (0, 900), "bert": (0, 902), "cleo": (1, 240), "dora": (2, 1500), "emil": (3, 400)}

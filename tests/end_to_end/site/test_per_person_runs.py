@@ -8,8 +8,9 @@ import torch
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.losses import ClassificationLoss
-from foedus.plan import Plan
 from foedus.privacy import PoissonSampledGaussian, epsilon
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 
 pytestmark = pytest.mark.slow
 
@@ -53,9 +54,8 @@ def run(federation, model, **changes):
         "task": "scans",
         "rounds": 2,
         "training": {"steps": 3, "batch_size": 10},
-        "protection": "none",
     }
-    return federation.client.wait(federation.client.submit(Plan.model_validate(values | changes), model))
+    return federation.client.wait(federation.client.submit(plain_plan(**values | changes), model))
 
 
 def run_ledger(folder, site, *words):
@@ -70,7 +70,7 @@ def expect(num_units):
 
 def test_statements_name_their_unit_and_cover_earlier_runs(tmp_path):
     tasks = {"east": make_task(0, named=False), "north": make_task(1)}
-    with foedus.local_federation(tasks, folder=tmp_path) as federation:
+    with foedus.local_federation(tasks, folder=tmp_path, policy=OPEN_POLICY) as federation:
 
         def fetch(earlier):
             return federation.client.fetch(earlier, path=tmp_path / earlier.id).path
@@ -103,12 +103,12 @@ def test_statements_name_their_unit_and_cover_earlier_runs(tmp_path):
 
 def test_policy_refuses_a_task_that_names_no_person(tmp_path):
     tasks = {"east": make_task(0, named=False), "north": make_task(1)}
-    policy = {"datasets": {"scans": {"unit": "person", "max_epsilon": 8.0}}}
+    policy = OPEN_POLICY | {"max_epsilon": 8.0, "datasets": {"site": {"unit": "person"}}}
     with foedus.local_federation(tasks, folder=tmp_path, policy=policy) as federation:
         shown = run(federation, tasks["north"], cohort={"quorum": 1}, **PRIVATE)
     assert [part.site for part in shown.rounds[0].participations if part.site == "east"] == []
     assert shown.reason.startswith("went on without east")
-    assert "protects dataset scans per person" in shown.reason
+    assert "protects dataset site per person" in shown.reason
     assert run_ledger(tmp_path, "east", "export", "--json") == []
     assert shown.privacy_by_site["north"].unit == "person"
 
@@ -135,7 +135,7 @@ def test_automatic_settings_learn_from_people(caplog):
         person=2,
     )
     privacy = {"unit": "example", "tune": "auto", "target_epsilon": 4.0}
-    history = foedus.simulate(task, plan=Plan(name="p", task="scans", rounds=10, privacy=privacy), sites=3)
+    history = foedus.simulate(task, plan=plain_plan(name="p", task="scans", rounds=10, privacy=privacy), sites=3)
     assert task.evaluate(history.model).metrics["accuracy"] > 0.9
     assert "per person" in history.privacy
     assert "dp_sgd_example_skipped" not in {record.msg for record in caplog.records}
@@ -143,6 +143,6 @@ def test_automatic_settings_learn_from_people(caplog):
 
 def test_simulation_states_the_same_guarantee():
     plan = {"name": "p", "task": "scans", "rounds": 2, "training": {"steps": 3, "batch_size": 10}} | PRIVATE
-    history = foedus.simulate(make_task(1), plan=Plan.model_validate(plan), sites=2)
+    history = foedus.simulate(make_task(1), plan=plain_plan(**plan), sites=2)
     assert history.privacy.startswith(f"training records: ε = {expect(20).expected:.4g} at δ = 1e-05 per person")
     assert "no person is in both sets" in history.privacy

@@ -14,6 +14,7 @@ from foedus.client_sdk.storage.state_store import StateStore
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
 from loopback import plan
+from opt_outs import OPEN_POLICY
 from personal_task import TRAINING, assert_matches, make, run_reference
 from tabular_data import FEATURES, make_patients, make_plan, write_sites
 
@@ -42,7 +43,7 @@ def submit(federation, algorithm, initial, rounds, sites):
 
 def test_personal_models_survive_kill_and_can_be_exported_during_the_run(tmp_path):
     initial, gate = make().initial(0), tmp_path / "gate"
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         homes = [federation.add_site(f"site-{index}", ENTRY, {"index": index, "gate": str(gate)}) for index in (0, 1)]
         for home in homes:
@@ -71,7 +72,7 @@ def test_personal_models_survive_kill_and_can_be_exported_during_the_run(tmp_pat
 
 def test_a_cluster_keeps_its_personal_weights(tmp_path):
     initial = make(norm="layer").initial(0)
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         home = federation.add_site("site-0", ENTRY, {"norm": "layer"}, layout=ParallelLayout(dp=2))
         federation.start_site("site-0")
@@ -94,7 +95,7 @@ def test_a_site_predicts_with_its_own_intercept(tmp_path):
     tables = {file.stem: file for file in files}
     with foedus.local_federation(tables=tables, columns=[*FEATURES, "cost"], folder=tmp_path / "homes") as federation:
         run = federation.client.wait(
-            federation.client.submit(make_plan(epsilon=6, rounds=12, algorithm={"name": "fedper"}))
+            federation.client.submit(make_plan(epsilon=6, rounds=12, algorithm={"name": "fedper"}, aggregator="mean"))
         )
         assert run.state == "finished"
         patients.to_csv(new := tmp_path / "new.csv", index=False)

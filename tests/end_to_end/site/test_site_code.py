@@ -3,10 +3,11 @@
 import numpy as np
 import pytest
 from foedus.client_sdk.tasks.entry import code_sha256, load_task
-from foedus.plan import Plan
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,7 @@ class Study:
 
     def submit(self, **cohort):
         plan = {"name": "code", "task": "toy", "rounds": 4, "training": {"steps": 1}, "evaluation": {"every": 0}}
-        plan = Plan.model_validate(plan | {"cohort": {"minimum": 3, **cohort}})
+        plan = plain_plan(**plan, cohort={"minimum": 3, **cohort})
         return self.federation.submit(plan, load_task(self.entry("anna"), {}, self.folder).initial(0))
 
     def trained(self, round):
@@ -67,7 +68,7 @@ class Study:
 
 @pytest.fixture
 def study(tmp_path):
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         (tmp_path / "hold").touch()
         yield Study(federation, tmp_path)
 

@@ -48,7 +48,7 @@ class Private(ArrayTask):
 )
 DP_SGD = {"unit": "example", "noise_multiplier": 1.0}
 ALONE = {"count": 1, "quorum": 1, "deadline_seconds": 60}
-TWO_ROUNDS = "datasets.toy.max_epsilon = 1.2\n"
+TWO_ROUNDS = "max_epsilon = 1.2\n"
 
 
 def count_uses(home):

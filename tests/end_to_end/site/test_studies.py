@@ -16,12 +16,14 @@ from foedus.client_sdk.studies.decisions import approve_study, decline_study, wi
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
-from foedus.plan import LocalTraining, Plan
+from foedus.plan import LocalTraining
 from foedus.protos.messages import Assignment
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import amend, extend, operations
 from foedus.server.protection.session import collection
 from loopback import loopback, plan, until, update_bytes
+from opt_outs import set_policy
+from plain_runs import plain_plan
 from query_federation import asked, query_trial
 from real_sites import enrolled, make_adder, serving, sign_roster
 from restored_server import RestoreTrial
@@ -215,7 +217,7 @@ async def test_committee_run_waits_across_a_server_restart_for_an_offline_site(t
     async with Consortium(tmp_path) as world:
         await world.enrol(5)
         for home in world.homes.values():
-            home.policy.write_text(APPROVAL + home.policy.read_text())
+            set_policy(home, APPROVAL)
         world.sign(range(4))
         await world.start(range(5))
         run = await world.submit(make_plan())
@@ -261,9 +263,7 @@ async def test_homomorphic_run_is_approved_extended_and_approved_again(tmp_path)
     async with Consortium(tmp_path) as world:
         await world.enrol(3)
         for home in world.homes.values():
-            home.policy.write_text(
-                f'{APPROVAL}submitters = ["*"]\nprotections = ["homomorphic"]\n{home.policy.read_text()}'
-            )
+            set_policy(home, APPROVAL, {"submitters": ["*"], "protections": ["homomorphic"]})
         world.sign(lists_submitter=True)
         await world.start(range(3))
         run = await world.submit(plan(rounds=2, protection="homomorphic", cohort={}, evaluation={}))
@@ -313,7 +313,7 @@ async def test_restored_run_waits_for_one_new_approval(tmp_path, monkeypatch, pr
         await trial.connect()
         trial.after("committing round 1", trial.backup)
         values = {"name": "toy", "task": "toy", "rounds": 8, "protection": protection, "training": {"steps": 1}}
-        run = await trial.submit(Plan.model_validate(values | {"cohort": {"minimum": 3}}))
+        run = await trial.submit(plain_plan(**values, cohort={"minimum": 3}))
         await approve(home, run)
         await trial.lose(run, lose_after)
         await trial.restore()
@@ -330,7 +330,7 @@ async def test_restored_run_waits_for_one_new_approval(tmp_path, monkeypatch, pr
 async def test_query_waits_beyond_its_deadline_for_approval(tmp_path):
     async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
         home = trial.homes[0]
-        home.policy.write_text(APPROVAL + home.policy.read_text())
+        set_policy(home, APPROVAL)
         await until(lambda: any("study-approval" in session.hello.features for session in trial.local.fed.sessions))
         id = await trial.submit(asked({"kind": "count", "column": "age"}, deadline_seconds=3))
         await until(lambda: "approval pending" in trial.local.fed.queries.find(id).reason)
