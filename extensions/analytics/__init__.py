@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from .derived import list_formulas
     from .flow import describe_flow
     from .misfits import add_misfit_counts, make_misfit_count, read_misfit_counts
+    from .policy_review import find_refusal
     from .query import Profile, Quantile, Query, Question, compute_shape
     from .reports import check_report_folder, format_results, write_report
     from .selection import select_records

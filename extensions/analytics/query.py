@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Self
 
@@ -28,7 +28,6 @@ from ...privacy.events import SkellamSum
 from ...privacy.guarantee import DELTA
 from ...privacy.mechanisms.discrete import MAX_DEVIATION
 from ...privacy.queries.policy import MIN_QUERY_NOISE
-from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from .analyses.encoding import count_counters
 from .analyses.method import Category as Category
 from .analyses.method import Context, OutcomeMethod, Request
@@ -273,8 +272,8 @@ class Noise(Settings):
     Attributes:
         multiplier: Standard deviation of the noise divided by the L2 sensitivity to one person's records.
             Set either this or ``epsilon``.
-        epsilon: For analyses with Skellam noise, the per-person ε of all results together, at δ = 1e-6. It is replaced
-            by the smallest multiplier of at least 1 that meets it.
+        epsilon: The per-person ε of all results together, at δ = 1e-6, which each site charges to its budget. It is
+            replaced by the smallest multiplier of at least 1 that meets it, and needs Skellam noise.
         kind: Noise distribution.
     """
 
@@ -340,16 +339,18 @@ class Query(Settings):
         analyses: In place of ``questions``, statistical analyses such as regressions, one ``[[analyses]]`` table each.
             A single one may be written as ``[analysis]``.
         step: The sum of an analysis that the sites are asked for. Only the server sets it.
-        min_sites: Minimum number of sites in the result. For analyses it defaults to all the sites that are asked.
-        colluders: Number of sites that may collude with the server. Defaults to a fifth of the sites asked, and to 0
-            for analyses of three sites.
+        min_sites: Minimum number of sites in the result. It defaults to all the sites that are asked, and for
+            questions to at most five.
+        colluders: Number of sites that may collude with the server. Defaults to a fifth of the sites asked. Among
+            three sites, a noisy sum always tolerates one, and an exact sum none.
         deadline_seconds: Time that a site has to answer each protocol message before it is dropped.
         withhold_below: Results based on fewer records are suppressed. This hides them from the analyst but not from the
             server, which sees the sum.
         records_per_person: Number of records counted per person, statistic and site. The first ones are used.
         max_records_per_site: Maximum number of records at one site. A site with more does not answer. With noise, it is
             rounded down to a power of ten, and also counts the records that have no value.
-        noise: Differential privacy noise. Without it, results are exact.
+        noise: Differential privacy noise. Without it, results are exact, and a site with a privacy budget, as is the
+            default, refuses the questions.
         reserve: For a query that prepares other releases, such as training: the noise multiplier of one Gaussian
             release that costs as much as all of them and this query, or 0 if one is exact. A site refuses the query
             unless its dataset's budget covers that release. Only the query is charged.
@@ -463,21 +464,21 @@ class Query(Settings):
     def _resolve_epsilon(self) -> Query:
         if self.noise is None or self.noise.epsilon is None:
             return self
-        if not self.analyses or self.noise.kind != "skellam":
-            raise ValueError("noise.epsilon is for analyses with Skellam noise: set noise.multiplier instead")
+        if self.noise.kind != "skellam":
+            raise ValueError("noise.epsilon is for Skellam noise: set noise.multiplier instead")
         self.__dict__["noise"] = Noise(multiplier=self._find_multiplier(self.noise.epsilon))
         return self
 
     def _find_multiplier(self, target: float) -> float:
-        """Return, within 0.1%, the smallest allowed multiplier at which the analyses together meet a target ε."""
+        """Return, within 0.1%, the smallest allowed multiplier at which all results together meet a target ε."""
         from ...privacy.accounting.renyi import epsilon  # slow to import
 
         def meets(multiplier: float) -> bool:
-            context = replace(self.context, noise_multiplier=multiplier)
-            shapes = filter(None, (analysis.compute_sensitivity(context) for analysis in self.analyses))
+            noisy = self.model_copy(update={"noise": Noise(multiplier=multiplier)})
+            shapes = filter(None, (analysis.compute_sensitivity(noisy.context) for analysis in self.analyses))
+            sizes = [(one.l2, one.l1) for one in shapes] or [(noisy.l2_sensitivity, noisy.l1_sensitivity)]
             events = [
-                SkellamSum(l2_sensitivity=one.l2, l1_sensitivity=one.l1, variance=(multiplier * one.l2) ** 2)
-                for one in shapes
+                SkellamSum(l2_sensitivity=l2, l1_sensitivity=l1, variance=(multiplier * l2) ** 2) for l2, l1 in sizes
             ]
             return epsilon(events, DELTA) <= target * (1 - 1e-6)  # a margin for rounding
 
@@ -528,7 +529,7 @@ class Query(Settings):
         if self.noise:
             # With stretching, a record adds at most `largest` to each counter that it touches.
             norm = self.records_per_person * math.sqrt(sum(map(_count_touched, self.questions)))
-            deviation = MAX_DEVIATION * math.sqrt(MIN_HONEST)  # at least this many sites add noise
+            deviation = MAX_DEVIATION * math.sqrt(2)  # at least two sites add noise that counts
             largest = int(min(largest, deviation / (self.noise.multiplier * norm) * (1 - 1e-9)))
             linear = min(largest, MAX_NOISY_STEPS)
         self.__dict__["questions"] = tuple(

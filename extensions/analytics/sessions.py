@@ -69,14 +69,14 @@ def resolve_query_colluders(query: Query, num_sites: int, assumed: int = 0, *, s
 
     Args:
         assumed: Raises the default.
-        small_sums: Let the statistics before private training tolerate a colluder among three sites, as the training
-            does. The number of sites that the sum needs is computed without it.
+        small_sums: Let a noisy sum tolerate a colluder among three sites, as private training does. The number of
+            sites that the sum needs is computed without it.
     """
-    if small_sums and query.noise and query.reserve and num_sites == MIN_HONEST:
+    if small_sums and query.noise and num_sites == MIN_HONEST:
         return 1
     if query.colluders is not None:
         return query.colluders
-    if query.analyses and num_sites <= MIN_HONEST:  # a site's policy decides whether it accepts this
+    if num_sites <= MIN_HONEST:  # a site's policy decides whether it accepts this
         return 0
     return max(default_colluders(num_sites), assumed)
 

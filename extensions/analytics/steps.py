@@ -27,14 +27,16 @@ from .submission import warn_of_undefined
 
 
 def fit_to_sites(query: Query, num_sites: int) -> Query:
-    """Make a query's analyses need all ``num_sites`` sites that are asked, unless it sets ``min_sites``.
+    """Set ``min_sites`` if the query does not: analyses need all ``num_sites`` sites, and questions at most five.
 
     Raises:
         TooFewSites: There are too few sites for secure aggregation.
     """
     if num_sites < MIN_HONEST:
-        raise TooFewSites(f"the query asks {num_sites} sites, but an analysis needs at least {MIN_HONEST}")
-    return query if "min_sites" in query.model_fields_set else query.model_copy(update={"min_sites": num_sites})
+        raise TooFewSites(f"the query asks {num_sites} sites, but secure aggregation needs at least {MIN_HONEST}")
+    if "min_sites" in query.model_fields_set:
+        return query
+    return query.model_copy(update={"min_sites": num_sites if query.analyses else min(num_sites, query.min_sites)})
 
 
 def run_analyses(query: Query) -> Generator[Query, Sums, tuple[Result, ...]]:

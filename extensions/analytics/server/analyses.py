@@ -206,6 +206,4 @@ def _list_warnings(fed: Federation, stored: StoredQuery, cohort: tuple[str, ...]
         one.site: one.reason or one.verdict for one in fed.queries.asked(stored.id) if one.site not in cohort
     }:
         warnings.append(f"the results do not include {format_reasons(missing)}")
-    if stored.query.noise and len(cohort) == MIN_HONEST:
-        warnings.append(f"with {MIN_HONEST} sites, ε assumes that no site colludes with the server")
     return warnings

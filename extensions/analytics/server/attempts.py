@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from contextlib import aclosing, suppress
 from functools import partial
 
-from ....errors import TooFewSites
+from ....errors import BudgetExhausted, TooFewSites
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....server.federation import Federation
@@ -127,6 +127,7 @@ async def wait_for_approvals(fed: Federation, stored: StoredQuery, list_sites: C
 
 def _list_awaited(fed: Federation, stored: StoredQuery, sites: list[str]) -> dict[str, str]:
     missing = list_missing(fed, stored.id, set(sites))
-    pending = list_pending(missing)
+    # No approval can lift a budget, so such a site is asked at once, and refuses.
+    pending = {site: why for site, why in list_pending(missing).items() if not why.startswith(BudgetExhausted.__name__)}
     num_willing = len(sites) - len(missing) + len(pending)
     return pending if pending and num_willing >= count_required_sites(stored.query, num_willing) else {}

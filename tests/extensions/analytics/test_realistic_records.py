@@ -15,7 +15,6 @@ from foedus.extensions.analytics.counters import decode, encode
 from foedus.extensions.analytics.query import Query
 from foedus.privacy.mechanisms.discrete import MAX_DEVIATION
 from foedus.privacy.queries.policy import QueryPolicy, fit_quantiles
-from foedus.privacy.secagg.parameters.colluders import MIN_HONEST
 
 RANGES = [(0, 5), (18, 100), (0, 1e-6), (-0.3, 0.2), (0, 5e6), (1.6e9, 1.8e9), (7.0, 7.8), (0, 1e13)]
 READERS = {
@@ -75,7 +74,7 @@ def test_exact_statistics(reader, low, high):
 def test_noisy_intervals_cover_the_truth(low, high, multiplier):
     table, query = make_table(low, high, 20_000), make_numeric_query(low, high, noise={"multiplier": multiplier})
     deviation, counters, random = multiplier * query.l2_sensitivity, encode(query, table), np.random.default_rng(1)
-    assert deviation / math.sqrt(MIN_HONEST) <= MAX_DEVIATION
+    assert deviation / math.sqrt(2) <= MAX_DEVIATION  # one of three sites may collude
     truths, hits = (table.x.sum(), table.x.mean(), table.x.var(ddof=0), table.x.median(), table.x.count()), []
     for _ in range(40):
         noise = np.rint(random.normal(0, deviation, len(counters))).astype(np.int64)
