@@ -646,8 +646,8 @@ class _Privacy(Settings):
 class ExamplePrivacy(_Privacy):
     """Record-level differential privacy by DP-SGD at each site (Abadi et al. 2016, algorithm 1).
 
-    A site with N examples uses Poisson sampling at the rate ``training.batch_size`` / N. Set exactly one of
-    ``noise_multiplier`` and ``target_epsilon``.
+    A site with N examples uses Poisson sampling at the rate ``training.batch_size`` / N. Set at most one of
+    ``noise_multiplier`` and ``target_epsilon``. A table without them and without ``unit`` has ε = 8.
 
     Attributes:
         unit: "example" protects each training example.
@@ -893,7 +893,7 @@ class Evaluation(Settings):
         every: Rounds between evaluations. The last round is also evaluated; 0 disables evaluation. If foedus
             chooses the rounds, the default is a third of them, together with ``first``.
         metric: Metric that selects the best model.
-        goal: Direction in which ``metric`` improves. If unset, it is inferred from the name, or else "max".
+        goal: Direction in which ``metric`` improves. Required unless the name implies it.
         target: Value of ``metric`` at which the run stops early.
         protection: With "masks", the server learns only the sums behind "loss", ``metric`` and ``metrics``.
         metrics: For "masks" without ``privacy``: further metrics to pool.
@@ -1255,8 +1255,11 @@ class Plan(_AdaptiveSettings):
         elif (_list_given(values.get("secure")) or {}).get("noise", "none") != "none":  # distributed DP
             values = {"privacy": None} | values
         elif values.keys().isdisjoint({"training", "algorithm"}):
-            values = {"privacy": {"target_epsilon": DEFAULT_EPSILON}} | values
-        return values | {"privacy": None} if values.get("privacy") == "none" else values
+            values = {"privacy": {}} | values
+        privacy = values.get("privacy")
+        if isinstance(privacy, dict) and privacy.keys().isdisjoint({"unit", "noise_multiplier", "target_epsilon"}):
+            return values | {"privacy": privacy | {"target_epsilon": DEFAULT_EPSILON}}
+        return values | {"privacy": None} if privacy == "none" else values
 
     @model_validator(mode="after")
     def _require_choice_of_privacy(self) -> Plan:

@@ -41,7 +41,7 @@ from foedus.planning.capabilities import COORDINATORS, SETTINGS, Coordination, f
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
 from foedus.planning.consents import CONSENTS
 from foedus.planning.effects import CONDITIONS
-from foedus.planning.requirements import DEFAULT_REQUIREMENTS, DP_SGD_EPSILON, STRICT_REQUIREMENTS
+from foedus.planning.requirements import DP_SGD_EPSILON, OPEN_REQUIREMENTS, STRICT_REQUIREMENTS
 from foedus.planning.resolver import fit_plan
 from foedus.server.config import ServerConfig
 from foedus.simulations.scenarios.settings import Scenario
@@ -341,7 +341,11 @@ def make_plan(rule: str, protection: str, num_sites: int, **changes: Any) -> dic
     """Return a plan with f = 1 for all of ``num_sites`` sites, with only the keys that its rule and mode require."""
     aggregator = {"name": rule} | ({} if rule == "mean" else {"f": 1}) | RULE_OPTIONS.get(rule, {})
     values = {"name": "plan", "task": "task", "rounds": 1, "training": {"epochs": 1}, "protection": protection}
-    values |= {"aggregator": aggregator, "cohort": {} if protection == "auto" else {"minimum": num_sites}}
+    values |= {
+        "privacy": None,
+        "aggregator": aggregator,
+        "cohort": {} if protection == "auto" else {"minimum": num_sites},
+    }
     return values | changes
 
 
@@ -405,7 +409,7 @@ def render_combinations() -> Iterator[str]:
     modes = ("none", "auto")
     fewest = [(f"`{rule}`", *(format_fewest(rule, mode) for mode in modes)) for rule in list_rules()]
     yield render_table(("Rule", *(f"`{mode}`" for mode in modes)), fewest)
-    yield "Sites have the default policy, and no dropout is allowed for."
+    yield "Sites have the profile `open` and no budget, and no dropout is allowed for."
     yield from render_capabilities()
 
 
@@ -416,12 +420,12 @@ def render_limits() -> Iterator[str]:
         "[Site policy](../operations/site-policy.md#default-and-strict-limits) explains when the strict limits apply."
     )
     default, strict = (
-        {one.name: one.value for one in site.list_limits()} for site in (DEFAULT_REQUIREMENTS, STRICT_REQUIREMENTS)
+        {one.name: one.value for one in site.list_limits()} for site in (OPEN_REQUIREMENTS, STRICT_REQUIREMENTS)
     )
     rows = [
         (name.capitalize(), default.get(name, "no limit"), value) for name, value in strict.items() if name != "modes"
     ]
-    yield render_table(("Limit", "Default", "Strict"), rows)
+    yield render_table(("Limit", "Profile `open`", "Strict"), rows)
     yield (
         "A strict site accepts each of the following only if its policy sets the key. DP-SGD replaces some consents, "
         f"provided that the dataset has a `max_epsilon`. For weights and committee results, a run with ε ≤ "

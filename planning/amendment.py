@@ -86,7 +86,7 @@ def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout)
     try:
         wanted = validate_json(Plan, json.dumps(values), "the amended plan")
         spec = resolve(wanted, num_sites, layout, running=True)
-        # A run that default policies never allowed depends on its sites' own, which only they know.
+        # A run that the usual limits never allowed depends on its sites' own, which only they know.
         if shrinks and ((before and before.obstacle is None) or count_sites_needed(spec.plan) > num_sites):
             spec.require_round()
     except ConfigError as error:
@@ -234,7 +234,7 @@ def _warn(stored: Plan, before: RunSpec | None, after: RunSpec) -> Iterator[str]
     if (floor := after.plan.secure.min_sites) < stored.secure.min_sites:
         yield f"Secure aggregation now hides an update among as few as {floor} sites."
     if after.obstacle is not None:
-        yield f"With these sites and default policies, no round can finish: {after.obstacle}."
+        yield f"With these sites, no round can finish: {after.obstacle}."
     if before is None:
         return
     known = {notice.code for notice in before.notices} | {"plan_blocked"}

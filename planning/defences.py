@@ -29,7 +29,9 @@ def list_missing_defences(plan: Plan) -> list[MissingDefence]:
         noise = ", with its DP-SGD noise" if plan.example_privacy else ""
         missing.append(MissingDefence("secure aggregation", f"Secure aggregation is off: {reader}{noise}."))
     if plan.privacy is None and not plan.noises_sum:
-        text = "Differential privacy is off: the model and the metrics can reveal single records."
+        is_exact = plan.evaluation.every and not plan.evaluation.protected
+        metrics = ", and so can each site's exact metrics" if is_exact else ""
+        text = f"Differential privacy is off: the model can reveal single records{metrics}."
         missing.append(MissingDefence("differential privacy", text))
     if plan.aggregator.name == "mean" and mixing != "clipped":
         text = "Robust aggregation is off: one malicious site can ruin the model."

@@ -27,7 +27,7 @@ from ..privacy.secagg.planning.session import (
     count_averaged_buffers,
     list_tensor_sizes,
 )
-from .requirements import DEFAULT_REQUIREMENTS
+from .requirements import OPEN_REQUIREMENTS
 from .sampling import sample_uniform
 
 
@@ -63,7 +63,7 @@ NOMINAL_LAYOUT = make_flat_layout(10**6)  # stands in for a model whose size is 
 
 
 def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
-    """Return the round of a fitted plan among ``num_sites`` sites with default policies.
+    """Return the round of a fitted plan among ``num_sites`` sites whose policies allow it.
 
     Raises:
         ConfigError: The sites are too few or too many, or they would refuse the round.
@@ -77,9 +77,9 @@ def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
     if not plan.mode.uses_session:
         return outline
     session, num_invited = outline_session(outline), outline.num_invited
-    limits = DEFAULT_REQUIREMENTS.for_training(noised=plan.noises_sum)
+    limits = OPEN_REQUIREMENTS.for_training(noised=plan.noises_sum)
     if objections := limits.list_objections(session, num_sites):
-        text = f"sites with the default policy refuse a round of {num_invited}: {objections[0].reason}"
+        text = f"even sites with the profile open refuse a round of {num_invited}: {objections[0].reason}"
         raise ConfigError(text)
     return replace(outline, session=session)
 

@@ -26,7 +26,7 @@ from .privacy_statement import describe_planned_privacy
 from .scaling import add_measured_columns
 from .schedule import choose_evaluation_shares, fit_schedule_to_model
 from .tuning import check_hand_tuning, choose_steps
-from .validation import check_counts, find_conflicts, validate_layout
+from .validation import check_counts, check_goal, find_conflicts, validate_layout
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +38,8 @@ class RunSpec:
         num_sites: Number of sites that the plan admits, or 0 if unknown.
         recorded_notices: The notices that the stored plan alone does not imply, so that a run must record them.
         outline: A round with all sites connected, or None if their number is unknown or there is an obstacle.
-        obstacle: Why no round can finish among these sites with default policies. A server accepts such a plan and
-            waits for more sites, or for other policies.
+        obstacle: Why no round can finish among these sites, even with the profile "open". A server accepts such a
+            plan and waits for more sites.
     """
 
     plan: Plan
@@ -112,7 +112,7 @@ def resolve(
     if fitting.conflicts:  # they explain why the quorum could not be fitted
         conflicts = [*fitting.conflicts, *(each for each in conflicts if each.rule != "aggregator/quorum")]
     if not running:
-        conflicts += check_protective_keys(fitting.plan, stated)
+        conflicts += [*check_protective_keys(fitting.plan, stated), *check_goal(fitting.plan)]
     raise_conflicts(conflicts)
     fitted = record_stated_defaults(add_global_metrics(fitting.plan), stated)
     if not running:

@@ -13,6 +13,7 @@ from ..algorithms.registry import algorithm_for
 from ..algorithms.validation import list_algorithm_conflicts, validate_algorithm_model
 from ..core import extensions
 from ..core.conflict import Conflict, raise_conflicts
+from ..core.metric_direction import infer_goal
 from ..errors import ConfigError, FoedusError, TooFewUpdates
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
@@ -93,6 +94,14 @@ def check_counts(plan: Plan) -> Iterator[Conflict]:
     if plan.mode.hides_updates and (needed := plan.cohort.sites_needed) > MAX_SITES:
         text = f"the cohort needs {needed} sites, but secure aggregation supports at most {MAX_SITES}"
         yield Conflict("limits/sites", text)
+
+
+def check_goal(plan: Plan) -> Iterator[Conflict]:
+    """Refuse a metric of unknown direction, with which the worst model could be kept as the best."""
+    evaluation = plan.evaluation
+    if plan.trains and evaluation.every and not (evaluation.goal or infer_goal(evaluation.metric)):
+        text = f"the name of the metric {evaluation.metric!r} does not say whether lower or higher is better"
+        yield Conflict("evaluation/goal", text, 'set evaluation.goal = "min" or "max"')
 
 
 def validate_layout(plan: Plan, layout: Layout, *, size_only: bool = False) -> None:

@@ -10,8 +10,9 @@ from foedus.plan import ExamplePrivacy, Plan
 from foedus.privacy.submitters.attribution import Study, find_mismatch
 from foedus.privacy.submitters.statements import RunRequest, SignedStatement, Statement
 from foedus.stored_plans import read_stored_plan
+from opt_outs import PLAIN
 
-PLAN = {"name": "n", "task": "t", "rounds": 12, "training": {"steps": 2}}
+PLAN = PLAIN | {"name": "n", "task": "t", "rounds": 12, "training": {"steps": 2}}
 # The tables as 0.7.0 wrote them for a plan that set none of the retired keys.
 SECURE = json.loads(
     '{"clip_norm":10.0,"scale":null,"max_word_bits":null,"examples_per_weight":1,"min_sites":5,"min_honest":3,'

@@ -54,7 +54,9 @@ def apply_changes(values: Mapping[str, Any], changes: Mapping[str, Any]) -> dict
     for key, value in changes.items():
         table, _, name = key.rpartition(".")
         if value is not None:
-            (changed.setdefault(table, {}) if table else changed)[name] = value
+            if table and changed.get(table) is None:
+                changed[table] = {}
+            (changed[table] if table else changed)[name] = value
         else:
             (changed.get(table) or {} if table else changed).pop(name, None)
     return changed

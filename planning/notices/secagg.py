@@ -38,15 +38,13 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
     if _reveals_sizes(plan):
         visible.append("each site's training set size, which its reported ε shows approximately")
     if plan.evaluation.every and not plan.evaluation.is_pooled:
-        kind = "noised" if plan.evaluation.privacy else "exact"
+        kind = "noised" if plan.evaluation.privacy or plan.example_privacy else "exact"
         visible.append(f"each site's {kind} evaluation metrics (see evaluation.protection)")
     yield Notice(
         "secagg_not_protected",
         f"Secure aggregation does not hide: {'; '.join(visible)}; an update that dominates the sum; the difference "
-        "between sums over different sets of sites. A site with the default policy trusts the server to follow "
-        "the protocol. "
-        "Such a site also accepts runs without secure aggregation, and runs that reuse an earlier run's model. "
-        "It verifies the roster (the signed list of site keys) only if it has pinned the roster key.",
+        'between sums over different sets of sites. A site with the profile "open" trusts the server to follow the '
+        "protocol.",
         "info",
     )
     if not committee:
@@ -99,11 +97,8 @@ def _check_sums(plan: Plan) -> Iterator[Notice]:
     if fewest < DEFAULT_MIN_SITES:
         yield Notice(
             "secagg_small_cohort",
-            f"Secure aggregation may run with only {fewest} sites, and then any {fewest - 1} of them can "
-            "compute the remaining site's "
-            "update. By default, sites that require secure aggregation refuse sums of fewer than "
-            f"{DEFAULT_MIN_SITES} updates, unless they add their own DP-SGD noise and allow small_sums. "
-            "If you have more sites, raise secure.min_sites.",
+            f"Secure aggregation may run with only {fewest} sites, and then any {fewest - 1} of them can compute the "
+            "remaining site's update. If you have more sites, raise secure.min_sites.",
         )
 
 

@@ -25,7 +25,7 @@ from foedus.server.commands.roster_signing import read_roster_key
 from foedus.server.config import ServerConfig
 from foedus.simulations.scenarios.settings import read_scenario
 
-PLAN = 'name = "trial"\ntask = "toy"\nrounds = 4  # größer\n\n[training]\nepochs = 1\n'
+PLAN = 'name = "trial"\ntask = "toy"\nprivacy = "none"\nrounds = 4  # größer\n\n[training]\nepochs = 1\n'
 INVITATION = Invitation("localhost:8443", "anna", "site", b"PEM\n", "s3cret", 1.8e9, bytes(range(32)))
 LINE = INVITATION.encode()
 READERS = {

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from foedus import ArrayTask, simulate
 from foedus.core.metric_direction import infer_goal
+from foedus.errors import ConfigError
 from foedus.plan import Evaluation, Plan
 from foedus.planning.notices.evaluation import describe_direction
 
@@ -33,7 +34,7 @@ def test_names(goal):
     ],
 )
 def test_a_direction_from_part_of_a_name_is_a_warning(metric, better, level):
-    plan = Plan(name="toy", task="toy", rounds=1, training={"steps": 1}, evaluation={"metric": metric})
+    plan = Plan(name="toy", task="toy", evaluation={"metric": metric})
     (notice,) = describe_direction(plan)
     assert notice.level == level
     assert f"{better} is better" in notice.text
@@ -51,7 +52,7 @@ def simulate_halving(evaluation, **plan):
         train=lambda arrays, job: ({"w": arrays["w"] / 2}, 10),
         evaluate=lambda arrays: (10, dict.fromkeys(("rmse", "wobble"), float(arrays["w"][0]))),
     )
-    return simulate(dict.fromkeys("abc", task), rounds=6, evaluation=evaluation, **plan)
+    return simulate(dict.fromkeys("abc", task), rounds=6, training={"epochs": 1}, evaluation=evaluation, **plan)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +65,12 @@ def test_simulation_runs_until_the_error_falls_to_the_target(plan):
     assert (notice.level, "lower is better" in notice.text) == ("info", True)
 
 
-@pytest.mark.parametrize(("metric", "text"), [("wobble", "higher is better (assumed"), ("RMSE", "mean 'rmse'?")])
-def test_simulation_warns(metric, text, caplog):
-    simulate_halving({"metric": metric})
-    assert caplog.text.count(text) == 1
+def test_simulation_warns_of_a_metric_that_the_task_lacks(caplog):
+    simulate_halving({"metric": "RMSE"})
+    assert caplog.text.count("mean 'rmse'?") == 1
+
+
+def test_a_metric_of_unknown_direction_needs_its_goal():
+    with pytest.raises(ConfigError, match="'wobble' does not say whether lower or higher"):
+        simulate_halving({"metric": "wobble"})
+    assert simulate_halving({"metric": "wobble", "goal": "min", "target": 0.1}).curve("wobble")[-1][0] == 4

@@ -8,6 +8,7 @@ from foedus.plan import Plan
 from foedus.planning.amendment import Amendment, amend_plan
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 
 LAYOUT = make_flat_layout(100)
 WITHOUT_D = Amendment(remove_sites=("d",))
@@ -17,7 +18,7 @@ NOISE = {"unit": "site", "noise_multiplier": 2.0}
 
 def store(num_sites, **settings):
     """Return a plan as a server stores it."""
-    plan = Plan.model_validate({"name": "p", "task": "t", "rounds": 4, "training": {"steps": 1}} | settings)
+    plan = Plan.model_validate(PLAIN | {"name": "p", "task": "t", "rounds": 4, "training": {"steps": 1}} | settings)
     fitted = resolve(Plan.model_validate_json(plan.model_dump_json()), num_sites).plan
     return Plan.model_validate_json(fitted.model_dump_json())
 

@@ -17,12 +17,18 @@ from foedus.planning.resolver import resolve
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.loop import run_virtually
+from opt_outs import PLAIN
 from plan_keys import list_keys, with_keys
 from seeding import seeded
 from torch import nn
 from torch.utils.data import TensorDataset
 
-BASE = {"name": "keys", "task": "keys", "rounds": 3, "training": {"steps": 3, "batch_size": 4, "learning_rate": 0.1}}
+BASE = PLAIN | {
+    "name": "keys",
+    "task": "keys",
+    "rounds": 3,
+    "training": {"steps": 3, "batch_size": 4, "learning_rate": 0.1},
+}
 SITES = [f"site-{number}" for number in range(8)]
 WIDTH = 100  # enough for top-k to leave values out
 COORDINATORS = {

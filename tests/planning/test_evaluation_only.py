@@ -15,7 +15,7 @@ def make_plan(**keys):
 
 @pytest.mark.parametrize(("rounds", "every"), [(0, 1), (0, 5), (1, 1), (7, 3), (6, 3), (2, 9), (4, 0)])
 def test_the_number_of_evaluations_is_that_of_the_due_rounds(rounds, every):
-    plan = make_plan(rounds=rounds, training={"steps": 1}, evaluation={"every": every})
+    plan = make_plan(rounds=rounds, privacy=None, training={"steps": 1}, evaluation={"every": every})
     due = [plan.evaluation.due(number, rounds) for number in range(1, plan.last_round + 1)]
     assert (plan.trains, plan.num_evaluations) == (rounds > 0, sum(due))
 

@@ -20,7 +20,7 @@ from foedus.planning.review import review_as_strict_site
 
 BY_HAND = {"rounds": 6, "training": {"epochs": 1}}
 DP_SGD = {"privacy.unit": "example", "privacy.target_epsilon": 8}
-PRIVACY = [{"privacy.target_epsilon": 8}, BY_HAND, BY_HAND | DP_SGD]
+PRIVACY = [{"privacy.target_epsilon": 8}, BY_HAND | {"privacy": "none"}, BY_HAND | DP_SGD]
 COORDINATORS = [{}, {"coordinator": "asynchronous"}, {"coordinator": "gossip"}]
 BUFFERS = [{"coordinator": "asynchronous", "buffer.size": size} for size in (1, 3, 5)]
 GOSSIP = [
@@ -30,7 +30,7 @@ GOSSIP = [
 ]
 ALGORITHMS = [name for name in list_algorithms() if not name.startswith("auto-")]  # foedus adds those
 
-KEY = r"(?:\[\w+\]|\w+\.\w+|coordinator|protection|aggregator)"
+KEY = r"(?:\[\w+\]|\w+\.\w+|coordinator|protection|aggregator|privacy)"
 VALUE = r'(?:"[^"]*"|\{[^}]*\}|\d+)'
 SITE_STEP = "in its policy.toml"
 # Instructions that leave a value to the reader, or that refer to a key by a pronoun.

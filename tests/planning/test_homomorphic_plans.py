@@ -13,8 +13,9 @@ from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.check.disclosure import describe_disclosure
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 
-BASE = {"name": "toy", "task": "toy", "rounds": 3, "protection": "homomorphic", "training": {"steps": 1}}
+BASE = PLAIN | {"name": "toy", "task": "toy", "rounds": 3, "protection": "homomorphic", "training": {"steps": 1}}
 
 
 def resolve_with(num_sites=3, **fields):
@@ -30,7 +31,7 @@ def test_a_default_plan_runs_with_three_sites_and_states_the_trust():
 
 
 def test_the_plan_check_and_the_profile_name_the_opt_in(tmp_path):
-    (plan := tmp_path / "plan.toml").write_text(tomlkit.dumps(BASE))
+    (plan := tmp_path / "plan.toml").write_text(tomlkit.dumps(BASE | {"privacy": "none"}))
     shown = CliRunner().invoke(root, ["plan", "check", str(plan), "--sites", "4"]).output
     assert 'sites must add "homomorphic" to protections' in shown
     assert "one site or the submitter is enough" in " ".join(describe_profile(Policy(protections=("homomorphic",))))

@@ -6,6 +6,7 @@ from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, Plan
 from foedus.planning.resolver import resolve
 from foedus.server.api.submission_upload import serialise_plan
+from opt_outs import PLAIN
 
 BUDGET = {"target_epsilon": 8.0}
 WITH_UNIT = BUDGET | {"unit": "example"}
@@ -13,7 +14,7 @@ LENGTH = {"training": {"epochs": 1}}
 
 
 def make_plan(privacy, **keys):
-    return validate(Plan, {"name": "study", "task": "task", "rounds": 6, "privacy": privacy} | keys, "the plan")
+    return validate(Plan, PLAIN | {"name": "study", "task": "task", "rounds": 6, "privacy": privacy} | keys, "the plan")
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,10 @@ from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error
 from loopback import loopback, toy_model
+from opt_outs import PLAIN
 from secure_trial import SecureTrial
 
-BASE = {"name": "study", "task": "toy", "rounds": 2, "training": {"epochs": 1}}
+BASE = PLAIN | {"name": "study", "task": "toy", "rounds": 2, "training": {"epochs": 1}}
 DP_SGD = {"privacy": {"unit": "example", "target_epsilon": 8.0}}
 RULES = [
     {},

@@ -8,11 +8,12 @@ from foedus.planning.privacy_statement import describe_planned_privacy
 from foedus.planning.resolver import resolve
 from foedus.planning.summary import summarise_plan
 from foedus.server.commands.plan import plan as plan_command
+from opt_outs import PLAIN
 
-BASE = {"name": "study", "task": "risk", "rounds": 6}
+BASE = PLAIN | {"name": "study", "task": "risk", "rounds": 6}
 REFERENCE = BASE | {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": 8}}
 COLLUSION = "Any two committee members or substitutes who collude can read every update"
-PLAIN = "The server sees every site's update"
+SEES_UPDATES = "The server sees every site's update"
 NOISY = {"privacy": {"bounds": {"loss": [0, 2]}, "target_epsilon": 2}}
 
 
@@ -66,7 +67,7 @@ def test_each_mode_is_described_before_and_after_fitting(changes, expected):
     plan = Plan.model_validate(BASE | {"training": {"steps": 1}} | changes)
     for text in (summarise(plan), summarise(resolve(plan).plan)):
         assert expected in text
-        assert PLAIN not in text
+        assert SEES_UPDATES not in text
         assert len(text.split()) <= 120
 
 
@@ -85,7 +86,7 @@ def test_each_mode_is_described_before_and_after_fitting(changes, expected):
 )
 def test_a_plain_run_says_that_the_server_sees_updates(changes, expected):
     text = summarise(Plan.model_validate(BASE | {"training": {"steps": 1}} | changes))
-    assert PLAIN in text
+    assert SEES_UPDATES in text
     assert expected in text
 
 

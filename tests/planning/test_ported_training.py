@@ -3,6 +3,7 @@
 import pytest
 from foedus.plan import Plan
 from foedus.planning.ported_training import BestMetric, PortedTraining, adopt_best_metric, list_changes
+from opt_outs import PLAIN
 
 BY_F1 = PortedTraining(best_metric=BestMetric("f1", "max"))
 AUTO = {"privacy": {"tune": "auto", "target_epsilon": 8.0}}
@@ -10,7 +11,7 @@ AUTO = {"privacy": {"tune": "auto", "target_epsilon": 8.0}}
 
 def make_plan(**keys):
     training = {} if "privacy" in keys else {"training": {"epochs": 1}}
-    return Plan.model_validate({"name": "p", "task": "t", "rounds": 3} | training | keys)
+    return Plan.model_validate(PLAIN | {"name": "p", "task": "t", "rounds": 3} | training | keys)
 
 
 def test_adopted_metric_causes_no_warning():

@@ -6,6 +6,7 @@ from foedus import TorchTask
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 
 NAMED = {"algorithm": {"name": "fedprox", "mu": 0.1}}
 MODES = {
@@ -18,7 +19,7 @@ MODES = {
 
 def fit(keys):
     layout = TorchTask(name="task", model=lambda: torch.nn.Linear(4, 2), loss=torch.sum, train_data=list).layout()
-    plan = Plan.model_validate({"name": "study", "task": "task", "privacy": {"target_epsilon": 8}} | keys)
+    plan = Plan.model_validate(PLAIN | {"name": "study", "task": "task", "privacy": {"target_epsilon": 8}} | keys)
     return resolve(plan, 4, layout)
 
 

@@ -5,9 +5,10 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, Plan
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 from plan_keys import with_keys
 
-BASE = {
+BASE = PLAIN | {
     "name": "shared",
     "task": "shared",
     "rounds": 30,

@@ -8,6 +8,7 @@ from foedus.errors import ConfigError
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 
 AUTO = {"tune": "auto", "target_epsilon": 8.0}
 HEAD = {"head.weight": (20, 384), "head.bias": (20,)}
@@ -15,7 +16,7 @@ HIDDEN = {"hidden.weight": (384, 30), "hidden.bias": (384,)}
 
 
 def make_plan(**keys):
-    return validate(Plan, {"name": "a", "task": "a", "rounds": 6, "privacy": AUTO} | keys, "the plan")
+    return validate(Plan, PLAIN | {"name": "a", "task": "a", "rounds": 6, "privacy": AUTO} | keys, "the plan")
 
 
 def make_layout(trainable, frozen=None):
@@ -49,7 +50,9 @@ def test_stated_values_win_even_if_they_are_the_defaults():
 
 
 def test_settings_objects_state_the_same_as_tables():
-    objects = Plan(name="a", task="a", rounds=6, privacy=ExamplePrivacy(**AUTO), training=LocalTraining(epochs=2))
+    objects = Plan(
+        **PLAIN | {"privacy": ExamplePrivacy(**AUTO)}, name="a", task="a", rounds=6, training=LocalTraining(epochs=2)
+    )
     assert objects == make_plan(training={"epochs": 2})
     assert objects.privacy.tuned == ("batch_size", "learning_rate", "clip_norm")
 

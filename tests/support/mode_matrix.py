@@ -1,4 +1,4 @@
-"""The quickstart with one line changed, among real sites whose strict policies stay as they are."""
+"""The quickstart with one line changed, among real sites whose default policies stay as they are."""
 
 import asyncio
 import re
@@ -14,22 +14,13 @@ from committee_federation import Consortium
 from foedus.cli import root
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.connection.results import fetch_site_model
-from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
 from safetensors.torch import load_file
 
-POLICY = "approve_studies = true\n"
-BUDGET = "[datasets.toy]\nmax_epsilon = 8.0\n"
-QUICKSTART = {
-    "name": "toy",
-    "task": "toy",
-    "protection": "auto",
-    "aggregator": {"name": "robust"},
-    "privacy": {"target_epsilon": 8.0},
-}
+QUICKSTART = {"name": "toy", "task": "toy"}
 SIZES = (1600, 1000, 600, 400, 800, 500, 300)
 
 
@@ -37,7 +28,7 @@ SIZES = (1600, 1000, 600, 400, 800, 500, 300)
 class Cell:
     """Lines for the plan, and for the first site's task. The last site may be lost after round 2.
 
-    Unless ``is_private``, the plan has no ``[privacy]`` and the sites have no budget.
+    Unless ``is_private``, the plan opts out of DP, and the sites out of their budget.
     """
 
     lines: tuple[str, ...] = ()
@@ -48,31 +39,32 @@ class Cell:
 
     @property
     def plan(self):
-        base = {key: value for key, value in QUICKSTART.items() if self.is_private or key != "privacy"}
-        return base | tomllib.loads("\n".join(self.lines))
+        return QUICKSTART | ({} if self.is_private else {"privacy": "none"}) | tomllib.loads("\n".join(self.lines))
 
 
-MEAN, ASYNCHRONOUS, GOSSIP = 'aggregator.name = "mean"', 'coordinator = "asynchronous"', 'coordinator = "gossip"'
+MEAN, ROBUST = 'aggregator = "mean"', 'aggregator = "robust"'
+ASYNCHRONOUS, GOSSIP = 'coordinator = "asynchronous"', 'coordinator = "gossip"'
 CELLS = {
     "quickstart": Cell(),
+    "two-sites": Cell(sites=2),
     "three-sites": Cell(sites=3),
     "site-lost": Cell(loses_site=True),
     "fedavg": Cell((MEAN,)),
     "fedavg-5": Cell((MEAN,), 5),
     "fedavg-5-site-lost": Cell((MEAN,), 5, loses_site=True),
-    "fedprox": Cell(("training.proximal_mu = 0.1",)),
+    "fedprox": Cell(("training.proximal_mu = 0.1", "privacy.target_epsilon = 8")),
     "trimmed-mean": Cell(('aggregator.name = "trimmed-mean"',)),
     "krum": Cell(('aggregator.name = "krum"',), 5),
     "multi-krum": Cell(('aggregator.name = "multi-krum"',), 5),
     "bulyan": Cell(('aggregator.name = "bulyan"',), 7),
     "async-robust": Cell((ASYNCHRONOUS,)),
     "async-mean": Cell((ASYNCHRONOUS, MEAN)),
-    "gossip-robust": Cell((GOSSIP,)),
-    "gossip-mean": Cell((GOSSIP, MEAN)),
+    "gossip-robust": Cell((GOSSIP, ROBUST)),
+    "gossip-mean": Cell((GOSSIP,)),
     "data-parallel": Cell(site_line="layout.dp = 2"),
     "tensor-parallel": Cell(site_line="layout.tp = 2"),
-    "no-dp": Cell(is_private=False),
-    "no-dp-fedavg": Cell((MEAN,), is_private=False),
+    "no-dp": Cell((ROBUST,), is_private=False),
+    "no-dp-fedavg": Cell(is_private=False),
 }
 
 
@@ -123,10 +115,8 @@ async def enrol(world, cell, width):
         name, keys = f"s{index}", tomllib.loads("" if index else cell.site_line)
         task = TaskEntry(entry=mode_site.ENTRY, parameters={"width": width, "prefix": str(world.folder / name)}, **keys)
         config = '\n[peers]\nlisten = "127.0.0.1:0"\n' * (index == 1)  # the others use the server's relay
-        budget = BUDGET if cell.is_private else ""
-        home = await world.add_site(name, tasks={"toy": task}, policy=POLICY, policy_tables=budget, config=config)
-        select_profile(home, "secure")
-        world.homes[name] = home
+        policy = "" if cell.is_private else 'max_epsilon = "none"\n'
+        world.homes[name] = await world.add_site(name, tasks={"toy": task}, policy=policy, config=config, opt_out=False)
     world.sign(lists_submitter=True)
     await world.start(range(cell.sites))
 

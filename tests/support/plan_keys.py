@@ -4,6 +4,7 @@ import copy
 from typing import Annotated, get_args, get_origin
 
 from foedus.plan import Plan
+from opt_outs import PLAIN
 from pydantic import BaseModel
 
 
@@ -24,12 +25,16 @@ def list_keys():
 
 
 def with_keys(values, changes):
-    """Return a copy of a plan's values in which the dotted keys are set, or removed if their value is None."""
+    """Return a plan's values with the dotted keys set. None removes a key, or opts out of a defence."""
     values = copy.deepcopy(values)
     for key, value in changes.items():
         name, _, last = key.rpartition(".")
-        table = values.setdefault(name, {}) if name else values
-        if value is None:
+        if name and values.get(name) is None:
+            values[name] = {}
+        table = values[name] if name else values
+        if value is None and key in PLAIN:
+            values[key] = copy.deepcopy(PLAIN[key])
+        elif value is None:
             table.pop(last, None)
         else:
             table[last] = value
