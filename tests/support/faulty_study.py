@@ -11,7 +11,6 @@ from pathlib import Path
 import faulty_study_task
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.simulations.local import LocalFederation
 from reviewed_sites import find_study, list_charges
@@ -19,9 +18,9 @@ from reviewed_sites import find_study, list_charges
 HERE = Path(__file__).parent
 SITES = {"north": 240, "south": 150, "east": 120, "west": 90}
 MODES = {
-    "committee": {"aggregator": {"name": "robust"}},
-    "masks": {},
-    "asynchronous": {"coordinator": "asynchronous", "buffer": {"size": 4}},
+    "committee": {},
+    "masks": {"aggregator": "mean"},
+    "asynchronous": {"coordinator": "asynchronous", "buffer": {"size": 4}, "aggregator": "mean"},
     "gossip": {"coordinator": "gossip"},
 }
 FAULTS = ("sigterm", "sigkill", "absence", "data", "disk", "gpu", "server")
@@ -32,16 +31,12 @@ class Study:
         self.federation, self.folder, self.client = federation, federation.folder, federation.client
         self.gpu_environment, self.homes, self.run = gpu_environment, {}, None
         self.start("server")
-        policy = {"approve_studies": True}
         for number, (site, size) in enumerate(SITES.items()):
             faulty_study_task.write_patients(self.folder / site, range(1000 * number, 1000 * number + size))
             parameters = {"home": str(self.folder / site)}
             if gpu_environment and site == "north":
                 parameters["device"] = "cuda"
-            home = federation.add_site(site, f"{HERE}/faulty_study_task.py:make", parameters, policy=policy)
-            home.policy.write_text(home.policy.read_text() + "\n[datasets.risk]\nmax_epsilon = 8.0\n")
-            select_profile(home, "secure")
-            self.homes[site] = home
+            self.homes[site] = federation.add_site(site, f"{HERE}/faulty_study_task.py:make", parameters)
         federation.sign_roster()
         for site in SITES:
             self.start(site)
@@ -89,7 +84,7 @@ class Study:
         assert result.exit_code == 0, result.output
 
     def submit(self, mode, rounds, model=None, **keys):
-        plan = {"name": mode, "task": "risk", "rounds": rounds, "protection": "auto", "privacy": {"target_epsilon": 8}}
+        plan = {"name": mode, "task": "risk", "rounds": rounds}
         model = model or faulty_study_task.make(self.folder / "south")
         self.run, self.rounds = self.client.submit(plan | MODES[mode] | keys, model).id, rounds
 

@@ -10,10 +10,13 @@ import time
 from pathlib import Path
 
 import numpy as np
+import tomlkit
 from click.testing import CliRunner
 from foedus.cli import root
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY, PLAIN_TOML, merge_policy, set_policy
 
 TASK = Path(__file__).with_name("release_task.py")
 QUERY = """
@@ -43,6 +46,13 @@ def invoke(*arguments, env=None):
     result = CliRunner().invoke(root, list(map(str, arguments)), env=env, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
+
+
+def format_plan(settings, num_sites):
+    """Return a plan that starts from the file ``initial``, and opts out of whatever ``settings`` do not set."""
+    cohort = {"minimum": num_sites, "quorum": num_sites}
+    keys = {"name": "toy", "task": "toy", "model": "initial", "cohort": cohort, "aggregator": {"name": "mean"}}
+    return tomlkit.dumps(merge_policy(PLAIN_TOML, keys, settings))
 
 
 def list_targets(index_N):
@@ -87,7 +97,8 @@ class Federation(LocalFederation):
     def home(self, index):
         return self.folder / f"site-{index}"
 
-    def enrol(self, index, task=TASK):
+    def enrol(self, index, task=TASK, policy=""):
+        """Enrol a site that opts out of whatever ``policy`` does not set."""
         home = self.home(index)
         home.mkdir(mode=0o700)
         shutil.copy(task, home / "toy.py")
@@ -96,8 +107,7 @@ class Federation(LocalFederation):
         invoke("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}")
         config = home / "site.toml"
         config.write_text(config.read_text().replace(entry, "toy.py:task_for"))  # the home can now be moved
-        with (home / "policy.toml").open("a") as policy:
-            policy.write('\n[peers]\n"*" = "any"\n')
+        set_policy(SiteHome(home), OPEN_POLICY, {"peers": {"*": "any"}}, policy)
         if task == TASK:
             columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
             self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
@@ -142,13 +152,13 @@ class Federation(LocalFederation):
             time.sleep(0.1)
 
     def submit_plan(self, settings="", *, sites, rounds, seed, training="steps = 1"):
-        """Submit a run that needs every site. Masked runs need distinct seeds: a site trains once per model."""
+        """Submit a run that needs every site.
+
+        Masked runs need distinct seeds: a site trains once per model.
+        """
         self.json("task", "init", f"{TASK}:task_for", self.folder / "initial", "--with", "index=0", "--seed", seed)
         plan = self.folder / "plan.toml"
-        plan.write_text(
-            f'name = "toy"\ntask = "toy"\nmodel = "initial"\nrounds = {rounds}\ntraining = {{ {training} }}\n'
-            f"cohort = {{ minimum = {sites}, quorum = {sites} }}\n{settings}\n"
-        )
+        plan.write_text(format_plan(f"rounds = {rounds}\ntraining = {{ {training} }}\n{settings}", sites))
         return self.json("run", "submit", plan)["id"]
 
     def finish(self, run):

@@ -6,7 +6,7 @@ import safetensors.numpy
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import read_roster_key
-from release_federation import COMMITTEE, MASKS, Federation, invoke
+from release_federation import COMMITTEE, MASKS, Federation, format_plan, invoke
 from scraping import wait_for
 
 PRIVATE_TASK = Path(__file__).with_name("release_private_task.py")
@@ -63,9 +63,8 @@ class StudyFederation(Federation):
 
     def submit_initial(self, settings):
         """Submit a study that starts from the model in the file ``initial``."""
-        cohort = f"cohort = {{ minimum = {len(self.sites)}, quorum = {len(self.sites)} }}"
         plan = self.folder / "plan.toml"
-        plan.write_text(f'name = "toy"\ntask = "toy"\nmodel = "initial"\n{PURPOSE}\n{cohort}\n{settings}')
+        plan.write_text(format_plan(f"{PURPOSE}\n{settings}", len(self.sites)))
         return self.json("run", "submit", plan, "--operator", self.researcher)["id"]
 
     def wait_for_study(self, index):
