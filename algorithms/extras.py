@@ -89,5 +89,5 @@ def require_maskable(plan: AlgorithmPlan | None, layout: Layout) -> None:
             raise ConfigError(
                 f"algorithm {plan.name!r} cannot be combined with secure aggregation as configured: the sum of "
                 f"{extra.name!r} ({extra.description}) and the sum of the updates together can reveal one update",
-                hint="leave the algorithm's options at their defaults, or remove protection",
+                hint='leave the options of the algorithm at their defaults, or set protection = "none"',
             )

@@ -37,7 +37,7 @@ def list_algorithm_conflicts(plan: Plan) -> Iterator[Conflict]:
     refusal = f"algorithm {algorithm.name!r} cannot be combined with"
     alternative = "choose another algorithm"
     if plan.has_auto_schedule:  # its author has probably named no algorithm
-        refusal = "the automatic schedule of a plan without rounds cannot be combined with"
+        refusal = "the automatic schedule cannot be combined with"
         alternative = STATE_SCHEDULE
     reasons: dict[Feature, str] = {}
     for feature, reason in list_conflicts(algorithm):

@@ -28,7 +28,6 @@ from .scenarios.chart import line_chart
 from .simulation import simulate
 
 MIXES = ("own case mix", "all cases")
-DEFAULT_PLAN = {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": 8.0}}
 
 
 @dataclass(frozen=True)
@@ -106,7 +105,7 @@ def simulate_gain(
 
     Args:
         task: A task to divide according to ``sizes``, or a mapping from site names to tasks. Each needs held-out data.
-        plan: A plan with DP-SGD, as in ``simulate``. By default, the robust rule with automatic settings.
+        plan: A plan with DP-SGD, as in ``simulate``. By default, the study that a plan without keys describes.
         sizes: Each site's number of training examples, or of people if the task names them.
         alpha: The Dirichlet concentration of the sites' classes, such as 0.5 for a strong skew. By default, IID.
         epsilons: The values that replace the plan's ``target_epsilon``.
@@ -119,7 +118,7 @@ def simulate_gain(
     given = list(task.values()) if isinstance(task, Mapping) else [task]
     if not given or not all(isinstance(one, TorchTask) for one in given):
         raise ConfigError("simulate_gain needs a TorchTask, or one for each site")
-    settings, path = load_plan(plan or DEFAULT_PLAN, given[0].name)
+    settings, path = load_plan(plan or {}, given[0].name)
     if settings.example_privacy is None or not len(epsilons):
         raise ConfigError("simulate_gain needs a plan with DP-SGD, and at least one ε")
     if plot is not None and not Path(plot).parent.is_dir():

@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import wraps
-from typing import Any, Literal, ParamSpec
+from functools import partial
+from typing import Any, Literal
 
 from ..algorithms.personalised import personalise_all
 from ..algorithms.tuning.run_structure import with_structure
-from ..client_sdk.task import Task
+from ..client_sdk.task import PrivateTask, Task
 from ..client_sdk.tasks.interchange.importing import import_model
 from ..client_sdk.tasks.interchange.modules import find_torch_task
 from ..client_sdk.training.algorithm.structure import poll_structure
@@ -26,8 +26,9 @@ from ..models.base_state import raise_difference
 from ..models.frozen_base import view_base
 from ..models.head_only import thaw_body, use_form
 from ..models.modelfile import Model
-from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning, selects_tuning
+from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
 from ..planning.check.traffic import estimate_round_traffic
+from ..planning.defences import refuse_without_dp_sgd
 from ..planning.outline import RoundOutline
 from ..planning.ported_training import adopt_best_metric, describe_ported
 from ..server.api.inputs import PlanSource, load_plan
@@ -50,45 +51,30 @@ from .layers import settle_layers
 from .ledger import describe_spent_privacy
 from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
+from .private_metrics import report_missing_metrics
 from .progress import show_stage
-from .reporting import Reporter
 from .resolution import resolve_for_tasks, select_sites
 from .site_checks import report_doubts, report_equal_rows, report_mismatches, report_padding
 from .site_tasks import assign_tasks, require_sites
+from .verdict import judge_history
 from .virtual.fleet import INSTANT_FLEET, Fleet
 from .virtual.timed_run import count_bytes
 
 log = logging.getLogger(__name__)
 
-ONE_EPOCH = LocalTraining(epochs=1)
-_FROM_PLAN = object()
-
-P = ParamSpec("P")
+# What a simulation without a plan has in place of the defences that it does not name.
+NO_DEFENCES: Mapping[str, Any] = {"privacy": None, "protection": "none"}
 
 
-def _prefer_plan(function: Callable[P, History]) -> Callable[P, History]:
-    """Keep the defaults of ``simulate``'s arguments from overriding the keys of a given plan."""
-
-    @wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> History:
-        if (args[1] if len(args) > 1 else kwargs.get("plan")) is not None:
-            for key in ("rounds", "aggregator", "training", "seed"):
-                kwargs.setdefault(key, _FROM_PLAN)
-        return function(*args, **kwargs)
-
-    return call
-
-
-@_prefer_plan
 def simulate(
     task: Task | Mapping[str, Task],
     plan: PlanSource | None = None,
     *,
     sites: int | Sequence[Indices] | Mapping[str, Indices] | None = None,
-    rounds: int | Literal["auto"] = 10,
-    aggregator: str | AggregatorPlan = "mean",
-    training: LocalTraining | Mapping[str, Any] = ONE_EPOCH,
-    seed: int = 0,
+    rounds: int | Literal["auto"] | None = None,
+    aggregator: str | AggregatorPlan | Mapping[str, Any] | None = None,
+    training: LocalTraining | Mapping[str, Any] | None = None,
+    seed: int | None = None,
     fleet: Fleet | None = None,
     vectorised: bool = False,
     model: Model | str | os.PathLike[str] | None = None,
@@ -98,9 +84,12 @@ def simulate(
 
     ::
 
-        history = foedus.simulate(task, sites=10, rounds=20, aggregator="median")
+        history = foedus.simulate(task, "plan.toml", sites=4)
+        history = foedus.simulate(task, sites=10, aggregator="median")
         history.frame().plot(x="round", y="accuracy")
-        history = foedus.simulate(task, "plan.toml", sites=10)
+
+    With a plan, even ``{}``, the simulation has the defaults of a real study: DP-SGD at ε = 8, secure aggregation and a
+    robust rule. Without one, each of them is off unless an argument names it, and ``History.verdict`` says so.
 
     The plan is checked as at submission, and its warnings are logged. Secure aggregation that would only round the
     result is replaced by the same rule on plain updates. Any other, such as with distributed DP, runs in a
@@ -114,10 +103,12 @@ def simulate(
         sites: The number of sites for an equal IID split, or each site's example indices as a list or by name, such as
             ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``. Unnamed sites are numbered, such as
             "site-01" to "site-10".
-        rounds: The number of rounds. Pass "auto" to let foedus choose them, with the optimizer and its settings.
+        rounds: The number of rounds. By default, foedus chooses them. Without DP and ``training``, a number only limits
+            the automatic schedule.
         aggregator: The name of an aggregation rule, "robust" to have one selected, or a rule with its parameters.
-        training: The local training settings, such as ``{"epochs": 1, "parameters": {"gamma": 2.0}}``.
-        seed: The seed for all randomness except that of differential privacy.
+        training: The local training settings, such as ``{"epochs": 1, "parameters": {"gamma": 2.0}}``. By
+            default, foedus chooses the optimizer and its settings.
+        seed: The seed for all randomness except that of differential privacy. By default, the plan's or 0.
         fleet: The sites' compute speeds, network links and failure rates, simulated on a virtual clock. By default
             neither time nor failures are simulated.
         vectorised: Train small torch models together with vmap. This is several times faster and changes results only
@@ -127,20 +118,20 @@ def simulate(
         keys: Other plan keys, such as ``cohort={"count": 5}`` or ``server_optimizer={"name": "fedadam"}``.
 
     Raises:
-        ConfigError: The plan cannot run among these sites or with a fleet, or the examples cannot be partitioned.
+        ConfigError: The plan cannot run among these sites, with this task or with a fleet, or the examples cannot be
+            partitioned.
         RoundFailed: The run failed.
         LayoutMismatch: ``model`` does not match the task.
     """
     require_sites(task, sites)
     name = (next(iter(task.values())) if isinstance(task, Mapping) else task).name
-    aggregation = {"name": aggregator} if isinstance(aggregator, str) else aggregator
-    values = {"rounds": rounds, "aggregator": aggregation, "training": training, "seed": seed, **keys}
+    given = {"rounds": rounds, "aggregator": aggregator, "training": training, "seed": seed}
+    keys = {key: value for key, value in given.items() if value is not None} | keys
     if plan is None:
-        if training is ONE_EPOCH and selects_tuning(keys.get("privacy"), training):
-            del values["training"]
-        validated = configuration.validate(Plan, {"name": "simulated", "task": name, **values}, "the simulation")
+        values = {"name": "simulated", "task": name, **NO_DEFENCES, **keys, "aggregator": _name_rule(aggregator)}
+        validated = configuration.validate(Plan, values, "the simulation")
     else:
-        validated, named = load_plan(plan, name, {key: one for key, one in values.items() if one is not _FROM_PLAN})
+        validated, named = load_plan(plan, name, keys)
         model = model or named
     with use_parameters(validated.training.parameters):  # they may select the data
         tasks = assign_tasks(task, sites, validated.seed)
@@ -149,6 +140,13 @@ def simulate(
     validated = adopt_best_metric(validated, describe_ported(first))
     with show_stage("simulating"):
         return run(validated, tasks, fleet, vectorised=vectorised, initial=initial)
+
+
+def _name_rule(aggregator: str | AggregatorPlan | Mapping[str, Any] | None) -> object:
+    """Return the plan's ``aggregator`` with the mean, unless it names a rule."""
+    if isinstance(aggregator, AggregatorPlan):
+        aggregator = aggregator.model_dump(exclude_unset=True)
+    return {"name": "mean", **aggregator} if isinstance(aggregator, Mapping) else aggregator or "mean"
 
 
 def run(
@@ -173,6 +171,10 @@ def run(
     spec = resolve_for_tasks(plan, tasks, initial)
     spec.require_round()
     plan = spec.plan
+    if plan.example_privacy is not None:
+        for task in admitted.values():
+            if not isinstance(task, PrivateTask):
+                raise refuse_without_dp_sgd(f"task {task.name!r}")
     runtime = choose_runtime(plan, fleet)
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
@@ -187,6 +189,7 @@ def run(
         plan = spec.plan
     with use_labels(labels), use_form(initial.layout):
         spec = report_doubts(spec, admitted)
+        metric_notices = report_missing_metrics(plan, admitted)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:
@@ -198,7 +201,7 @@ def run(
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
     with use_parameters(plan.training.parameters), use_labels(labels), use_form(initial.layout):
-        notices = [*report_mismatches(admitted, history.model), *history.notices, *row_notices]
+        notices = [*report_mismatches(admitted, history.model), *history.notices, *row_notices, *metric_notices]
     if runtime is not Runtime.LOCAL_FEDERATION:
         log_warnings(label_notices)
         notices += label_notices
@@ -299,7 +302,7 @@ def run_executor(executor: SynchronousExecutor | GossipExecutor) -> History:
         personal_models=personalise_all(plan, executor.model, executor.states),
         privacy=privacy,
         privacy_loss=loss,
-        _reporter=Reporter(plan, executor.ledgers),
+        _judge=partial(judge_history, plan, {site: one.num_examples for site, one in executor.ledgers.items()}),
     )
 
 
@@ -333,7 +336,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
         personal_models=result.personal_models,
         privacy=result.privacy,
         privacy_loss=result.privacy_loss,
-        _reporter=Reporter(plan, result.ledgers, [round.account for round in result.rounds]),
+        _judge=partial(judge_history, plan, {site: one.num_examples for site, one in result.ledgers.items()}),
     )
 
 

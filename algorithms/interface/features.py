@@ -88,14 +88,14 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
     Feature.GOSSIP: (lambda plan: plan.gossip is not None, "remove coordinator and [gossip]"),
     Feature.ROBUST_RULE: (
         lambda plan: plan.aggregator.name != "mean" or plan.aggregator.pre,
-        "remove [aggregator]",
+        'set aggregator = "mean"',
     ),
     Feature.UPDATE_CLIPPING: (
         _clips_updates,
         'remove aggregator.clip_norm and secure.clip_norm, and use protection "none" or "masks"',
     ),
     Feature.SERVER_OPTIMIZER: (lambda plan: plan.server_optimizer != FedAvg(), "remove [server_optimizer]"),
-    Feature.CENTRAL_DP: (lambda plan: plan.site_privacy is not None, "remove [privacy]"),
+    Feature.CENTRAL_DP: (lambda plan: plan.site_privacy is not None, 'set privacy = "none", or use DP-SGD'),
     Feature.DP_SGD: (lambda plan: plan.example_privacy is not None, "remove [algorithm]"),
     Feature.COMPRESSED_UPLOADS: (
         lambda plan: plan.upload_compression or plan.compressed_word_bits or plan.adapts_uploads or plan.adapts_words,
@@ -113,9 +113,9 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
         _drops_error,
         "remove compression.name or, without secure aggregation, set compression.error_feedback = true",
     ),
-    Feature.MASKS: (lambda plan: plan.mode.reveals_only_sum, "remove protection"),
+    Feature.MASKS: (lambda plan: plan.mode.reveals_only_sum, 'set protection = "none"'),
     Feature.OTHER_SECURE_AGGREGATION: (
         lambda plan: plan.mode.hides_updates and not plan.mode.reveals_only_sum,
-        'set protection = "masks" and remove [aggregator]',
+        'set protection = "masks" and aggregator = "mean"',
     ),
 }

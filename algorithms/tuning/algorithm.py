@@ -413,8 +413,8 @@ def _check_rate(
 def unsupported_task_error(name: str) -> ConfigError:
     """Return the error for a task that cannot measure the statistics."""
     return ConfigError(
-        f'task {name!r} does not support privacy.tune = "auto"',
-        hint="use a TorchTask, or remove that key and set [training] and privacy.clip_norm",
+        f'task {name!r} does not support privacy.tune = "auto", the automatic settings of DP-SGD',
+        hint="use a TorchTask, or set [training] and privacy.clip_norm, and leave out privacy.tune",
     )
 
 

@@ -216,7 +216,8 @@ def make_plan_terms(plan: Plan, num_examples: int) -> DpSgdParameters:
     privacy = plan.example_privacy
     if privacy is None:
         raise ConfigError(
-            f"plan {plan.name!r} has no DP-SGD to audit", hint='add a [privacy] table with unit = "example"'
+            f"plan {plan.name!r} has no DP-SGD to audit",
+            hint='replace privacy = "none" by a [privacy] table with unit = "example"',
         )
     method = select_private_training(plan, plan.rounds)
     per_round = method.calibrate(num_examples, method.first_training_round)  # measurements are not audited

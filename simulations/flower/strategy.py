@@ -98,16 +98,22 @@ class FoedusStrategy(flower.FedAvg):
         Automatic settings observe the model's head on ``task``. If that has no data, the head must be declared last.
 
         Raises:
-            ConfigError: Submission would refuse the plan, or it cannot run in Flower.
+            ConfigError: Submission would refuse the plan, or it cannot run in Flower. A strategy has no secure
+                aggregation, so the plan needs ``protection = "none"``.
         """
         layout = task.layout()
         if layout.num_columns:  # only a model knows whether it has its scale
             layout = task.initial(0).layout
         spec = resolve(load_plan(plan, task.name, {})[0], num_nodes, layout)
         raise_conflicts(list_unsupported(spec.plan, layout))
+        if spec.plan.mode.hides_updates:
+            raise ConfigError(
+                "the plan has secure aggregation, which is the default, but a Flower strategy reads each node's update",
+                hint='write protection = "none" in the plan, or run it on a foedus server',
+            )
         log_warnings(spec.notices)
-        if spec.plan.mode.hides_updates or spec.plan.evaluation.protected:
-            log.warning("this strategy skips secure aggregation and private evaluation, and reads each node's reply")
+        if spec.plan.evaluation.protected:
+            log.warning("this strategy skips masked and private evaluation, and reads each node's metrics")
         defaults: dict[str, Any] = {"min_train_nodes": num_nodes, "min_available_nodes": num_nodes}
         if spec.plan.example_privacy is not None:  # such nodes send no metrics
             defaults["fraction_evaluate"] = 0.0

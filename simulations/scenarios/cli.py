@@ -212,11 +212,11 @@ def _simulate_tables(
 
 
 def _describe_private_results(outcome: CaseResult) -> list[str]:
-    """Return the verdicts that sites with a budget would lead to. A published result is compared without noise."""
+    """Return the verdicts on the runs of a private case, unless it reproduces a published result."""
     if outcome.case.published is not None or not outcome.case.plan.leaves_metric_noise_open:
         return []
     label, verdicts = _label(outcome.scenario, outcome.name), (history.verdict for history in outcome.histories)
-    return [escape(f"{label}: with a privacy budget: {one.label}: {one.result}") for one in verdicts if one]
+    return [escape(f"{label}: {one.label}: {one.result}") for one in verdicts if one]
 
 
 def _label(scenario: Scenario, case: str) -> str:

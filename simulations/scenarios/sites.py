@@ -155,7 +155,7 @@ def add_stragglers(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropp
     if plan.is_tuned:
         raise ConfigError(
             'stragglers cannot be simulated with privacy.tune = "auto", whose calibration they would change',
-            hint="remove that key and set [training] and privacy.clip_norm",
+            hint="set [training] and privacy.clip_norm, and leave out privacy.tune",
         )
 
     @cache

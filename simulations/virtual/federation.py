@@ -162,7 +162,7 @@ class VirtualFederation:
         if plan.mode.hides_updates or plan.evaluation.is_pooled or plan.split is not None:
             raise ConfigError(
                 "sites in virtual time do not support secure aggregation or split learning",
-                hint="use foedus.simulate without a fleet",
+                hint='use foedus.simulate, or write protection = "none" in the plan',
             )
         with scratch_files(blobs, "submitted") as path:
             model = write_model(path, initial)
