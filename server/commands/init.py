@@ -16,7 +16,7 @@ from ...core.inputs import read_pem
 from ...errors import ConfigError
 from ...privacy.pki.certificates import certificate_key_sha256, expires, issue, new_authority, new_key_pem, new_request
 from ...privacy.pki.identity import Identity
-from ...protos.address import split_address
+from ...protos.address import is_loopback, split_address
 from ..api.credentials import OperatorHome
 from ..config import DAY_SECONDS, ServerConfig, ServerHome
 from ..hosting.binding import open_bound_store
@@ -53,7 +53,7 @@ def initialise(
     if home.config.exists():
         raise ConfigError(f"{folder} is already a server home", hint="start it with 'foedus server up'")
     _, port = split_address(address)
-    listen = listen or f"0.0.0.0:{port}"
+    listen = listen or (address if is_loopback(address) else f"0.0.0.0:{port}")
     for other in (listen, *other_addresses):
         split_address(other)
     values = {"federation": federation, "address": address, "listen": listen, "other_addresses": other_addresses}

@@ -24,26 +24,19 @@ from .roster_signing import (
     is_signed_by,
     make_roster_key,
     public_roster_key,
+    require_other_machine,
     show,
 )
 
 
 def print_invitation(home: OperatorHome, request: InviteRequest, key_file: Path | None, *, as_json: bool) -> None:
-    """Create one invitation and print it."""
-    name, public, command = request.name, b"", "foedus site join INVITATION"
-    if request.role == "site":
-        public = public_roster_key(key_file, home)
-    else:
-        command += f" --home {name}"
-    data = _create(home, request, public)
+    """Create one invitation and print it. Raises like ``write_invitations``."""
+    data = _create(home, request, _prepare(home, [request], key_file))
     emit(data, data["invitation"], as_json=as_json)
-    echo(f"valid once, until {format_time(data['expires'])}; {name} runs: {command}", err=True)
-    if request.role == "site" and not public:
-        echo(
-            f"there is no roster key, so {name} cannot verify rosters until it pins one. "
-            "That matters only for secure aggregation, analytics and gossip: see 'foedus roster key'",
-            err=True,
-        )
+    command = "foedus site join INVITATION"
+    if request.role != "site":
+        command += f" --home {request.name}"
+    echo(f"valid once, until {format_time(data['expires'])}; {request.name} runs: {command}", err=True)
 
 
 def write_invitations(
@@ -52,13 +45,11 @@ def write_invitations(
     """Write each member's invitation to the working directory. Create the roster key if the federation has none.
 
     Raises:
-        ConfigError: A name is invalid or repeated, or the federation's roster key is elsewhere. Nobody is invited.
+        ConfigError: A name is invalid or repeated, the federation's roster key is elsewhere, or a new one would be on
+            the server's machine. Nobody is invited.
         RunStateError: A member has joined already. Nobody is invited.
     """
-    _check_names(home, requests)
-    public = b""
-    if any(request.role == "site" for request in requests):
-        public = _provide_key(home, key_file)
+    public = _prepare(home, requests, key_file)
     written = []
     for request in requests:
         data = _create(home, request, public) | {"file": f"{request.name}.invitation"}
@@ -70,6 +61,14 @@ def write_invitations(
         "Next: each member runs 'foedus site join', and then you run 'foedus roster sign --admit'",
     )
     emit(written, "\n".join(lines), as_json=as_json)
+
+
+def _prepare(home: OperatorHome, requests: Sequence[InviteRequest], key_file: Path | None) -> bytes:
+    """Check the names, and return the public roster key. Only sites need it, so the server can invite its users."""
+    _check_names(home, requests)
+    if any(request.role == "site" for request in requests):
+        return _provide_key(home, key_file)
+    return b""
 
 
 def _create(home: OperatorHome, request: InviteRequest, public: bytes) -> dict[str, Any]:
@@ -106,6 +105,7 @@ def _provide_key(home: OperatorHome, given: Path | None) -> bytes:
         echo(f"using the roster key {escape(str(path))}", err=True)
     else:
         _require_federations_key(home, path, b"")
+        require_other_machine(home)
         _create_key(path)
     public = public_roster_key(path, home)
     pin_roster_key(home, public)

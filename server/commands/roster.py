@@ -46,7 +46,7 @@ def roster() -> None:
 
 @roster.command()
 @file_option
-@click.option("--on-server-anyway", is_flag=True, help="Allow a key file inside a server home (for testing only).")
+@click.option("--on-server-anyway", is_flag=True, help="Allow the key on the server's machine (for testing only).")
 @operator_option
 @json_option
 def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool) -> None:
@@ -55,9 +55,12 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
     Keep the private key file where the server cannot read it: anyone who controls both that file and the server can
     add fake sites.
     """
-    from .roster_signing import make_roster_key, read_roster_key
+    from ..api.credentials import OperatorHome
+    from .roster_signing import make_roster_key, read_roster_key, require_other_machine
 
     path = file or _default_key_path(operator)
+    if not (on_server_anyway or path.exists()):
+        require_other_machine(OperatorHome(operator))
     created = make_roster_key(path, on_server_anyway=on_server_anyway)
     public = read_roster_key(path).public_key().public_bytes_raw().hex()
     emit({"file": str(path), "public_key": public, "made": created}, public, as_json=as_json)

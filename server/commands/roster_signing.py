@@ -26,6 +26,7 @@ from ...privacy.secagg.crypto.roster import Roster, create_roster
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.submitters.members import MemberRoster, Role, RosterMember, create_member_roster
 from ...privacy.submitters.roster import SubmitterRoster, create_submitter_roster
+from ...protos.address import is_loopback
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..api.credentials import OperatorHome
 from ..api.known_members import read_known_members, read_pinned_roster_key
@@ -412,6 +413,21 @@ def make_roster_key(path: Path, *, on_server_anyway: bool = False) -> bool:
     private_folder(path.parent)
     write_private(path, new_signing_key_pem())
     return True
+
+
+def require_other_machine(operator: OperatorHome) -> None:
+    """Raise ConfigError if the credentials are in a server's home, unless that server is a trial on loopback."""
+    folder = find_server_home(operator.key)
+    if folder is None:
+        return
+    address = ServerHome(folder).read_config().address
+    if not is_loopback(address):
+        raise ConfigError(
+            f"the roster key would be created on the machine of the server {address}: "
+            "a server that can read it can add fake sites and learn a single site's update",
+            hint="invite an administrator with 'foedus server invite NAME --role administrator --approved', and "
+            "continue on their machine; for testing, run 'foedus roster key --on-server-anyway'",
+        )
 
 
 def find_server_home(path: Path) -> Path | None:

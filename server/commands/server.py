@@ -70,7 +70,7 @@ server.add_command(migrate)
 @home_argument
 @click.option("--federation", required=True, help="Name of the federation, included in every certificate.")
 @click.option("--address", required=True, help="HOST:PORT that sites connect to.")
-@click.option("--listen", help="HOST:PORT to bind. Default: all interfaces, on the port of --address.")
+@click.option("--listen", help="HOST:PORT to bind. Default: a loopback --address, or else its port on all interfaces.")
 @hosting_options
 @json_option
 def init(
@@ -173,7 +173,6 @@ def drain(operator: Path, as_json: bool) -> None:
 @click.option("--expires", default="24h", show_default=True, help="Lifetime of the invitation, such as 30m, 24h or 7d.")
 @click.option("--approved", is_flag=True, help="Admit whoever uses the invitation, without a check.")
 @click.option("--role", type=ROLES, help="Invite a user with this role instead of a site.")
-@click.option("--as-operator", is_flag=True, help="Invite a user, by default with the role administrator.")
 @click.option(
     "--roster-key",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -186,7 +185,6 @@ def invite(
     name: str,
     expires: str,
     approved: bool,
-    as_operator: bool,
     roster_key: Path | None,
     operator: Path,
     as_json: bool,
@@ -196,15 +194,17 @@ def invite(
 ) -> None:
     """Invite sites and researchers.
 
-    With several members, this writes a file NAME.invitation for each, and creates the roster key if there is none. With
-    one, it prints the invitation. An invitation can be used once. Send it over a private channel.
+    With several members, this writes a file NAME.invitation for each. With one, it prints the invitation. An invitation
+    can be used once. Send it over a private channel.
+
+    Inviting a site creates the roster key if there is none. Do that on another machine than the server's, unless the
+    federation's address is a loopback address.
     """
     from ...protos.v1.operations_pb2 import InviteRequest
     from ..api.credentials import OperatorHome
     from .invitations import print_invitation, write_invitations
 
-    role = role or ("administrator" if as_operator else "site")
-    members = [(one, role) for one in (name, *others)] + [(one, "researcher") for one in researchers]
+    members = [(one, role or "site") for one in (name, *others)] + [(one, "researcher") for one in researchers]
     seconds = _parse_duration(expires)
     requests = [InviteRequest(name=one, role=its, lifetime_seconds=seconds, approved=approved) for one, its in members]
     if len(requests) == 1:
