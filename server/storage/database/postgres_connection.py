@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 import re
+from collections.abc import Mapping
 from functools import partial
+from ipaddress import ip_address
+from itertools import zip_longest
 from typing import Any, Final, TypeVar
 
 import psycopg
@@ -52,7 +56,10 @@ _PERMANENT: Final = {
 # These depend on the host, so they are permanent only if every host of the URL gives one.
 _PERMANENT_AT_HOST: Final = {
     r"pg_hba\.conf": "let this user and machine connect to it",
-    r"certificate|does not support SSL": "check sslmode and sslrootcert in its URL",
+    r"certificate|does not support SSL": (
+        "enable TLS at the database, and name its CA's certificate with sslrootcert in the URL; sslmode defaults to "
+        "verify-full, and any other lets an impostor pose as the database"
+    ),
 }
 # psycopg lists the failure at each address of each host.
 _ATTEMPT: Final = re.compile(r"^- host: '?(.*?)'?, port: '?(.*?)'?, hostaddr: \S+: (.*)", re.MULTILINE)
@@ -105,6 +112,8 @@ def connect(address: Address | str, *, check_pooling: bool = False, **parameters
     if isinstance(address, str):
         address = parse_url(address)
     parameters = {**_DEFAULTS, **address.parameters, **parameters, "client_encoding": "UTF8", "autocommit": True}
+    if _needs_verified_tls(parameters):
+        parameters["sslmode"] = "verify-full"
     open_connection = partial(BoundedConnection.connect, **parameters)
     try:
         connection = open_connection()
@@ -120,6 +129,29 @@ def connect(address: Address | str, *, check_pooling: bool = False, **parameters
     else:
         return connection
     raise failure  # outside the handler, because psycopg's error refers to the password
+
+
+def _needs_verified_tls(parameters: Mapping[str, Any]) -> bool:
+    """Return whether a host may be another machine, and neither the URL nor the environment states an ``sslmode``.
+
+    Whoever can pose as the database can admit sites, and libpq's own default verifies no certificate.
+    """
+    options = {option.keyword.decode(): option for option in psycopg.pq.Conninfo.get_defaults()}
+    if "sslmode" in parameters or os.environ.get("PGSSLMODE") or options["sslmode"].val != options["sslmode"].compiled:
+        return False
+    if "service" in parameters:  # its file may name any host
+        return True
+    hosts, addresses = (parameters.get(key) or (options[key].val or b"").decode() for key in ("host", "hostaddr"))
+    pairs = zip_longest(hosts.split(","), addresses.split(","), fillvalue="")
+    return not all(_is_local(address or host) for host, address in pairs)
+
+
+def _is_local(host: str) -> bool:
+    """Return whether a host of libpq is a socket or a loopback address. An empty one is the default socket."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host in ("", "localhost") or host.startswith(("/", "@"))
 
 
 def _configure(connection: BoundedConnection, address: Address) -> None:
