@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 from typing import Literal
 
-from ...client_sdk.config.cluster import ClusterSettings, ParallelLayout
+from ...client_sdk.cluster.elastic.network import resolves_to_loopback
+from ...client_sdk.config.cluster import LOCAL_ADDRESS, ClusterSettings, ParallelLayout
 from ...client_sdk.config.devices.choice import parse_device
 from ...client_sdk.tasks.torch_task import TorchTask
 from ...errors import ConfigError
+from ...protos.address import is_loopback
 
 
 def validate_slurm_task(task: TorchTask, layout: ParallelLayout | Literal["auto"], settings: ClusterSettings) -> None:
@@ -31,7 +33,8 @@ def validate_slurm_task(task: TorchTask, layout: ParallelLayout | Literal["auto"
 
 
 def validate_slurm_layout(task: str, layout: ParallelLayout | Literal["auto"], settings: ClusterSettings) -> None:
-    """Raise ``ConfigError`` unless the requested nodes are known to have room for the layout."""
+    """Raise ``ConfigError`` unless the requested nodes have an address to connect to, and room for the layout."""
+    _validate_address(settings.address)
     processes = settings.processes_per_machine
     if layout == "auto":
         if processes is None:
@@ -47,3 +50,18 @@ def validate_slurm_layout(task: str, layout: ParallelLayout | Literal["auto"], s
             f"task {task!r} has {layout.num_ranks} ranks, but its Slurm job fits {processes * settings.machines}",
             hint="raise cluster.machines or cluster.processes_per_machine, or use a smaller layout",
         )
+
+
+def _validate_address(address: str) -> None:
+    hint = (
+        "under [cluster] in site.toml, write address = \"IP:0\", with this machine's IP address on the cluster's "
+        "internal network, or 127.0.0.1 if it is the only node"
+    )
+    if address == LOCAL_ADDRESS:
+        raise ConfigError(
+            "cluster.sbatch needs cluster.address, at which the site listens for its nodes without authentication",
+            hint=hint,
+        )
+    host = address.rpartition(":")[0]
+    if resolves_to_loopback(host) and not is_loopback(f"{host}:1"):
+        raise ConfigError(f"cluster.address is {address!r}, which resolves to loopback on this machine", hint=hint)

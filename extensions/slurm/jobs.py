@@ -88,12 +88,6 @@ def cancel_job(name: str) -> bool:
     return True
 
 
-def list_node_addresses(options: Sequence[str]) -> list[str]:
-    """Return the host names or addresses of the partition that sbatch's ``options`` name, or else of all nodes."""
-    partition = [option for option in options if option.startswith("--partition=")]
-    return _run(["sinfo", "--noheader", "--Node", "--format=%o", *partition]).split()
-
-
 def expand_hosts(nodes: str) -> list[str]:
     """Return the names in a host list such as ``gpu[03-07]``. Raise ``SlurmError`` on failure."""
     return _run(["scontrol", "show", "hostnames", nodes]).split()
@@ -101,7 +95,7 @@ def expand_hosts(nodes: str) -> list[str]:
 
 def filter_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Remove the site's secrets, the user's filters, reserved options, and the variables of the site's own job."""
-    removed = (*PRIVATE_ENV_PREFIXES, "SLURM_", "SINFO_", "SQUEUE_", "SCANCEL_", VISIBLE)
+    removed = (*PRIVATE_ENV_PREFIXES, "SLURM_", "SQUEUE_", "SCANCEL_", VISIBLE)
     kept = {name: value for name, value in environment.items() if not name.startswith(removed)}
     kept = {name: value for name, value in kept.items() if name not in RESERVED_VARIABLES}
     return kept | {name: value for name, value in environment.items() if name.startswith("SLURM_CONF")}

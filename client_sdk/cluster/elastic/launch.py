@@ -50,7 +50,7 @@ class ClusterSession:
         first: The first job.
         jobs: The location of the site's job folders. Other ranks that are idle there end first.
         dumps: The location of stack dumps.
-        should_stop: Returns True to stop waiting for ``cluster.address`` to resolve, or for Slurm to answer.
+        should_stop: Returns True to stop waiting for ``cluster.address`` to resolve.
         command: Command line of a rank. The session's own job folder is appended.
 
     Raises:
@@ -67,9 +67,7 @@ class ClusterSession:
             self._folder = folder = resources.enter_context(job_folder(jobs))
             self.idle_lock = IdleLock(folder.path)
             resources.callback(self.idle_lock.close)
-            store, address = host_store(
-                extensions.slurm.choose_address(settings, jobs.parent, should_stop), should_stop
-            )
+            store, address = host_store(extensions.slurm.choose_address(settings), should_stop)
             self._control = control = ControlStore(store)
             del store  # only the connections may keep the store open
             resources.callback(control.disconnect)
