@@ -46,7 +46,7 @@ class BlockedWait:
         reasons = {site: describe_objections(list_refusing(review.objections)) for site, review in blocked.items()}
         reasons |= dict.fromkeys(_list_offline(fed, run) & sites, "not connected")
         others = {site: review for site, review in reviews.items() if site not in blocked}
-        if not reasons or judge_reviews(run.plan, others, sites).state == "refused":
+        if not reasons or judge_reviews(run.plan, others, sites, waits_for_all=run.waits_for_all).state == "refused":
             self.since = None
             return None
         later = [one for one in fed.runs.recent(RECENT_STUDIES) if (one.created, one.id) > (run.created, run.id)]

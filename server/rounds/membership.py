@@ -18,6 +18,7 @@ from ..notices import record_notice
 from ..storage.records import EXCLUDED, Participation, Round, Run, Verdict
 from ..storage.run_sites import RunSite, SiteStatus
 from ..studies.proposals import propose_amended_run
+from ..studies.review import list_without_task
 from ..studies.verdict import count_needed
 from . import attendance
 from .attendance import Miss
@@ -142,9 +143,7 @@ def record_opening(
 
 
 def _warn_of_other_tasks(fed: Federation, run: Run) -> None:
-    cohort, hosts = run.plan.cohort, fed.registry.hosts()
-    lacking = [site for site in fed.sessions.list_lacking(run.plan.task) if site not in hosts and cohort.admits(site)]
-    if lacking and not cohort.sites:
+    if lacking := list_without_task(fed, run.plan):
         sites = format_reasons(dict.fromkeys(lacking, f"no task {run.plan.task!r}"))
         text = f"The run started without {sites}. If that is intended, set cohort.sites or cohort.exclude."
         record_notice(fed, run.id, Notice("sites_without_task", text))

@@ -20,6 +20,7 @@ from ..studies.proposals import update_review_sizes
 from ..studies.review import (
     awaits_blocked_sites,
     describe_exposure,
+    describe_left_out,
     list_not_evaluating,
     list_reviewing,
     list_reviews,
@@ -99,7 +100,9 @@ class ReviewWait:
         current = {site: review for site, review in reviews.items() if site not in pending and site not in unapproved}
         if starting and (exposure := describe_exposure(fed, current, run.initial_sha256, run.id)):
             raise PolicyRefused(exposure)
-        verdict = judge_reviews(run.plan, current, sites | current.keys(), is_starting=starting)
+        verdict = judge_reviews(
+            run.plan, current, sites | current.keys(), is_starting=starting, waits_for_all=run.waits_for_all
+        )
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=starting))
         # A latecomer's passing objection must not hold up a run that has done without it.
@@ -140,11 +143,14 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
     """Judge the reviews among the sites with which a round is about to open, and record what they report.
 
     Raises:
-        PolicyRefused: Without the sites that are offline, the run is not worth its privacy cost.
+        PolicyRefused: Without the sites that are offline or lack the task, the run is not worth its privacy cost.
     """
     reviews = list_reviews(fed, run.id)
     if is_starting(fed, run):
-        verdict = judge_reviews(run.plan, reviews, {*connected} - list_unapproved(fed, run.id).keys())
+        if run.waits_for_all and (left_out := describe_left_out(fed, run.plan, reviews)):
+            raise PolicyRefused(_explain(run, left_out, starting=True))
+        approved = {*connected} - list_unapproved(fed, run.id).keys()
+        verdict = judge_reviews(run.plan, reviews, approved, waits_for_all=run.waits_for_all)
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=True))
     exact = check_exact_metrics(run.plan, (review for review in reviews.values() if review.accepts))

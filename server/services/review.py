@@ -21,7 +21,7 @@ from ..protection.earlier_runs import trace_lineage
 from ..rounds.shortfall import format_reasons
 from ..storage.site_code import CodePeriod
 from ..studies.code import find_code_conflict
-from ..studies.review import ask_sites, describe_exposure, describe_offline, list_training_notices
+from ..studies.review import ask_sites, describe_exposure, describe_left_out, describe_offline, list_training_notices
 from ..studies.verdict import count_needed, judge_reviews, refuses
 from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
 from .views import notice_to_pb
@@ -48,7 +48,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     willing = {site: one for site, one in answers.items() if isinstance(one, StudyReview) and not refuses(one)}
     for warning in check_exact_metrics(spec.plan, willing.values()):
         notices = [*(one for one in notices if one.code != warning.code), warning]
-    state, reason = _judge(fed, spec.plan, sha256, answers)
+    state, reason = _judge(fed, spec.plan, sha256, answers, waits_for_all=submission.waits_for_all)
     reviews = {site: one for site, one in answers.items() if isinstance(one, StudyReview)}
     vetoes = {site: str(one) for site in reviews for one in reviews[site].objections if one.rule == STATISTICS_REFUSED}
     if vetoes:
@@ -80,12 +80,16 @@ def _describe_unknown_cost(plan: Plan, answers: Mapping[str, StudyReview | str])
     return [Notice("cost_unknown", text, "info")]
 
 
-def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, StudyReview | str]) -> tuple[str, str]:
+def _judge(
+    fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, StudyReview | str], *, waits_for_all: bool
+) -> tuple[str, str]:
     """Return the verdict on the reviews, or the state "blocked" if the first round lacks sites or a roster."""
     reviews = {site: answer for site, answer in answers.items() if isinstance(answer, StudyReview)}
     if exposure := describe_exposure(fed, reviews, sha256):
         return "refused", exposure
-    verdict = judge_reviews(plan, reviews, answers.keys())
+    if waits_for_all and (left_out := describe_left_out(fed, plan, reviews)):
+        return "refused", left_out
+    verdict = judge_reviews(plan, reviews, answers.keys(), waits_for_all=waits_for_all)
     if verdict.state == "refused":
         return verdict.state, verdict.reason
     obstacles = []
@@ -97,7 +101,7 @@ def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, Study
         obstacles.append(f"{len(connected)} of {count_needed(plan)} needed sites offer the task {plan.task!r}{missing}")
     elif len(willing) < count_sites_to_answer(plan):
         obstacles.append(f"{len(willing)} of {count_sites_to_answer(plan)} needed sites accept it{missing}")
-    elif judge_reviews(plan, reviews, connected).state == "refused":
+    elif judge_reviews(plan, reviews, connected, waits_for_all=waits_for_all).state == "refused":
         obstacles.append(f"the sites' objections rule it out without {offline}")
     if plan.mode.hides_updates and fed.rosters.latest() is None:
         obstacles.append("it needs a roster of the sites, from 'foedus roster sign'")

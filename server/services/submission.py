@@ -61,6 +61,11 @@ class Submission:
     num_sites: int
     plan: Plan
 
+    @property
+    def waits_for_all(self) -> bool:
+        """Whether the author stated no cohort size."""
+        return states_no_size(self.submitted.cohort) and "cohort.minimum" not in self.stated
+
 
 async def receive_submission(
     fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage], source: UploadSource, submitter: str = ""
@@ -112,7 +117,7 @@ async def receive_submission(
                 base_blobs=base,
                 lineage=stored,
                 submitter=submitter,
-                waits_for_all=states_no_size(submitted.cohort) and "cohort.minimum" not in submission.stated,
+                waits_for_all=submission.waits_for_all,
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             fed.studies.save_labels(run.id, labels)

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from ...core.notice import Notice
 from ...core.review_rules import TASK_CRASHED
+from ...core.site_names import format_sites
 from ...plan import Plan
 from ...planning.ported_training import TrainingChanges, build_notices
 from ...protos.features import describe_missing_features
@@ -32,6 +33,25 @@ def list_invited(fed: Federation, plan: Plan, removed: Collection[str] = ()) -> 
     """Return the sites that a plan admits, except those that are known not to have its task."""
     sites = fed.registry.active_sites() - fed.registry.hosts() - {*removed, *fed.sessions.list_lacking(plan.task)}
     return set(filter(plan.cohort.admits, sites))
+
+
+def list_without_task(fed: Federation, plan: Plan) -> list[str]:
+    """Return the connected sites with data that a plan admits without naming them, and that lack its task."""
+    if plan.cohort.sites:
+        return []
+    hosts = fed.registry.hosts()
+    return [site for site in fed.sessions.list_lacking(plan.task) if site not in hosts and plan.cohort.admits(site)]
+
+
+def describe_left_out(fed: Federation, plan: Plan, reviews: Mapping[str, StudyReview]) -> str:
+    """Return why a run meant for all sites must not spend budgets without those that lack its task, or ""."""
+    lacking = list_without_task(fed, plan)
+    if not (lacking and any(review.has_budget for review in reviews.values())):
+        return ""
+    return (
+        f"the task {plan.task!r} is missing at {format_sites(lacking)}, and the run would spend the others' privacy "
+        "budgets; to go on without them, list them in the plan's cohort.exclude"
+    )
 
 
 def describe_offline(fed: Federation, site: str) -> str:

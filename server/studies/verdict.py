@@ -27,14 +27,24 @@ class Verdict:
 
 
 def judge_reviews(
-    plan: Plan, reviews: Mapping[str, StudyReview], sites: Collection[str], *, is_starting: bool = True
+    plan: Plan,
+    reviews: Mapping[str, StudyReview],
+    sites: Collection[str],
+    *,
+    is_starting: bool = True,
+    waits_for_all: bool = False,
 ) -> Verdict:
-    """Decide on a run among ``sites``. One without a review, which may be offline or old, is assumed to accept."""
+    """Decide on a run among ``sites``. One without a review, which may be offline or old, is assumed to accept.
+
+    ``waits_for_all`` says that the plan's author stated no size, although fitting the plan may have set one.
+    """
     reviews = {site: review for site, review in reviews.items() if site in sites}
     refusing = {site: review for site, review in reviews.items() if refuses(review)}
     waiting = {site: review for site, review in reviews.items() if not review.accepts and site not in refusing}
     willing = set(sites) - refusing.keys()
-    if obstacle := _find_obstacle(plan, reviews, willing, refusing.keys(), is_starting=is_starting):
+    wants_all = waits_for_all or states_no_size(plan.cohort)
+    obstacle = _find_obstacle(plan, reviews, willing, refusing.keys(), is_starting=is_starting, wants_all=wants_all)
+    if obstacle:
         return Verdict("refused", f"{obstacle}: {format_objections(reviews)}")
     if not waiting:
         return Verdict("accepted")
@@ -136,6 +146,7 @@ def _find_obstacle(
     refusing: Collection[str],
     *,
     is_starting: bool,
+    wants_all: bool,
 ) -> str:
     total, needed = len(willing) + len(refusing), count_sites_to_answer(plan)
     # A federation that is too small anyway waits for more sites.
@@ -147,10 +158,10 @@ def _find_obstacle(
         return ""
     accepted = {site: review for site, review in reviews.items() if site in willing}
     spends_budget = any(review.has_budget for review in accepted.values())
-    # A budget is spent for good. A plan that states no size was not written for half of its sites.
+    # A budget is spent for good. A plan that states no size was not written to lose a tenth of its sites.
     # Nor should it lose a site to a question about class numbers, which one line answers.
     has_question = any(one.rule == LABELS_CONFLICT for site in refusing for one in reviews[site].objections)
-    if spends_budget and states_no_size(plan.cohort) and (has_question or len(refusing) >= len(willing)):
+    if spends_budget and wants_all and (has_question or 10 * len(refusing) >= total):
         return (
             f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
             "on without them, remove them from the run"
