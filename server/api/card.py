@@ -12,6 +12,7 @@ from ...models.card import ModelCard, Table, format_digest, tabulate_classes
 from ...planning.epsilon_meaning import explain_for_card
 from ...planning.summary import summarise_plan
 from ..monitoring.notice_sources.private_metrics import are_all_private
+from .defences import read_missing_defences
 from .gain import Json, map_evaluators
 from .performance import SELF_REPORTED, describe_intervals, list_details, list_estimates, tabulate_metrics
 from .verdict import decide_verdict, has_model_metrics
@@ -47,7 +48,7 @@ def build_card(run: Json, model_sha256: str, file_sha256: str = "", own_sections
         sections={
             "Model": [f"This card describes {subject} of run {run['id']}, submitted {format_time(run['created'])}."],
             "Purpose": [plan.get("purpose", "")],
-            "Verdict": result,
+            "Verdict": [*result, *read_missing_defences(plan).values()],
             "Classes": [tabulate_classes(run.get("labels", ()))],
             **(own_sections or {}),
             "Evaluation": evaluation,
@@ -102,8 +103,6 @@ def _describe_privacy(run: Json) -> Iterator[str]:
         yield f"Differential privacy: {run['privacy']}."
         yield "The statement does not cover any other data on which the initial model was trained."
         yield from _explain_privacy(run)
-    else:
-        yield "No differential privacy. No formal guarantee bounds what the model and metrics reveal about one record."
     is_private = are_all_private({one["code"] for one in run.get("notices", ())})
     yield summarise_plan(run["plan"], private_metrics=is_private)["reveals"]
 
@@ -131,7 +130,9 @@ def _describe_methods(run: Json) -> Iterator[str]:
     else:
         yield f'The study evaluated a given model with foedus and the task "{plan["task"]}", without training it.'
     if verdict := decide_verdict(run):
-        yield f"Of the sites, {len(verdict.sites)} contributed. Privacy loss: {verdict.privacy}"
+        yield f"Of the sites, {len(verdict.sites)} contributed."
+        if verdict.privacy:
+            yield f"Privacy loss: {verdict.privacy}"
     if run.get("earlier_runs"):
         yield f"Earlier runs produced the initial model: {', '.join(run['earlier_runs'])}."
     if plan.get("approval_reference"):

@@ -25,8 +25,10 @@ from ...planning.ported_training import adopt_best_metric, describe_ported
 from ...privacy.queries.policy import fit_quantiles
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
+from ..monitoring.approvals import HOW_TO_APPROVE, awaits_approval
 from . import operator
 from .credentials import OperatorHome
+from .defences import require_dp_sgd_support
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
 from .inputs import PlanSource, QuerySource, load_plan, load_query, load_tabular_plan
 from .messages import (
@@ -149,7 +151,8 @@ class Client:
             note: Receives a line about each query of a tabular plan, and its total ε.
 
         Raises:
-            ConfigError: The plan or the model is invalid, or there is no model.
+            ConfigError: The plan or the model is invalid, there is no model, or the plan has DP-SGD and the task
+                cannot use it.
             LayoutMismatch: The checkpoint does not match the task.
             PolicyRefused: A site refuses a tabular plan's columns, or its budget does not cover the plan.
         """
@@ -355,7 +358,7 @@ class Client:
             timeout: Longest wait for the run in seconds. By default there is no limit.
             trackers: Trackers to keep up to date in the background. They receive the earlier rounds too.
             reconnect_seconds: How long to keep trying after the connection is lost.
-            warn: Receives a line if a tracker fails, if the run is paused or waits for a site that has approved it, or
+            warn: Receives a line if a tracker fails, if the run is paused or waits for a site's administrator, or
                 if it finished with a ``reason``, such as missing sites.
 
         Raises:
@@ -672,7 +675,13 @@ def _describe_hold(run: RunSummary) -> str:
     """Return why a run cannot go on until a person acts, or ""."""
     if run.state == "paused":
         return f"run {run.id} is paused: {run.reason}"
-    return f"run {run.id} is {run.reason}" if NOTHING_SPENT in run.reason and not run.ended else ""
+    if run.ended:
+        return ""
+    if NOTHING_SPENT in run.reason:
+        return f"run {run.id} is {run.reason}"
+    if awaits_approval(run.reason):
+        return f"run {run.id} waits for approvals, as 'foedus run show {run.id}' lists. {HOW_TO_APPROVE}"
+    return ""
 
 
 def raise_if_failed(run: RunSummary) -> None:
@@ -704,6 +713,8 @@ def _load_submission(
 ) -> tuple[Plan, Path]:
     """Return the validated plan and the path of its model. A model in memory is written to the folder ``scratch``."""
     checked, named = load_plan(plan, model.name if isinstance(model, ModelFactory) else None)
+    if isinstance(model, ModelFactory):
+        require_dp_sgd_support(checked, model)
     checked = adopt_best_metric(checked, describe_ported(model))
     source = model.initial(checked.seed) if isinstance(model, ModelFactory) else model or named
     if source is None and checked.task == TABULAR_TASK and checked.trains:

@@ -73,4 +73,6 @@ def load_query(source: QuerySource) -> extensions.analytics.Query:
 def _list_set_keys(plan: Plan) -> dict[str, Any]:
     """Return the keys from which ``plan`` was built, so that omitted ones keep adapting to the others."""
     values = {key: getattr(plan, key) for key in plan.model_fields_set}
-    return values | {"protection": "auto"} if plan.protection_is_auto else values
+    if plan.protection_is_auto and not plan.leaves_protection_open:
+        values["protection"] = "auto"
+    return values

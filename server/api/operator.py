@@ -311,9 +311,10 @@ async def run_query(
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
     await require_same_version(stub)
-    if query.analyses:  # the sites check min_sites, so it is set before signing
+    if query.analyses:
         extensions.analytics.check_submission(query)
-        query = extensions.analytics.fit_to_sites(query, await _count_asked_sites(stub, query))
+    # The sites check min_sites, so it is set before signing.
+    query = extensions.analytics.fit_to_sites(query, await _count_asked_sites(stub, query))
     query = extensions.analytics.add_misfit_counts(query)
     request = operations_pb2.SubmitQueryRequest(
         query_json=query.model_dump_json(), tabular_json=tabular_json, version=__version__

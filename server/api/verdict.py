@@ -17,6 +17,7 @@ from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
 from ...plan import AUTO_SCHEDULE, Evaluation
 from .calibration import describe_miscalibrated_sites, judge_calibration, list_sites
+from .defences import read_missing_defences
 from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, map_evaluators, read_estimate
 from .skill import (
     compare_with_constant,
@@ -66,7 +67,9 @@ class RunVerdict:
         sites: The sites whose updates counted or, without training, that evaluated.
         participation: The sites in words, including those that missed rounds.
         epsilon: The site-level ε, or else the sites' highest training ε. None if it is unknown or unbounded.
-        privacy: The ε spent in words. ``Run.privacy`` has the full statement.
+        privacy: The ε spent in words, or "" without differential privacy. ``Run.privacy`` has the full statement.
+        missing_defences: A sentence for each defence that was off, by its name: "secure aggregation", "differential
+            privacy" or "robust aggregation".
         beats_constant: Whether the model is better than a constant predictor, or None if the metrics cannot tell.
             It is also None for a model that ranks better than chance, but has a higher log loss than a constant.
         missed_classes: The classes of which the model finds less than half of the examples. A rare outcome that only
@@ -90,6 +93,7 @@ class RunVerdict:
     participation: str = ""
     epsilon: float | None = None
     privacy: str = ""
+    missing_defences: Mapping[str, str] = field(default_factory=dict)
     beats_constant: bool | None = None
     missed_classes: tuple[str, ...] = ()
     calibrated: bool | None = None
@@ -142,11 +146,15 @@ def decide_verdict(run: Json) -> RunVerdict | None:
         return None
     sites, participation = _describe_sites(run)
     epsilon, privacy = _describe_epsilon(run)
+    missing = read_missing_defences(run["plan"])
+    if "differential privacy" in missing and "ε =" not in privacy:  # the ledgers would only repeat that
+        privacy = ""
     verdict = replace(_decide_result(run), sites=sites, participation=participation, epsilon=epsilon, privacy=privacy)
     mismatches = [notice for notice in run.get("notices", ()) if notice["code"].startswith(_COLUMNS_DIFFER)]
     return replace(
         verdict,
         result=" ".join([*(notice["text"] for notice in mismatches[:_MAX_MISMATCHES]), verdict.result]),
+        missing_defences=missing,
         mismatched_sites=tuple(sorted(notice["code"].removeprefix(_COLUMNS_DIFFER) for notice in mismatches)),
     )
 
@@ -545,7 +553,7 @@ def _describe_epsilon(run: Json) -> tuple[float | None, str]:
     if not text:
         if run["privacy"]:
             return None, "No ε has been reported."
-        return None, "The run used no differential privacy."
+        return None, ""
     if run.get("earlier_runs"):
         text += " The runs that produced the initial model add to this."
     return epsilon, text

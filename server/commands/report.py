@@ -13,6 +13,7 @@ from ...core.output import format_metrics, format_parameters, rank_metrics
 from ...web.axes import fit_axis
 from ...web.templates import make_environment
 from ..api.card import build_card
+from ..api.defences import read_missing_defences
 from ..api.verdict import decide_verdict
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
@@ -62,6 +63,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     plan, rounds, environment = run["plan"], run["rounds"], make_environment(__package__, also=pages.__name__)
     metric = plan["evaluation"]["metric"]
     environment.filters["format_metrics"] = lambda metrics: format_metrics(metrics, metric)
+    environment.filters["missing_defences"] = read_missing_defences
     environment.filters["performance"] = lambda pooled: lay_out_performance(pooled, run.get("labels", ()))
     evaluation = _collect_series(rounds, "evaluation_metrics", metric)
     series = {"Evaluation": evaluation, "Training": _collect_series(rounds, "training_metrics", metric)}

@@ -13,6 +13,7 @@ from ...core.output import echo, emit, escape, format_time, json_option, print_w
 from ...errors import RunStateError
 from ..api.results import Notice, RunReview, RunSummary, describe_notices
 from ..api.trackers import Tracker
+from ..monitoring.approvals import HOW_TO_APPROVE, awaits_approval
 from .review_format import format_review, get_exit_status
 from .run_format import format_evaluation, format_notice, format_run
 from .run_summary import format_summary
@@ -182,6 +183,8 @@ def show(id: str, operator: Path, as_json: bool) -> None:
     emit(result.to_json(), format_run(result), as_json=as_json)
     if result.state == "failed" and not as_json:
         echo(describe_next_step(result), err=True)
+    if awaits_approval(result.reason) and not (result.ended or as_json):
+        echo(HOW_TO_APPROVE, err=True)
 
 
 @run.command()
@@ -426,6 +429,7 @@ def _emit_created(created: RunSummary, as_json: bool) -> None:
     echo(format_summary(created), err=True)
     for notice in describe_notices(one for one in created.notices if one.level == "warning"):
         echo(format_notice(notice), err=True)
+    echo(f"By default, each site must approve the study first. Next: foedus run watch {created.id}", err=True)
 
 
 def _print_start(created: RunSummary, as_json: bool) -> None:

@@ -106,6 +106,7 @@ def format_verdict(run: Run, width: int = VERDICT_WIDTH) -> list[str]:
     if verdict is None:
         return []
     rows = {"Result": verdict.result, "Sites": verdict.participation, "Privacy": verdict.privacy}
+    rows["Defences"] = " ".join(verdict.missing_defences.values())
     lines = [f"run {run.state}: {verdict.label}"]
     for name, text in rows.items():
         label = f"  {name:9}"

@@ -10,6 +10,7 @@ from ...core.metric_direction import POOLED_PREFIX
 from ...core.output import escape, format_metrics, rank_metrics
 from ..api.results import Event, describe_notices
 from ..api.verdict import read_schedule
+from ..monitoring.approvals import HOW_TO_APPROVE, awaits_approval
 from ..monitoring.refusals import RefusalFilter
 from .run_format import format_event, format_notice, is_prominent
 
@@ -103,11 +104,12 @@ class WatchLines:
         _, has_objections, objections = reason.partition(_OBJECTIONS)
         if has_objections:
             return self._describe_objections(event, objections)
+        advice = [HOW_TO_APPROVE] if awaits_approval(reason) and self._is_new(HOW_TO_APPROVE) else []
         if self.is_live and len(reason) <= MAX_LIVE_REASON:
-            return []
+            return advice
         if not self._is_new_wait(event.run.round, reason):
-            return []
-        return [reason]
+            return advice
+        return [reason, *advice]
 
     def _describe_objections(self, event: Event, objections: str) -> list[str]:
         """Warn once of objections that no approval ends, although the sites send them one after the other."""

@@ -9,10 +9,10 @@ from typing import Any
 
 from ...core.output import escape
 from ...core.parameters import TOTAL_EPSILON
+from ...plan import DEFAULT_EPSILON
 from ..api.results import Run, RunReview, RunSummary
 
 _LABEL_WIDTH, _WIDTH = 12, 110
-_TYPICAL_BUDGET = 8.0  # as in the quickstart, and the default for tables
 
 
 def format_summary(run: RunSummary | RunReview) -> str:
@@ -48,7 +48,7 @@ def summarise_budget(plan: Mapping[str, Any]) -> dict[str, str]:
         return {}
     if plan["evaluation"]["every"] and plan["evaluation"].get("privacy"):
         cost = max(cost, plan["evaluation"]["privacy"].get("target_epsilon") or 0)
-    budget, delta = max(cost, _TYPICAL_BUDGET), privacy["delta"]
+    budget, delta = max(cost, DEFAULT_EPSILON), privacy["delta"]
     find = partial(find_remainder, budget=budget, delta=delta, accountant="rdp" if is_tabular else "pld")
     text = f"After this study, a site with an unused privacy budget of ε = {budget:g} has "
     if left := find([as_gaussian(cost, delta)]):

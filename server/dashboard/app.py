@@ -18,6 +18,7 @@ from ...web.assets import route_assets
 from ...web.guard import Guard
 from ...web.templates import make_environment
 from ..api.credentials import OperatorHome
+from ..api.defences import read_missing_defences
 from ..api.operator import operations
 from . import pages
 from .federation_views import build_audit, build_runs, build_sites
@@ -38,6 +39,7 @@ def load_templates() -> Environment:
     """Return the dashboard's templates."""
     environment = make_environment(__package__, "templates", also=pages.__name__)
     environment.filters["performance"] = lay_out_performance
+    environment.filters["missing_defences"] = read_missing_defences
     return environment
 
 

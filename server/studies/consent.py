@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping
 
 from ...protos.messages import STUDY_APPROVAL
 from ..federation import Federation
+from ..monitoring.approvals import APPROVAL_PENDING
 from .review import REVIEWED, list_reviewing, list_reviews
 from .verdict import describe_objections
 
 EVENTS = ("study_approved", "study_declined", "study_withdrawn", "study_waiting", REVIEWED)
-AWAITED = "approval pending"
 
 
 def list_missing(fed: Federation, id: str, sites: Collection[str] | None = None) -> dict[str, str]:
@@ -36,9 +36,9 @@ def list_unapproved(fed: Federation, id: str) -> dict[str, str]:
         if decision is not None and decision.state in ("declined", "withdrawn"):
             missing[site] = f"study {decision.state}" + (f": {decision.reason}" if decision.reason else "")
         elif decision is not None and decision.state == "waiting" and (proposed or session is None):
-            missing[site] = decision.reason or AWAITED
+            missing[site] = decision.reason or APPROVAL_PENDING
         elif proposed and (decision is None or decision.sha256 != proposed):
-            missing[site] = AWAITED
+            missing[site] = APPROVAL_PENDING
     return missing
 
 

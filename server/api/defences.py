@@ -1,0 +1,35 @@
+"""The defences of a run as the operator meets them: those that its plan lacks, and DP-SGD for a task without it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from ...errors import ConfigError
+from ...plan import Plan
+from ...planning.defences import list_missing_defences, refuse_without_dp_sgd
+from ...planning.ported_training import describe_ported
+from ...stored_plans import read_stored_plan
+
+
+def read_missing_defences(plan: Mapping[str, Any]) -> dict[str, str]:
+    """Return a sentence for each defence that is off, by its name, for a run's plan of any release."""
+    try:
+        parsed = read_stored_plan(json.dumps(plan))
+    except ConfigError:
+        return {"unknown": "This version of foedus cannot read the plan, so any defence may be off."}
+    return {missing.name: missing.text for missing in list_missing_defences(parsed)}
+
+
+def require_dp_sgd_support(plan: Plan, task: Any) -> None:
+    """Raise ConfigError if a plan trains with DP-SGD and the task cannot. The sites judge anything that is no task."""
+    if plan.example_privacy is None or not plan.trains or not hasattr(task, "train"):
+        return
+    ported = describe_ported(task)
+    if ported is not None and ported.has_own_loop:
+        raise refuse_without_dp_sgd(f"the Flower client {task.name!r}")
+    if not hasattr(task, "train_privately"):
+        raise refuse_without_dp_sgd(f"task {task.name!r}")
+    if getattr(getattr(task, "task", task), "train_function", None) is not None:
+        raise refuse_without_dp_sgd(f"the train_function of task {task.name!r}")

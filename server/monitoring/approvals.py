@@ -1,0 +1,11 @@
+"""What an operator is told about a run that waits for its sites' administrators."""
+
+from __future__ import annotations
+
+APPROVAL_PENDING = "approval pending"  # in the run's reason, after the sites' names
+HOW_TO_APPROVE = "A site's administrator approves the study on its dashboard, or with 'foedus site studies approve'."
+
+
+def awaits_approval(reason: str) -> bool:
+    """Return whether the reason of a run that has not ended names a missing approval."""
+    return f"({APPROVAL_PENDING}" in reason
