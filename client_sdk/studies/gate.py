@@ -15,7 +15,7 @@ from ...core.configuration import load, validate_json
 from ...core.inputs import read_text
 from ...core.logs import log_event
 from ...core.protections import MODES
-from ...errors import ConfigError, Objection, SiteVeto
+from ...errors import BudgetExhausted, ConfigError, Objection, PolicyRefused, SiteVeto
 from ...plan import Plan
 from ...planning.consents import NO_DP
 from ...privacy.peers.records import SERVER_NAME
@@ -145,6 +145,8 @@ class StudyGate:
         run = (evaluation or question.work).run
         with self._record.read() as histories:
             history = _require_proposed(histories, run)
+            if isinstance(refusal := _find_early_refusal(history, run, policy), BudgetExhausted):
+                raise refusal
             proposal = self._require_consent(history, run, policy)
             _require_open(history, run, policy)
             is_step = evaluation is None and _admit_step(history, proposal, question)
@@ -426,6 +428,8 @@ class StudyGate:
                     and (refusal := find_retirement(history, run) or check_proposal(policy, latest))
                 ):
                     state, reason = "waiting", refusal.reason  # only the administrator declines a study
+                elif error := _find_early_refusal(history, run, policy):
+                    reason = f"{error.code}: {error}"
                 decisions.append(StudyDecision(run, sha256, state, reason))
         return decisions
 
@@ -518,6 +522,16 @@ class StudyGate:
 
 def _veto(objection: Objection) -> SiteVeto:
     return SiteVeto(objection.reason, objections=[objection])
+
+
+def _find_early_refusal(history: History, run: str, policy: Policy) -> PolicyRefused | None:
+    """Return the policy's objection to a query that awaits approval. The submitter need not wait to learn it."""
+    latest = history.find_latest(run)
+    if latest is None or latest.kind != "query" or check_proposal(policy, latest):
+        return None
+    if history.get_consent(needs_approval=policy.approve_studies) != "waiting":
+        return None
+    return extensions.analytics.find_refusal(policy, read_terms(latest).query)
 
 
 def _require_proposed(histories: Histories, run: str) -> History:
