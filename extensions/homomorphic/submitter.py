@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -28,8 +27,6 @@ from ...server.api.known_members import read_known_members, read_pinned_roster_k
 from .cipher import require_installed
 from .files import EncryptedHeader
 from .key_holder import decrypt_model
-
-log = logging.getLogger(__name__)
 
 _SIGN_AGAIN = "ask the administrator to review 'foedus roster show' and to sign the roster again"
 _NEEDS = 'protection "homomorphic" needs'
@@ -84,18 +81,11 @@ def _list_vectors(model: Model) -> list[bytes]:
 async def _list_receivers(
     home: OperatorHome, stub: OperationsStub, admits: Callable[[str], bool], named: Collection[str]
 ) -> list[bytes]:
-    """Return the keys of the admitted sites. If the roster has names, the server can remove keys but never add one."""
+    """Return the keys of the admitted sites. The server can remove keys but never add one."""
     roster, members = await _fetch_verified_roster(home, stub)
     reported = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
     sites = [one for one in reported if (one.role, one.state) == ("site", "active") and admits(one.name)]
     sites = [one for one in sites if not one.without_data and one.signing_key in roster.public_keys]
-    if members is None:
-        log.warning(
-            "roster %d does not name its members, so the server decides which of them receive the run's key. To "
-            "prevent that, run 'foedus roster sign' again",
-            roster.version,
-        )
-        return [one.signing_key for one in sites]
     owners, receivers = {member.signing_key: member for member in members.members}, []
     for site in sites:
         owner = owners[site.signing_key]
@@ -115,8 +105,8 @@ async def _list_receivers(
     return receivers
 
 
-async def _fetch_verified_roster(home: OperatorHome, stub: OperationsStub) -> tuple[Roster, MemberRoster | None]:
-    """Return a roster that lists this operator as a submitter, and its members unless it was signed without them."""
+async def _fetch_verified_roster(home: OperatorHome, stub: OperationsStub) -> tuple[Roster, MemberRoster]:
+    """Return a roster that lists this operator as a submitter, and its members."""
     identity, roster_key = read_identity(home.read_certificate()), _read_roster_key(home)
     federation = identity.federation
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
@@ -145,14 +135,11 @@ async def _fetch_verified_roster(home: OperatorHome, stub: OperationsStub) -> tu
         )
     if submitters.version != roster.version or not submitters.is_signed_by(roster_key, federation):
         raise ConfigError(f"the list of submitters was not signed with roster {roster.version}", hint=_SIGN_AGAIN)
-    if known is not None and not submitters.has_members:
-        raise ConfigError(
-            f"roster {roster.version} does not name its members, although roster {known.version} did",
-            hint="ask the administrator to run 'foedus roster sign' with this release; if the server was downgraded "
-            f"on purpose, delete {home.known_members}",
-        )
     if not submitters.has_members:
-        return roster, None
+        raise ConfigError(
+            f"roster {roster.version} does not name its members, so the server could choose who receives the run's key",
+            hint=_SIGN_AGAIN,
+        )
     members = MemberRoster.from_bytes(reply.members) if reply.members else None
     if members is None or not members.describes(roster) or not members.is_signed_by(roster_key, federation):
         raise ConfigError(
