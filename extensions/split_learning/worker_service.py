@@ -149,7 +149,8 @@ class SplitWorker:
         if assignment.task not in self._tasks:
             raise ConfigError(f"there is no task {assignment.task!r}", hint="add it to the worker's site.toml")
         task = refresh_task(self._tasks[assignment.task])
-        if refusal := check_assignment(self._home, task, assignment, 0, trains=assignment.work.phase.trains):
+        trains = assignment.work.phase.trains
+        if refusal := check_assignment(self._home, task, assignment, 0, trains=trains, has_data=False):
             raise Refused(refusal.code, refusal.reason)
         return task if self._workers is None else self._workers.dedicate(task, request.site)
 
