@@ -9,13 +9,14 @@ import pytest
 import trial_mode
 from committee_federation import Consortium
 from foedus.client_sdk.protection.registry import SITE_PROTECTIONS
-from foedus.core.configuration import validate
 from foedus.core.protections import MODES, Access
 from foedus.errors import ConfigError
-from foedus.plan import AggregatorPlan, Plan
+from foedus.plan import AggregatorPlan
 from foedus.planning.resolver import resolve
 from foedus.protos.messages import Phase, Work
 from foedus.server.protection.registry import IMPLEMENTATIONS
+from opt_outs import set_policy
+from plain_runs import plain_plan
 from reference_loop import run_reference, weighted_mean
 
 MOMENTUM, ROUNDS = 0.9, 2
@@ -55,7 +56,7 @@ def make_plan(mode, **cohort):
     values["cohort"] = {"minimum": count, "quorum": count - 1, **cohort}
     if CASES[mode].momentum:
         values["server_optimizer"] = {"name": "fedavgm", "momentum": CASES[mode].momentum}
-    return validate(Plan, values | CASES[mode].settings, "a test")
+    return plain_plan(**values | CASES[mode].settings)
 
 
 def list_arguments(case):
@@ -69,9 +70,8 @@ async def set_up(made, mode, protections=None):
     """Start the sites. They allow only ``protections`` if it is given, and otherwise also plain updates."""
     case = CASES[mode]
     await made.enrol(case.num_sites, arguments=list_arguments(case))
-    names = ", ".join(f'"{name}"' for name in protections or dict.fromkeys(("none", mode)))
     for home in made.homes.values():
-        home.policy.write_text(f"protections = [{names}]\n{home.policy.read_text()}")
+        set_policy(home, {"protections": protections or list(dict.fromkeys(("none", mode)))})
     made.sign(lists_submitter=MODES[mode].hides_model)
     await made.start(range(case.num_sites))
 

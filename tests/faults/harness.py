@@ -24,6 +24,7 @@ from foedus.models.modelfile import ModelFile
 from foedus.plan import Cohort, LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
+from plain_runs import plain_plan
 from server_constants import TunedFederation
 
 HERE = Path(__file__).parent
@@ -153,7 +154,7 @@ class Trial:
     def plan(self, rounds: int = 2, sites: int = 2, **fields: Any) -> Plan:
         """A plan for the toy task that waits for ``sites`` sites."""
         cohort = fields.pop("cohort", None) or Cohort(minimum=sites, deadline_seconds=60)
-        return Plan(
+        return plain_plan(
             name="toy",
             task="toy",
             rounds=rounds,

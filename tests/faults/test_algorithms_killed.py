@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 import quadratic_task
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Cohort, Plan
+from foedus.plan import Cohort
+from plain_runs import plain_plan
 from quadratic_task import make_sites, solve
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
@@ -39,7 +40,7 @@ def shared(sweep):
 
 def make_plan(name, rounds, protection="none", **keys):
     keys = {"training": EPOCHS, "cohort": Cohort(minimum=4, deadline_seconds=60), "evaluation": {"every": 0}} | keys
-    return Plan(name="toy", task="toy", rounds=rounds, algorithm={"name": name}, protection=protection, **keys)
+    return plain_plan(name="toy", task="toy", rounds=rounds, algorithm={"name": name}, protection=protection, **keys)
 
 
 def submit(trial, plan):

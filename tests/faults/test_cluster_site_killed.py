@@ -9,7 +9,8 @@ import psutil
 import pytest
 from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.tasks.entry import load_task
-from foedus.plan import Cohort, Evaluation, LocalTraining, Plan
+from foedus.plan import Cohort, Evaluation, LocalTraining
+from plain_runs import plain_plan
 from server_constants import TunedFederation
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
@@ -32,7 +33,7 @@ def test_a_site_on_a_cluster_goes_on_where_it_was(tmp_path: Path) -> None:
     notes.mkdir()
     parameters = {"faults": [], "notes": str(notes)}
     entry = f"{cluster_faulty.__file__}:task"
-    plan = Plan(
+    plan = plain_plan(
         name="faulty",
         task="faulty",
         rounds=1,

@@ -43,5 +43,5 @@ def test_a_site_and_the_server_are_killed_in_mid_upload_and_the_model_is_unaffec
     assert proxy.num_down - fetched < UPLOAD_BYTES + OVERHEAD_BYTES  # a patch, although both have restarted
     gate.unlink()
     trial.finished(run)
-    expected = foedus.simulate(tasks, rounds=4, compression=COMPRESSION)
+    expected = foedus.simulate(tasks, rounds=4, training={"epochs": 1}, compression=COMPRESSION)
     np.testing.assert_array_equal(trial.model(run), expected.model.trainable_D)

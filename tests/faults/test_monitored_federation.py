@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 from failover_task import ENTRY, make
-from foedus.plan import Plan
-from foedus.simulations.local import FOEDUS, LocalFederation
+from foedus.simulations.local import FOEDUS
+from plain_runs import OpenFederation, plain_plan
 from scraping import Prometheus, build_mock_nvml, get, scrape, wait_for
 from services import find_program, reserve_port
 
@@ -38,7 +38,7 @@ def add_site(federation, index, size=1000, settings=""):
 
 def submit(federation, size=1000, seed=0, **keys):
     values = {"name": "monitored", "task": "toy", "rounds": 1, "training": {"steps": 1}, "cohort": {"minimum": 4}}
-    return federation.submit(Plan.model_validate(values | keys), make(size=size).initial(seed))
+    return federation.submit(plain_plan(**values | keys), make(size=size).initial(seed))
 
 
 def load_rules():
@@ -50,7 +50,7 @@ def load_rules():
 
 def test_prometheus_sees_a_slow_site_and_a_throttled_link(tmp_path, stack, proxies):
     promtool = find_program("promtool")
-    federation = stack.enter_context(LocalFederation(tmp_path, environment=build_mock_nvml(tmp_path)))
+    federation = stack.enter_context(OpenFederation(tmp_path, environment=build_mock_nvml(tmp_path)))
     federation.start_server()
     port, site_port = federation.web_port, reserve_port(stack)
     proxy = stack.enter_context(proxies.Proxy(federation.port))
@@ -101,7 +101,7 @@ def test_prometheus_sees_a_slow_site_and_a_throttled_link(tmp_path, stack, proxi
 
 
 def test_every_mode_names_its_straggler(tmp_path, stack):
-    federation = stack.enter_context(LocalFederation(tmp_path))
+    federation = stack.enter_context(OpenFederation(tmp_path))
     federation.start_server()
     for index, site in enumerate(SITES):
         add_site(federation, index)
@@ -131,7 +131,7 @@ def test_every_mode_names_its_straggler(tmp_path, stack):
 
 
 def test_a_site_exports_its_gpus_through_driver_faults(tmp_path, stack):
-    federation = stack.enter_context(LocalFederation(tmp_path, environment=build_mock_nvml(tmp_path)))
+    federation = stack.enter_context(OpenFederation(tmp_path, environment=build_mock_nvml(tmp_path)))
     federation.start_server()
     port, fault = reserve_port(stack), tmp_path / "nvml-fault"
     add_site(federation, 0, settings=f'web = "127.0.0.1:{port}"\n')

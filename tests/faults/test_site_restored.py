@@ -33,10 +33,7 @@ def test_a_restored_site_stays_within_its_budget(tmp_path):
     with Federation(tmp_path) as federation:
         federation.start_server()
         for index in SITES:
-            federation.enrol(index, task=TASK)
-            policy = federation.home(index) / "policy.toml"
-            strict = 'protections = ["masks", "committee"]\n'
-            policy.write_text(f"{strict}{policy.read_text()}\n[datasets.toy]\nmax_epsilon = 8.0\n")
+            federation.enrol(index, task=TASK, policy={"protections": ["masks", "committee"], "max_epsilon": 8.0})
         home, snapshot = federation.home(0), shutil.copytree(federation.home(0), tmp_path / "snapshot")
         federation.sign_roster()
         for index in SITES:

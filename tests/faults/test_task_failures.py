@@ -12,7 +12,8 @@ from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.errors import FoedusError
 from foedus.extensions.analytics.query import Query
-from foedus.plan import Cohort, Evaluation, LocalTraining, Plan
+from foedus.plan import Cohort, Evaluation, LocalTraining
+from plain_runs import plain_plan
 from troubled_sites import SITES, TROUBLED, add, mean_update, submit, told, troubled_pids
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
@@ -158,7 +159,7 @@ def test_a_rank_logs_the_unreadable_example_at_the_site(trial):
     )
     trial.fed.add_site("a", f"{source}:task", layout=ParallelLayout(dp=2))
     trial.fed.start_site("a")
-    plan = Plan(name="toy", task="toy", rounds=1, training=LocalTraining(epochs=1), retry_seconds=0)
+    plan = plain_plan(name="toy", task="toy", rounds=1, training=LocalTraining(epochs=1), retry_seconds=0)
     run = trial.fed.submit(plan, load_task(f"{source}:task", {}, trial.folder).initial(0))
     done = trial.fed.wait(run, seconds=240)
     assert "FileNotFoundError" in told(trial, run, "a")[0].reason

@@ -10,7 +10,8 @@ import pytest
 import torch
 import transformers
 from foedus.models.modelfile import ModelFile
-from foedus.simulations.local import LocalFederation
+from opt_outs import PLAIN_TOML
+from plain_runs import OpenFederation
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +24,7 @@ def build():
 
 task = dataclasses.replace(hf.task("bert+lora"), model=build)
 """
-PLAN = 'name = "case"\ntask = "case"\nrounds = 1\ntraining = { steps = 1, learning_rate = 1e-4 }\n'
+PLAN = PLAIN_TOML + 'name = "case"\ntask = "case"\nrounds = 1\ntraining = { steps = 1, learning_rate = 1e-4 }\n'
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None; from foedus.cli import main; main()"
 
 
@@ -47,7 +48,7 @@ def test_an_operator_without_torch_submits_an_adapter(tmp_path, monkeypatch):
     adapter.save_pretrained(tmp_path / "adapter")
     (tmp_path / "task.py").write_text(TASK_FILE.format(base=str(tmp_path / "base")))
     (tmp_path / "plan.toml").write_text(PLAN)
-    with LocalFederation(tmp_path / "federation") as federation:
+    with OpenFederation(tmp_path / "federation") as federation:
         federation.start_server()
         federation.add_site("only", f"{tmp_path}/task.py:task")
         federation.start_site("only")

@@ -4,10 +4,10 @@ import math
 from dataclasses import replace
 
 import pytest
-from foedus.plan import Plan
 from foedus.privacy.guarantee import Guarantee
 from foedus.privacy.lineage import UNPROTECTED, Lineage, read_lineage
 from foedus.server.api.privacy import describe_privacy
+from plain_runs import plain_plan
 
 PERSON = Guarantee(training_epsilon=2, held_out_epsilon=1, delta=1e-5, disjoint=True, unit="person")
 EXAMPLE = replace(PERSON, unit="example")
@@ -17,7 +17,7 @@ NOT_EVALUATED = replace(PERSON, held_out_epsilon=None, disjoint=False)
 
 def describe(guarantees, earlier=None, privacy=None):
     privacy = privacy or {"unit": "example", "target_epsilon": 2}
-    plan = Plan(name="p", task="t", rounds=1, training={"steps": 1}, privacy=privacy, evaluation={"every": 0})
+    plan = plain_plan(name="p", task="t", rounds=1, training={"steps": 1}, privacy=privacy, evaluation={"every": 0})
     return describe_privacy(plan.model_dump(mode="json"), [], guarantees, 0, earlier.to_json() if earlier else "")
 
 

@@ -12,12 +12,12 @@ from foedus.algorithms.tuning.algorithm import SETTINGS, STATISTICS
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import TrainingJob
-from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import epsilon
 from foedus.privacy.events import Gaussian, MatrixGaussian, PoissonSampledGaussian
 from foedus.privacy.mechanisms import tree
 from foedus.privacy.mechanisms.poisson import PoissonSampler
 from foedus.privacy.mechanisms.range_estimation import count_magnitudes
+from plain_runs import plain_plan
 from scipy.stats import norm
 from torch.utils.data import Subset, TensorDataset
 
@@ -105,7 +105,9 @@ def train(monkeypatch):
 @pytest.mark.parametrize("unit", ["example", "person", "copies"])
 def test_a_blanked_unit_moves_a_step_by_the_clip_norm_over_the_expected_batch(train, unit):
     training = {"steps": 1, "batch_size": 4, "learning_rate": 1.0}
-    plan = Plan(name="p", task="t", rounds=6, training=training, privacy={"unit": "example", "noise_multiplier": 1})
+    plan = plain_plan(
+        name="p", task="t", rounds=6, training=training, privacy={"unit": "example", "noise_multiplier": 1}
+    )
     present = train(make_task(unit, 1e3), plan, range(7)).model.trainable_D
     # The blank has other values, so any influence outside the sum would show.
     blanked = train(make_task(unit, -5), plan, range(1, 7)).model.trainable_D
@@ -116,14 +118,14 @@ def test_a_blanked_unit_moves_a_step_by_the_clip_norm_over_the_expected_batch(tr
 
 @pytest.mark.parametrize("unit", ["example", "person", "copies"])
 def test_a_blanked_unit_moves_the_tuning_statistics_by_one(train, unit):
-    plan = Plan(name="p", task="t", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
+    plan = plain_plan(name="p", task="t", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
     present = train(make_task(unit, 1e3), plan, range(NUM_UNITS)).extras[STATISTICS]
     blanked = train(make_task(unit, -5), plan, range(1, NUM_UNITS)).extras[STATISTICS]
     assert 0.9 < NUM_UNITS * np.linalg.norm(present - blanked) <= 1 + 1e-5
 
 
 def test_centred_steps_do_not_depend_on_a_blanked_record(train):
-    plan = Plan(name="p", task="t", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
+    plan = plain_plan(name="p", task="t", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
     keys = {"round": 2, "broadcast": {SETTINGS: np.ones(8, np.float32)}}
     one, other = (train(make_task("example", outlier), plan, range(1, NUM_UNITS), **keys) for outlier in (1e3, -5))
     assert one.model.trainable_D.any()

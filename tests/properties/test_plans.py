@@ -9,10 +9,18 @@ import pytest
 from foedus.core.configuration import load, read_toml, validate, validate_json
 from foedus.errors import ConfigError
 from foedus.plan import Gossip, Plan
+from foedus.stored_plans import read_stored_plan
 from hypothesis import given
 from hypothesis import strategies as st
 
-BASE = {"name": "heart", "task": "heart", "rounds": 3, "training": {"epochs": 1}}
+BASE = {
+    "privacy": "none",
+    "protection": "none",
+    "name": "heart",
+    "task": "heart",
+    "rounds": 3,
+    "training": {"epochs": 1},
+}
 
 IMPOSSIBLE = [
     ({"rounds": -1}, "rounds", "greater than or equal to 0"),
@@ -101,7 +109,6 @@ def test_unknown_key_without_a_near_match_lists_the_keys_of_its_table():
 @pytest.mark.parametrize(
     ("key", "value", "entry"),
     [
-        ("aggregator", "krum", 'name = "krum"'),
         ("server_optimizer", "fedadam", 'name = "fedadam"'),
         ("cohort", "all", "key = value"),
     ],
@@ -157,6 +164,26 @@ def test_a_plan_survives_being_written_out(cohort, training, optimizer, seed):
         "plan",
     )
     assert validate_json(Plan, plan.model_dump_json(), "again") == plan
+
+
+@given(
+    st.fixed_dictionaries(
+        {},
+        optional={
+            "privacy": st.sampled_from(["none", {"target_epsilon": 3}]),
+            "protection": st.sampled_from(["none", "auto", "masks"]),
+            "aggregator": st.just("mean"),
+            "rounds": st.integers(1, 9),
+        },
+    )
+)
+def test_defaults_and_opt_outs_survive_being_sent_and_stored(keys):
+    plan = validate(Plan, {"name": "heart", "task": "heart"} | keys, "plan")
+    for again in (validate_json(Plan, plan.model_dump_json(), "again"), read_stored_plan(plan.model_dump_json())):
+        assert again.model_dump() == plan.model_dump()
+        assert (again.privacy is None) == (keys.get("privacy") == "none")
+        assert again.leaves_protection_open == ("protection" not in keys)
+        assert again.leaves_rule_open == plan.leaves_rule_open
 
 
 @pytest.mark.adversarial

@@ -77,14 +77,22 @@ class QueryTrial:
 
 @asynccontextmanager
 async def query_trial(
-    folder: Path, num_sites: int = 5, *, policies: Sequence[str] = (), signed: bool = True, **settings: Any
+    folder: Path,
+    num_sites: int = 5,
+    *,
+    policies: Sequence[str] = (),
+    signed: bool = True,
+    opt_out: bool = True,
+    **settings: Any,
 ) -> AsyncIterator[QueryTrial]:
     """So many sites, the first with the policies given instead of the usual one."""
     async with loopback(folder, **settings) as local:
         operator, homes = Ed25519PrivateKey.generate(), []
         for place in range(num_sites):
             policy = policies[place] if place < len(policies) else POLICY
-            home = await enrolled(local, f"site-{place}", operator, source=make_adder(0.0), policy_tables=policy)
+            home = await enrolled(
+                local, f"site-{place}", operator, source=make_adder(0.0), policy_tables=policy, opt_out=opt_out
+            )
             add_records(home, ages_of(place), sexes_of(place))
             homes.append(home)
         if signed:

@@ -29,7 +29,7 @@ ADAPTED = "adapted.safetensors"
 POLICY = """
 protections = ["masks", "committee"]
 small_sums = true
-datasets.toy.max_epsilon = 20.0
+max_epsilon = 20.0
 """
 
 

@@ -26,7 +26,7 @@ from write_studies import interrupt, start_federation
 NUM_SITES = 5
 POLICY = """
 protections = ["masks", "committee"]
-datasets.toy.max_epsilon = 20.0
+max_epsilon = 20.0
 """
 PRIVATE = """
 training = { steps = 2, batch_size = 30 }

@@ -34,7 +34,8 @@ from write_homes import CERTIFICATE_SECONDS, anonymise, kill_server_after_update
 PRIVATE_POLICY = """
 protections = ["masks", "committee"]
 secure.shared_noise = true
-datasets.toy = { unit = "person", max_epsilon = 12.0 }
+max_epsilon = 12.0
+datasets.site.unit = "person"
 """
 HOMOMORPHIC_POLICY = 'protections = ["none", "masks", "homomorphic"]\n'
 
@@ -48,9 +49,7 @@ def start_federation(name, num_sites, task, policy):
         federation.start_server()
         federation.enrol_researcher()
         for index in range(num_sites):
-            federation.enrol(index, task=task)
-            path = federation.home(index) / "policy.toml"
-            path.write_text(f'approve_studies = true\nsubmitters = ["researcher"]\n{policy}{path.read_text()}')
+            federation.enrol(index, task, f'approve_studies = true\nsubmitters = ["researcher"]\n{policy}')
             federation.start(index)
         federation.sign_roster()
         yield federation

@@ -12,8 +12,9 @@ import pytest
 import torch
 import transformers
 from foedus.errors import ConfigError
-from foedus.plan import ExamplePrivacy, Plan
+from foedus.plan import ExamplePrivacy
 from foedus.planning.ported_training import adopt_best_metric, describe_ported
+from plain_runs import plain_plan
 from ported import assert_same_update, load_weights, make_job, read_weights, train_rounds
 from torch.nn.functional import cross_entropy
 
@@ -108,7 +109,7 @@ def test_accumulation_of_t5_equals_the_trainer_with_the_whole_batch(smoothing):
 )
 def test_plan_takes_the_trainers_choice_of_the_best_model(settings):
     trainer = build_trainer(**settings)
-    plan = Plan(name="p", task="t", rounds=2, training={"epochs": 1})
+    plan = plain_plan(name="p", task="t", rounds=2, training={"epochs": 1})
     plan = adopt_best_metric(plan, describe_ported(foedus.from_trainer(trainer)))
     trainer.state.best_metric = 0.5
     is_better = trainer._determine_best_metric({f"eval_{plan.evaluation.metric}": 0.7}, None)

@@ -15,6 +15,7 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.models.layout import Role
 from foedus.plan import ExamplePrivacy
 from lightning.pytorch.callbacks import BackboneFinetuning, BaseFinetuning, EarlyStopping, ModelCheckpoint
+from opt_outs import OPEN_POLICY, PLAIN
 from ported import assert_same_update, load_weights, make_job, read_weights, train_rounds
 from safetensors.torch import load_file
 from torch import nn
@@ -119,7 +120,7 @@ def test_later_stage_is_left_out_with_a_warning():
     task = foedus.from_lightning(Transfer, make_loaders(), trainer=make_trainer(BackboneFinetuning(2)))
     compare(task, Transfer(), BackboneFinetuning(100))
     for rounds in (2, 3):
-        history = foedus.simulate(task, sites=2, rounds=rounds)
+        history = foedus.simulate(task, sites=2, rounds=rounds, training={"epochs": 1})
         assert any("in epoch 2" in one.text for one in history.notices) == (rounds == 3)
 
 
@@ -160,7 +161,9 @@ def test_export_loads_with_load_from_checkpoint(tmp_path):
     loaded = Transfer.load_from_checkpoint(folder / "model.ckpt", weights_only=True)
     torch.testing.assert_close(read_weights(loaded), load_weights(task, trained), rtol=0, atol=0)
     torch.testing.assert_close(load_file(folder / "model.safetensors"), dict(loaded.state_dict()), rtol=0, atol=0)
-    foedus.simulate(task, sites=2, rounds=1, model=folder)  # the pickle beside it does not bar an import
+    foedus.simulate(
+        task, sites=2, rounds=1, training={"epochs": 1}, model=folder
+    )  # the pickle beside it does not bar an import
 
 
 def test_export_keeps_the_weights_if_the_checkpoint_fails(tmp_path, caplog):
@@ -180,9 +183,9 @@ def test_operator_and_approver_see_each_change_once():
         trainer = make_trainer(BackboneFinetuning(1), checkpoint, *callbacks, enable_checkpointing=True)
         return foedus.from_lightning(Transfer, make_loaders(), trainer=trainer)
 
-    plan = {"rounds": 2, "training": {"epochs": 1}}
+    plan = PLAIN | {"rounds": 2, "training": {"epochs": 1}}
     tasks = {"a": port(), "b": port(EarlyStopping("val_margin"))}
-    with foedus.local_federation(tasks, policy={"approve_studies": True}) as federation:
+    with foedus.local_federation(tasks, policy=OPEN_POLICY | {"approve_studies": True}) as federation:
         client = federation.client
         (warning,) = [one.text for one in client.review(plan, port()).notices if one.code == "training_changed"]
         assert warning.count("in epoch 1") == 1
@@ -199,7 +202,7 @@ def test_operator_and_approver_see_each_change_once():
 @pytest.mark.slow
 def test_run_records_the_changes_before_its_first_round():
     task = foedus.from_lightning(Transfer, make_loaders(), trainer=make_trainer(EarlyStopping("val_margin")))
-    with foedus.local_federation(task, sites=2) as federation:
-        run = federation.client.wait(federation.client.submit({"rounds": 2, "training": {"epochs": 1}}, task))
+    with foedus.local_federation(task, sites=2, policy=OPEN_POLICY) as federation:
+        run = federation.client.wait(federation.client.submit(PLAIN | {"rounds": 2, "training": {"epochs": 1}}, task))
     (notice,) = [one for one in run.notices if "EarlyStopping" in one.text]
     assert (notice.level, notice.round, notice.text.count("EarlyStopping")) == ("warning", 0, 1)

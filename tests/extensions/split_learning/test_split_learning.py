@@ -8,8 +8,9 @@ import pytest
 from foedus import local_federation, simulate
 from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
-from foedus.simulations.local import FOEDUS, LocalFederation
+from foedus.simulations.local import FOEDUS
+from opt_outs import OPEN_POLICY
+from plain_runs import OpenFederation, plain_plan
 from safetensors.torch import save_file
 from split_task import ENTRY, PLAIN, U_SHAPED, make_task
 
@@ -26,7 +27,7 @@ def run_command(*arguments):
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
     folder = tmp_path_factory.mktemp("split")
-    with LocalFederation(folder) as federation:
+    with OpenFederation(folder) as federation:
         federation.start_server()
         for site, part in PARTS.items():
             policy = federation.add_site(site, ENTRY, {"part": part, "trap": str(folder / f"{site}.trap")}).policy
@@ -41,7 +42,9 @@ def federation(tmp_path_factory):
 
 
 def make_plan(split, **keys):
-    return Plan(name="split", task="split", rounds=2, training=TRAINING, cohort={"minimum": 2}, split=split, **keys)
+    return plain_plan(
+        name="split", task="split", rounds=2, training=TRAINING, cohort={"minimum": 2}, split=split, **keys
+    )
 
 
 def assert_unsplit_result(federation, run, plan, initial):
@@ -106,7 +109,7 @@ def test_a_local_federation_starts_a_split_worker():
     with pytest.raises(ConfigError, match="a process for each site"):
         local_federation(tasks, split_worker=WORKER)
     sites = {site: {"part": part} for site, part in PARTS.items()}
-    with local_federation(ENTRY, sites=sites, split_worker=WORKER) as local:
+    with local_federation(ENTRY, sites=sites, split_worker=WORKER, policy=OPEN_POLICY) as local:
         run = local.client.wait(local.client.submit(plan, make_task()), timeout=100)
     expected = simulate(tasks, plan.model_copy(update={"split": None}))
     assert run.frame()["loss"].tolist() == pytest.approx([loss for _, loss in expected.curve("loss")], abs=1e-5)

@@ -14,16 +14,20 @@ from foedus.errors import ProtocolError
 from foedus.extensions.split_learning.disclosure import decode_inputs
 from foedus.extensions.split_learning.messages import Message, Weight, decode_message, encode_message, read_shapes
 from foedus.privacy.events import NoiselessRelease
+from opt_outs import PLAIN_TOML, format_open_policy
 from split_task import ENTRY
 
-PLAN = 'name = "x"\ntask = "split"\nrounds = 1\ntraining = {{ steps = 1, batch_size = 8 }}\n[split]\ncut = "4"\n{}'
+PLAN = (
+    PLAIN_TOML
+    + 'name = "x"\ntask = "split"\nrounds = 1\ntraining = {{ steps = 1, batch_size = 8 }}\n[split]\ncut = "4"\n{}'
+)
 HEAD = 'head = "12"'
 
 
 def run_preview(home, consent, head, extra=""):
     site = 'name = "a"\nfederation = "f"\nserver = "localhost:1"\n'
     (home / "site.toml").write_text(f'{site}[tasks.split]\nentry = "{ENTRY}"\n')
-    (home / "policy.toml").write_text(f'[tasks.split]\ncode_sha256 = "any"\n{consent}\n{extra}')
+    (home / "policy.toml").write_text(format_open_policy(f'[tasks.split]\ncode_sha256 = "any"\n{consent}', extra))
     (home / "plan.toml").write_text(PLAN.format(head))
     arguments = ["site", "preview", "split", home / "out", "--plan", home / "plan.toml", "--home", home, "--json"]
     return CliRunner().invoke(root, list(map(str, arguments)))
@@ -34,7 +38,7 @@ def run_preview(home, consent, head, extra=""):
     [
         ("", HEAD, "", 'split_learning = "activations" under'),
         ('split_learning = "activations"', "", "", 'split_learning = "activations-and-labels"'),
-        ('split_learning = "activations"', HEAD, "[datasets.split]\nmax_epsilon = 8.0", "budget"),
+        ('split_learning = "activations"', HEAD, "max_epsilon = 8.0", "budget"),
     ],
     ids=["default", "labels", "budget"],
 )

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from foedus import simulate
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
+from plain_runs import plain_plan
 from server_pair import open_pair
 from split_task import ENTRY, U_SHAPED, make_task
 
@@ -24,7 +24,9 @@ def test_links_leave_a_frozen_server(tmp_path, database_url, storage_url):
         fed.start_site("a")
         fed.start_site("split-worker")
         training, initial = {"epochs": 2, "batch_size": 8}, make_task().initial(1)
-        plan = Plan(name="split", task="split", rounds=2, training=training, cohort={"minimum": 1}, split=U_SHAPED)
+        plan = plain_plan(
+            name="split", task="split", rounds=2, training=training, cohort={"minimum": 1}, split=U_SHAPED
+        )
         trap.write_text(f"14 {fed.processes['server'].pid} {signal.SIGSTOP:d}")  # the fourth step of the second round
         run = fed.submit(plan, initial)
         pair.wait_until_frozen("server")

@@ -11,9 +11,10 @@ from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
 from foedus.examples.heart.logistic import logistic_task, task_for
 from foedus.examples.heart.scaling import fit_scaling
 from foedus.models.modelfile import model_sha256
-from foedus.plan import Cohort, Gossip, LocalTraining, Plan
+from foedus.plan import Cohort, Gossip, LocalTraining
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
+from plain_runs import plain_plan
 from reference_loop import run_reference
 from server_constants import TunedFederation
 
@@ -48,7 +49,7 @@ def wait_for_all(federation):
 
 
 def test_sites_that_gossip_learn_as_well_as_by_fedavg_though_two_are_killed_and_one_joins(tmp_path):
-    plan = Plan(
+    plan = plain_plan(
         name="heart",
         task="heart",
         rounds=ROUNDS,

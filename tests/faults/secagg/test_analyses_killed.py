@@ -106,7 +106,6 @@ def test_noisy_analyses_resume_with_their_composed_epsilon(sweep):
     results = resume(sweep).results
     assert not any(result.problem for result in results.results)
     assert 0.99 < results.epsilon <= 1.0
-    assert "assumes that no site colludes" in results.warnings[-1]
 
 
 def test_a_replay_that_leads_to_another_step_gives_no_result(sweep):

@@ -9,6 +9,7 @@ import pytest
 import torch
 from foedus.client_sdk.rounds.executor import JobExecutor
 from foedus.client_sdk.task import current_evaluation
+from opt_outs import OPEN_POLICY
 from planted_faults import SIZES, make_plan, make_tasks
 from reviewed_sites import approve, list_charges, list_homes, settle
 
@@ -62,9 +63,9 @@ def test_the_site_keeps_its_place_in_the_result(tmp_path, monkeypatch, moment, i
         monkeypatch.setattr(JobExecutor, "evaluate", evaluate_without_files)
     else:
         files.vanishes_at = 100
-    policy = {"approve_studies": is_approved, "peers": {"*": "any"}}
+    policy = OPEN_POLICY | {"approve_studies": is_approved, "peers": {"*": "any"}}
     if is_private:
-        policy["datasets"] = {"planted": {"max_epsilon": 8.0}}
+        policy["max_epsilon"] = 8.0
     plan = make_plan("last", "none", is_private=is_private) | {"rounds": ROUNDS} | keys
     with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "federation") as federation:
         run, homes = federation.client.submit(plan, tasks["north"]).id, list_homes(federation)

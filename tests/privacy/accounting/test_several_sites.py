@@ -11,11 +11,11 @@ from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.preprocessing import Numeric, Preprocessing
 from foedus.extensions.no_code.recipe import build_run, compute_total_epsilon
 from foedus.extensions.no_code.statistics import Statistics
-from foedus.plan import Plan
 from foedus.privacy.accounting.several_sites import bound_several_sites
 from foedus.privacy.events import SkellamSum
 from foedus.privacy.guarantee import Guarantee
 from foedus.server.api.privacy import describe_privacy
+from plain_runs import plain_plan
 from scipy.optimize import brentq
 from scipy.stats import norm
 
@@ -81,7 +81,7 @@ def test_figures_of_the_guide(one, two, three):
 def test_statement_bounds_a_person_at_two_and_three_sites():
     privacy = {"unit": "example", "noise": "shared", "target_epsilon": 8, "clip_norm": 1}
     keys = {"name": "p", "task": "t", "rounds": 1, "protection": "masks", "training": {"steps": 1}, "privacy": privacy}
-    plan, shift = Plan.model_validate(keys).model_dump(mode="json"), find_shift(8)
+    plan, shift = plain_plan(**keys).model_dump(mode="json"), find_shift(8)
     sites = dict.fromkeys("abcde", make_guarantee(8, gaussian_epsilon(shift * HONEST**0.5)))
     found = re.search(r"two sites has at most ε = (\S+) .* three sites ε = (\S+)", describe_privacy(plan, [], sites))
     assert float(found[1]) > gaussian_epsilon(2 * shift) > 2 * 8

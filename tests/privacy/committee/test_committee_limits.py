@@ -11,6 +11,7 @@ from foedus.errors import TooFewUpdates
 from foedus.plan import AggregatorPlan, Plan
 from foedus.planning.resolver import resolve
 from foedus.privacy.committee.limits import RULES, count_fewest_sites, count_tolerated, find_exposure, resolve_quorum
+from plain_runs import plain_plan
 
 TABLES = [
     *(AggregatorPlan(name=name, f=f) for name, f in product(RULES, (0, 1, 2))),
@@ -23,7 +24,7 @@ by_table = pytest.mark.parametrize("table", TABLES, ids=lambda t: f"{t.name}-f{t
 
 def make_plan(**changes) -> Plan:
     values = {"name": "n", "task": "t", "rounds": 1, "training": {"epochs": 1}, "protection": "auto"}
-    return Plan.model_validate(values | {"aggregator": {"name": "trimmed-mean", "f": 1}} | changes)
+    return plain_plan(**values | {"aggregator": {"name": "trimmed-mean", "f": 1}} | changes)
 
 
 def exposes(table: AggregatorPlan, num_uploads: int, num_invalid: int) -> bool:

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.plan import Plan
@@ -23,6 +22,7 @@ from foedus.privacy.mechanisms.central_dp import (
     rounds_within_budget,
     validate_central_dp_model,
 )
+from plain_runs import plain_plan
 
 VECTOR = json.loads((Path(__file__).parents[1] / "accounting" / "federated.json").read_text())["client_level_dp_fedavg"]
 
@@ -36,7 +36,7 @@ def plan(privacy: dict[str, Any] | None = None, rounds: int = 10, **changes: Any
         "cohort": {"count": 50},
         "privacy": {"unit": "site"} | ({"noise_multiplier": 1.0} if privacy is None else privacy),
     }
-    return validate(Plan, values | changes, "a test")
+    return plain_plan(**values | changes)
 
 
 def spent(of: Plan, rounds: int, accountant: Accountant = "pld") -> float:

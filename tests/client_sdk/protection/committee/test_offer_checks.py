@@ -22,7 +22,7 @@ EXPOSING = {  # in a cohort of seven, on a roster of ten
     "selects 4, but the site requires 5": {"aggregator": AggregatorPlan(name="multi-krum", f=1)},
     "selects 3, but the site requires 5": {"aggregator": AggregatorPlan(name="bulyan", f=1), "min_updates": 7},
 }
-BUDGET = "[datasets.toy]\nmax_epsilon = 100\n"
+BUDGET = "max_epsilon = 100\n"
 
 
 def dp_sgd(noise_multiplier):

@@ -12,6 +12,7 @@ from foedus.errors import ConfigError, SiteVeto
 from foedus.privacy.committee.limits import TRUST_MODEL
 from foedus.privacy.peers.records import PeerRecord
 from foedus.privacy.pki.signing_keys import new_signing_key_pem
+from opt_outs import format_open_policy
 
 TASK = """
 import numpy as np
@@ -29,6 +30,7 @@ PLAN = """
 name = "toy"
 task = "toy"
 rounds = 1
+privacy = "none"
 protection = "auto"
 training.steps = 1
 evaluation.every = 0
@@ -40,7 +42,7 @@ STRICT = 'protections = ["committee"]\n'
 
 def run_preview(home, plan, policy=""):
     (home / "toy.py").write_text(TASK)
-    (home / "policy.toml").write_text(policy)
+    (home / "policy.toml").write_text(format_open_policy(policy))
     (home / "site.toml").write_text('name = "a"\nfederation = "f"\nserver = "h:1"\ntasks.toy.entry = "toy.py:toy"\n')
     (home / "plan.toml").write_text(PLAN + plan)
     return preview(home, "toy", home / "out", model=None, plan=home / "plan.toml")

@@ -12,16 +12,18 @@ from foedus.planning.sampling import sample_uniform
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.planning.session import build_session
 from foedus.privacy.secagg.planning.small_cohorts import fit_quorum_to_federation
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 
 
 def accept(**settings):
-    plan = Plan(name="n", task="t", rounds=1, training={"steps": 1}, protection="masks", **settings)
+    plan = plain_plan(name="n", task="t", rounds=1, training={"steps": 1}, protection="masks", **settings)
     return resolve(Plan.model_validate_json(plan.model_dump_json())).plan
 
 
 @pytest.mark.parametrize("num_sites", [3, 4, 5, 6, 11, 30])
 @pytest.mark.parametrize("cohort", [{}, {"quorum": 2}, {"count": 2}, {"fraction": 0.5}, {"late": "keep"}])
-def test_default_policy_accepts_a_plain_plan_with_masks(num_sites, cohort):
+def test_open_policy_accepts_a_plain_plan_with_masks(num_sites, cohort):
     plan = accept(cohort=cohort)
     selection = sample_uniform(plan.cohort, [str(n) for n in range(num_sites)], seed=0, round=1)
     keys = tuple(bytes([int(site)]) * 32 for site in selection.cohort)
@@ -39,7 +41,7 @@ def test_default_policy_accepts_a_plain_plan_with_masks(num_sites, cohort):
         **digests,
     )
     assert 3 <= session.needed_survivors <= session.num_sites
-    Policy().for_updates(noised=True).require(session)
+    Policy(**OPEN_POLICY).for_updates(noised=True).require(session)
     if selection.quorum >= 5:
         Policy(protections=["masks"]).for_updates().require_parameters(session)
 
@@ -53,17 +55,17 @@ def test_explicit_plan_limit_is_not_lowered():
     "settings", [{"protections": ["masks"]}, {"secure": {"min_sites": 5}}, {"secure": {"largest_clip_norm": 3}}]
 )
 def test_required_protection_or_any_own_limit_keeps_strict_limits(settings):
-    limits = Policy(**settings).for_updates()
+    limits = Policy(**OPEN_POLICY | settings).for_updates()
     assert (limits.min_sites, limits.min_survivors, limits.min_honest, limits.colluding_percent) == (5, 5, 3, 20)
     assert (limits.repeats, limits.mixed_models) == ("never", False)
 
 
 def test_relaxation_spares_analytics_distributed_dp_and_smallest_cohort():
-    assert Policy().for_queries() == Policy().for_sums()
-    four = Policy(analytics={"min_sites": 4}).for_queries()
+    assert Policy(**OPEN_POLICY).for_queries() == Policy(**OPEN_POLICY).for_sums()
+    four = Policy(**OPEN_POLICY, analytics={"min_sites": 4}).for_queries()
     assert (four.min_survivors, four.min_honest, four.colluding_percent) == (4, 3, 20)
-    assert Policy().for_updates(noised=True).colluding_percent == 20
-    assert Policy(smallest_cohort=4).for_updates().min_survivors == 4
+    assert Policy(**OPEN_POLICY).for_updates(noised=True).colluding_percent == 20
+    assert Policy(**OPEN_POLICY, smallest_cohort=4).for_updates().min_survivors == 4
 
 
 @pytest.mark.parametrize(
@@ -71,7 +73,7 @@ def test_relaxation_spares_analytics_distributed_dp_and_smallest_cohort():
     [
         (["dp-sgd"], 8, "t", "always"),
         ([], 8, "t", "never"),
-        (["dp-sgd"], None, "t", "never"),
+        (["dp-sgd"], "none", "t", "never"),
         (["dp-sgd"], 8, None, "never"),
     ],
 )
@@ -80,7 +82,7 @@ def test_dp_sgd_repeat_needs_consent_budget_and_private_training(allowed, budget
         protections=["masks"],
         secure={"repeat_starts": allowed},
         tasks={"t": {"code_sha256": "any"}},
-        datasets={"t": {"max_epsilon": budget}},
+        max_epsilon=budget,
     )
     assert policy.for_updates(dp_sgd_task=task).repeats == expected
 

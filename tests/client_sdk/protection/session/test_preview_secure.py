@@ -15,6 +15,7 @@ from foedus.errors import ConfigError, PolicyRefused
 from foedus.privacy.secagg.client import masking
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.protocol.messages import Shares
+from opt_outs import OPEN_TOML, format_open_policy
 
 TASK = """
 import numpy as np
@@ -29,6 +30,7 @@ PLAN = """
 name = "toy"
 task = "toy"
 rounds = 1
+privacy = "none"
 protection = "{protection}"
 [training]
 steps = 1
@@ -52,7 +54,7 @@ SUM = ["keys", "shares", "masked", "ack", "unmask"]
 @pytest.fixture
 def home(tmp_path):
     (tmp_path / "toy.py").write_text(TASK)
-    (tmp_path / "policy.toml").write_text("secure = { strict = true }\n")
+    (tmp_path / "policy.toml").write_text(format_open_policy("secure = { strict = true }"))
     (tmp_path / "site.toml").write_text(
         'name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n[tasks.toy]\nentry = "toy.py:toy"\n'
     )
@@ -94,10 +96,10 @@ def test_all_that_this_site_says_is_shown_as_it_would_be_sent(home, wanted, mess
 
 def test_an_asynchronous_plan_is_shown_by_one_of_its_sums(home):
     wanted = MASKED | {"protection": 'masks"\ncoordinator = "asynchronous', "secure": "[buffer]\nsize = 6"}
-    (home / "policy.toml").write_text('protections = ["masks"]\n')
+    (home / "policy.toml").write_text(format_open_policy('protections = ["masks"]'))
     with pytest.raises(PolicyRefused, match=r"does not allow secure\.mixed_models"):
         previewed(home, wanted)
-    (home / "policy.toml").write_text("")
+    (home / "policy.toml").write_text(OPEN_TOML)
     shown, _ = previewed(home, wanted)
     assert [said["message"] for said in shown["secure"]] == SUM
     assert set(shown["ready"]) == {"work", "model_sha256"}
@@ -170,7 +172,7 @@ def test_what_the_words_hold_is_said(home):
     ],
 )
 def test_what_the_policy_forbids_is_refused_here_too(home, policy, wanted, told):
-    (home / "policy.toml").write_text(f"{policy}\n")
+    (home / "policy.toml").write_text(format_open_policy(policy))
     with pytest.raises(PolicyRefused, match=told):
         previewed(home, wanted)
     assert not (home / "out").exists()

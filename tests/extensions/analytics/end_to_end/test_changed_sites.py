@@ -8,6 +8,7 @@ from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import PolicyRefused
 from foedus.server.api.operator import read_results
+from opt_outs import set_policy
 from real_sites import serving
 
 pytestmark = pytest.mark.slow
@@ -81,7 +82,7 @@ async def test_a_site_that_does_not_consent_is_in_no_sum_that_allows_dropouts(tm
 async def test_sites_that_approve_each_study_approve_a_change_only_once(tmp_path):
     async with analysis_trial(tmp_path, 4) as trial:
         for home in trial.homes:
-            home.policy.write_text("approve_studies = true\n" + home.policy.read_text())
+            set_policy(home, {"approve_studies": True})
         async with serving(trial.local, *trial.homes):
             for places in [0, 1, 2], [0, 1, 2, 3], [1, 2, 3]:
                 await asyncio.gather(check_result(trial, places), approve(*(trial.homes[one] for one in places)))

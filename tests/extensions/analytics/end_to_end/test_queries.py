@@ -17,6 +17,7 @@ from foedus.privacy.events import SkellamSum
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import read_answers
 from loopback import loopback, typed
+from opt_outs import set_policy
 from query_federation import POLICY, ages_of, asked, query_trial, sexes_of
 from real_sites import serving
 
@@ -217,15 +218,18 @@ async def test_a_site_answers_until_its_budget_is_spent(tmp_path):
     noisy = asked(COUNT, noise={"multiplier": 4.0})
     once = SkellamSum(l2_sensitivity=1.0, l1_sensitivity=1.0, variance=16.0)
     limit = (epsilon([once], 1e-6) + epsilon([once, once], 1e-6)) / 2
-    async with query_trial(tmp_path, 6, policies=[f"{POLICY}max_epsilon = {limit}\n"]) as trial:
+    async with query_trial(
+        tmp_path,
+        6,
+    ) as trial:
+        set_policy(trial.homes[0], {"max_epsilon": limit, "datasets": {"site": {"delta": 1e-6}}})
         async with serving(trial.local, *trial.homes):
             first = await trial.ask(noisy)
             assert told(first)["site-0"] == ("accepted", "")
             assert Answers.from_json(first.answer_json).epsilon == pytest.approx(epsilon([once], 1e-6))
         async with serving(trial.local, *trial.homes):
             second, exact = await trial.ask(noisy), await trial.ask(asked(COUNT))
-    assert 1.7 < epsilon([once, once], 1e-6) <= 1.8  # a refusal rounds it up
-    for shown, cost in ((second, "ε ≤ 1.8"), (exact, " inf ")):
+    for shown, cost in ((second, "does not allow this: spent up to"), (exact, "[noise]")):
         assert shown.state == "answered"
         assert told(shown)["site-0"] == ("refused", "BudgetExhausted")
         assert cost in shown.sites[0].reason

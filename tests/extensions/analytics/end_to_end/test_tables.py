@@ -38,14 +38,12 @@ def wait_until(condition):
         time.sleep(0.1)
 
 
-@pytest.mark.parametrize(("sites", "fields"), [("abc", {"colluders": 0}), ("abcd", {})])
-def test_private_statistics_on_registered_files(tmp_path, sites, fields):
+@pytest.mark.parametrize("sites", ["abc", "abcd"])
+def test_private_statistics_on_registered_files(tmp_path, sites):
     rng, frames = np.random.default_rng(0), []
-    exact = Query.model_validate(
-        {"name": "q", "min_sites": len(sites), "withhold_below": 0, "questions": QUESTIONS} | fields
-    )
+    exact = Query.model_validate({"name": "q", "withhold_below": 0, "questions": QUESTIONS})
     query = Query.model_validate(exact.model_dump(exclude_unset=True) | {"noise": {"multiplier": 1.0}})
-    with LocalFederation(tmp_path / "federation") as federation:
+    with LocalFederation(tmp_path / "federation", policy={"approve_studies": False}) as federation:
         federation.start_server()
         for site in sites:
             federation.add_host(site)
@@ -87,7 +85,7 @@ def test_private_statistics_on_registered_files(tmp_path, sites, fields):
                 ask_when_known(refused)
             return str(federation.client.show_query(federation.client.queries()[-1]).to_json())
 
-        assert "the query needs [noise]" in list_refusals(exact)
+        assert "add [noise]" in list_refusals(exact)
         secret = Query.model_validate(query.model_dump() | {"questions": [{"kind": "count", "column": "secret"}]})
         assert "does not allow the column 'secret'" in list_refusals(secret)
 
@@ -104,4 +102,4 @@ def test_private_statistics_on_registered_files(tmp_path, sites, fields):
         )
         (table,) = run_site_command(federation, "a", "status")["tables"]
         assert 7 < table["epsilon"] < 8
-        assert "the privacy budget of dataset tables does not allow this" in list_refusals(query)
+        assert "the privacy budget of dataset site does not allow this" in list_refusals(query)

@@ -11,14 +11,13 @@ import release_frozen_task
 import torch
 from foedus.client_sdk.connection.results import fetch_site_model
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
-from foedus.plan import Plan
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.privacy.submitters.statements import SignedStatement
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import Store
-from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY
+from plain_runs import OpenFederation, plain_plan
 from reference_loop import run_reference
 
 pytestmark = pytest.mark.slow
@@ -29,7 +28,7 @@ EXAMPLES = (40, 700, 12_000, 300)
 
 def make_plan(rounds, **fields):
     values = {"name": "toy", "task": "toy", "rounds": rounds, "protection": "homomorphic", "training": {"steps": 1}}
-    return validate(Plan, values | fields, "a test")
+    return plain_plan(**values | fields)
 
 
 def add_site(federation, index):
@@ -51,7 +50,7 @@ def fetch(federation, run, which="last"):
 
 def test_fifty_rounds_with_kills_equal_plain_fedavg_and_the_server_never_has_the_model(tmp_path):
     plan = make_plan(50, cohort={"minimum": 3})
-    with LocalFederation(tmp_path) as federation:
+    with OpenFederation(tmp_path) as federation:
         start(federation, 3)
         run = federation.submit(plan, committee_task.initial_model())
         federation.wait(run, lambda shown: shown.round >= 10)
@@ -81,7 +80,7 @@ def test_fifty_rounds_with_kills_equal_plain_fedavg_and_the_server_never_has_the
 
 def test_a_site_joins_late_and_another_drops_out(tmp_path):
     cohort = {"minimum": 3, "quorum": 3, "reconnect_seconds": 0, "deadline_seconds": 15}
-    with LocalFederation(tmp_path) as federation:
+    with OpenFederation(tmp_path) as federation:
         start(federation, 3)
         run = federation.submit(make_plan(3, cohort=cohort), committee_task.initial_model())
         federation.wait(run)
@@ -104,7 +103,7 @@ def test_a_site_joins_late_and_another_drops_out(tmp_path):
 
 
 def test_a_host_and_a_split_worker_are_signed_as_such_and_get_no_key(tmp_path):
-    with LocalFederation(tmp_path) as federation:
+    with OpenFederation(tmp_path) as federation:
         start(federation, 3)
         federation.add_host("host", policy=POLICY)
         federation.add_split_worker(committee_task.ENTRY, {"index": 3, "folder": str(tmp_path)})  # never connects
@@ -128,7 +127,9 @@ def test_a_large_frozen_base_stays_out_of_the_ciphertexts(tmp_path):
     sites = {f"site-{index}": {"pretrained": pretrained, "index": index} for index in range(3)}
     initial = release_frozen_task.task_for(pretrained=pretrained).initial(0)
     entry, models = f"{release_frozen_task.__file__}:task_for", {}
-    with foedus.local_federation(entry, sites=sites, policy={"protections": ["none", "homomorphic"]}) as federation:
+    with foedus.local_federation(
+        entry, sites=sites, policy=OPEN_POLICY | {"protections": ["none", "homomorphic"]}
+    ) as federation:
         for protection in ("none", "homomorphic"):
             run = federation.client.wait(federation.client.submit(make_plan(3, protection=protection), initial))
             models[protection] = fetch(federation, run, "best")
@@ -152,7 +153,7 @@ def test_fedprox_learns_with_and_without_dp_sgd(tmp_path):
     settings = {"algorithm": {"name": "fedprox", "mu": 0.1}, "training": {"steps": 10, "learning_rate": 0.5}}
     settings["evaluation"] = {"every": 0}
     private = {"privacy": {"unit": "example", "target_epsilon": 4.0}}
-    with foedus.local_federation(tasks, policy={"protections": ["none", "homomorphic"]}) as federation:
+    with foedus.local_federation(tasks, policy=OPEN_POLICY | {"protections": ["none", "homomorphic"]}) as federation:
         client = federation.client
         plain, encrypted, noised = (
             fetch(federation, client.wait(client.submit(make_plan(4, **settings, **more), tasks["s0"]))).arrays()

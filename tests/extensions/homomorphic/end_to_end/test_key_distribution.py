@@ -7,11 +7,10 @@ from committee_federation import Consortium
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.run_keys import has_run_key, store_run_key
-from foedus.core.configuration import validate
 from foedus.errors import ConfigError, NotFound, SiteVeto
 from foedus.extensions.homomorphic.files import EncryptedHeader
 from foedus.extensions.homomorphic.server import mode
-from foedus.plan import Evaluation, Plan
+from foedus.plan import Evaluation
 from foedus.privacy.pki.certificates import new_key_pem
 from foedus.privacy.secrets import Secret
 from foedus.privacy.submitters.sealed_keys import seal_key
@@ -19,17 +18,19 @@ from foedus.privacy.submitters.statements import encode_bundle, sign_statement
 from foedus.protos.messages import Phase, StudyProposal, Work
 from foedus.server.api.operator import fetch, operations
 from foedus.server.rounds.assignments import build_assignment
+from opt_outs import set_policy
+from plain_runs import plain_plan
 
 
 def make_plan(**fields):
     values = {"name": "toy", "task": "toy", "rounds": 1, "protection": "homomorphic", "training": {"steps": 1}}
-    return validate(Plan, values | fields, "a test")
+    return plain_plan(**values | fields)
 
 
 async def enrol(made, count=3, *, lists_submitter=True):
     await made.enrol(count)
     for home in made.homes.values():
-        home.policy.write_text(f'protections = ["none", "homomorphic"]\n{home.policy.read_text()}')
+        set_policy(home, {"protections": ["none", "homomorphic"]})
     made.sign(lists_submitter=lists_submitter)
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from foedus.models.modelfile import ModelFile
 from foedus.plan import PROTECTIONS
-from foedus.simulations.local import LocalFederation
+from plain_runs import OpenFederation
 from release_federation import invoke
 from sklearn.metrics import r2_score
 from tabular_data import FEATURES, make_patients, make_plan, write_sites
@@ -17,7 +17,7 @@ from tabular_data import FEATURES, make_patients, make_plan, write_sites
 pytestmark = pytest.mark.slow
 
 POLICY = {"protections": [*PROTECTIONS, "homomorphic"]}
-PLAN = 'name = "toy"\ntask = "toy"\nrounds = 2\nprotection = "homomorphic"\ntraining.steps = 1\n'
+PLAN = 'name = "toy"\ntask = "toy"\nrounds = 2\nprivacy = "none"\nprotection = "homomorphic"\ntraining.steps = 1\n'
 
 
 def test_tables_train_with_dp_and_pooled_evaluation(tmp_path):
@@ -35,7 +35,7 @@ def test_tables_train_with_dp_and_pooled_evaluation(tmp_path):
 def test_a_run_in_an_object_store_goes_on_from_a_backup(tmp_path, database_url, storage_url):
     (plan := tmp_path / "plan.toml").write_text(PLAN)
     home = tmp_path / "server"
-    with LocalFederation(tmp_path, database=database_url, storage=storage_url) as federation:
+    with OpenFederation(tmp_path, database=database_url, storage=storage_url) as federation:
         federation.start_server()
         for index in range(3):
             federation.add_site(

@@ -3,9 +3,10 @@
 import committee_task
 import numpy as np
 import pytest
-from foedus.plan import AggregatorPlan, Plan
+from foedus.plan import AggregatorPlan
 from foedus.server.monitoring.notice_sources.ranges import check_result
 from local_committee import aggregate_locally, create_layout
+from plain_runs import plain_plan
 from weighted_rules import smoothed_median
 
 N = 7
@@ -26,7 +27,7 @@ def run_round(name, tensors):
     expected = REFERENCES[name](rows.astype(np.float64), 1)
     pairs = zip(np.split(result.update_D, bounds), np.split(expected, bounds), strict=True)
     errors = [np.linalg.norm(found - wanted) / (np.linalg.norm(wanted) or 1) for found, wanted in pairs]
-    plan = Plan(name="n", task="t", rounds=1, training={"steps": 1}, aggregator=rule)
+    plan = plain_plan(name="n", task="t", rounds=1, training={"steps": 1}, aggregator=rule)
     return result, errors, {n.code: n for n in check_result(plan, create_layout(sizes), result.aggregate)}
 
 

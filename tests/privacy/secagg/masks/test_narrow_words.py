@@ -5,8 +5,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.core.configuration import validate
-from foedus.plan import Plan
 from foedus.privacy.secagg.client.masking import mask
 from foedus.privacy.secagg.client.member import BufferedUpdate
 from foedus.privacy.secagg.client.policy import SumPolicy
@@ -22,6 +20,7 @@ from foedus.privacy.secagg.protocol.vectors import decode_vector, encode_vector,
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.server.monitoring.notice_sources.precision import check_sum
+from plain_runs import plain_plan
 from secagg.masked_sessions import CONFIG, LAYOUT, MODEL, federation, local, server
 
 SIZES = (70_001, 1, 300, 0, 2_000)
@@ -37,7 +36,7 @@ def make_plan(n=6, **keys):
         "protection": "masks",
         "cohort": {"minimum": n, "quorum": 5},
     }
-    return validate(Plan, values | keys, "a test")
+    return plain_plan(**values | keys)
 
 
 def describe(made, plan, sizes=SIZES, **changes):

@@ -11,15 +11,17 @@ from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from masked_sessions import federation, relaxed, server, session
+from opt_outs import OPEN_POLICY
 
 MADE = federation(8)
 # Each policy, with the colluders that it withstands among eight sites and the fewest sites in a sum.
 POLICIES = [
-    (Policy(), 0, 3),
-    (Policy(protections=["masks"]), 2, 5),
-    (Policy(secure={"min_survivors": 7}), 4, 7),
-    (Policy(secure={"colluding_all_but": 3}), 5, 8),
-    (Policy(secure={"colluding_all_but": 4}), 4, 7),
+    (Policy(), 2, 5),
+    (Policy(**OPEN_POLICY), 0, 3),
+    (Policy(**OPEN_POLICY | {"protections": ["masks"]}), 2, 5),
+    (Policy(**OPEN_POLICY, secure={"min_survivors": 7}), 4, 7),
+    (Policy(**OPEN_POLICY, secure={"colluding_all_but": 3}), 5, 8),
+    (Policy(**OPEN_POLICY, secure={"colluding_all_but": 4}), 4, 7),
 ]
 
 
@@ -47,7 +49,7 @@ def test_no_sum_has_fewer_honest_updates_than_allowed():
 
 @pytest.mark.parametrize("weights", [{"weighted": True}, {"staleness": (1024,) * 7 + (1000,)}])
 def test_strict_site_refuses_every_unequal_weighting(weights):
-    described, policy = session(MADE, **weights), Policy(secure={"mixed_models": True})
+    described, policy = session(MADE, **weights), Policy(**OPEN_POLICY, secure={"mixed_models": True})
     for dp_sgd in ({}, {"dp_sgd": True, "epsilon": 11.0}):
         with pytest.raises(SecureSumFailed, match="unequal-weights"):
             policy.for_training("t", **dp_sgd).require(described)

@@ -24,6 +24,7 @@ from foedus.privacy.secrets import Secret
 from loopback import plan
 from masked_sessions import federation, local
 from masked_sessions import session as make_session
+from opt_outs import OPEN_POLICY
 
 FIVE = federation(5)
 KNOWN = local(make_session(FIVE))
@@ -214,7 +215,7 @@ def test_weight_cap_reveals_an_update_without_dither():
 
 
 def test_site_can_refuse_example_weights():
-    limits = Policy(secure={"example_weights": False}).for_sums()
+    limits = Policy(**OPEN_POLICY, secure={"example_weights": False}).for_sums()
     limits.require(describe(5, 10, aggregator={"weighting": "uniform"}))
     with pytest.raises(SecureSumFailed, match="example_weights"):
         limits.require(describe(5, 10))

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
@@ -16,6 +15,7 @@ from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDesc
 from foedus.privacy.secagg.planning.session import build_session
 from hypothesis import given, reject
 from hypothesis import strategies as st
+from plain_runs import plain_plan
 
 ROSTER = create_roster(Ed25519PrivateKey.generate(), "hearts", 1, ())
 DEFAULT = SumPolicy()
@@ -33,7 +33,7 @@ def planned(protection: str, num_sites: int, quorum: int | None = None, **change
         "cohort": {"minimum": num_sites, "quorum": quorum or num_sites},
         "training": {"steps": 1},
     }
-    return validate(Plan, {**values, **changes}, "a test")
+    return plain_plan(**values | changes)
 
 
 def described(plan: Plan, num_sites: int | None = None, num_coordinates: int = 1000) -> SessionDescriptor:
