@@ -18,11 +18,11 @@ from ..algorithms.tuning.run_structure import get_structure
 from ..core.clock import Clock, SystemClock
 from ..core.counts.layout import CountLayout
 from ..core.metric_direction import needs_whole_dataset
-from ..errors import ConfigError
 from ..models.layout import Layout
 from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
+from ..planning.defences import refuse_without_dp_sgd
 from ..privacy.events import PoissonSampledGaussian
 from ..privacy.guarantee import Coverage
 from .config.mean_metrics import MetricFindings
@@ -294,10 +294,7 @@ def get_privacy_unit(task: Task) -> Coverage:
 def as_private(task: Task) -> PrivateTask:
     """Return the task as a PrivateTask; raise ConfigError if it does not support DP-SGD."""
     if not isinstance(task, PrivateTask):
-        raise ConfigError(
-            f"task {task.name!r} does not support DP-SGD, which the plan's [privacy] table requires",
-            hint="use a TorchTask with the built-in training loop",
-        )
+        raise refuse_without_dp_sgd(f"task {task.name!r}")
     return task
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, Literal
 
 import click
 
@@ -57,6 +57,11 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(_OPTIONS):
         decorated = option(decorated)
     return decorated
+
+
+def parse_person(_context: click.Context, _option: click.Parameter, text: str | None) -> str | Literal[False] | None:
+    """Read ``--person``, where "none" declines to name a column."""
+    return False if text is not None and text.lower() == "none" else text
 
 
 def _pop_options(arguments: dict[str, Any]) -> dict[str, Any]:

@@ -95,8 +95,8 @@ def _find_source_unit(files: SiteFiles, terms: Terms) -> StudyUnit:
     return "unknown"
 
 
-def _name_unit(person_column: str | None) -> Unit:
-    return "example" if person_column is None else "person"
+def _name_unit(person_column: str | Literal[False] | None) -> Unit:
+    return "person" if person_column else "example"
 
 
 def _read_unit(home: SiteHome, run: str, code_sha256: str) -> StudyUnit:

@@ -6,7 +6,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -25,10 +25,13 @@ from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import LocalTraining
 from ..data.held_out.keys import SplitDigest
+from ..data.held_out.seed import seed_data
 from ..data.people.contents import shorten
 from ..data.people.disjoint import fingerprint_held_out
 from ..data.people.evaluation import order_by_person
 from ..data.people.identifiers import People, group_by_person
+from ..data.people.repeats import describe_repeated_keys
+from ..storage.source.callers import list_calling_files
 from ..task import EvaluationOutline, LocalResult, ObservedPredictions, TrainingJob
 from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.schedule import batches, must_stop, planned_steps
@@ -52,7 +55,7 @@ def sklearn_task(
     data: Callable[[], Table],
     test_data: Callable[[], Table] | None = None,
     classes: Sequence[Any] | None = None,
-    person: str | int | Callable[[Any], Any] | None = None,
+    person: str | int | Callable[[Any], Any] | Literal[False] | None = None,
 ) -> ArrayTask:
     """Create a task from a linear estimator with ``partial_fit``, such as ``SGDClassifier``.
 
@@ -77,13 +80,23 @@ def sklearn_task(
         classes: For classifiers, all labels that can occur at any site. Must be the same at every site.
         person: The column of X with each row's person ID, by name or position; it is no feature, and does not count
             in ``num_features``. Or a function that takes X and returns the IDs. Private evaluation and the check that
-            the two sets are disjoint then work per person.
+            the two sets are disjoint then work per person. False protects single rows, even if people repeat.
 
     Raises:
         ConfigError: the estimator is not linear, lacks ``partial_fit``, averages its weights, or needs ``classes``.
     """
+    is_unsettled, files = person is None, list_calling_files()
+    person = None if person is False else person  # False equals the position 0
     linear = _LinearAdapter(name, estimator, num_features, None if classes is None else tuple(classes), person)
     linear.check()
+    watched = None if test_data is None else seed_data(test_data)
+
+    def describe_repeats(*, held_out: bool) -> str:
+        if not held_out or watched is None:  # only the metrics can be private
+            return ""
+        count = len(np.asarray(watched()[1]))
+        evidence = describe_repeated_keys(lambda: count, watched, None, files, held_out=True)
+        return evidence and f"in the held-out set, {evidence}"
 
     def held_out() -> Table:
         return linear.drop_ids(cast("Callable[[], Table]", test_data)())
@@ -106,6 +119,8 @@ def sklearn_task(
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
         pooled_metrics=linear.build_pooled_metrics(estimator),
     )
+    if is_unsettled:
+        task.describe_repeats = describe_repeats
     if classes is not None and all(isinstance(label, str) and label for label in classes):
         task.labels = tuple(sorted(set(map(str, classes))))  # the order of the estimator's outputs
     return task
@@ -113,6 +128,7 @@ def sklearn_task(
 
 class _EstimatorTask(ArrayTask):
     labels: tuple[str, ...] = ()
+    describe_repeats: Callable[..., str]  # see ``find_repeats``
     _can_run_examples_alone = True  # see ``find_own_code_obstacle``
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:  # noqa: ARG002  (it has no batches)

@@ -21,6 +21,7 @@ from .column_check import describe_padding, list_column_names
 from .layer_report import survey_layers
 from .layer_sizes import LayerSizes
 from .placement import find_torch_task
+from .repeats import PERSON_FIX, find_repeats
 
 if TYPE_CHECKING:
     from ..training.trainer import Examples
@@ -40,6 +41,7 @@ class DataSurvey:
         num_people: The people to whom they belong; None unless the task names them.
         layers: The sizes of a large network.
         columns: The names that the model's ``Standardize`` layers declare.
+        repeats: The evidence that people have several training examples, although the task names no person.
     """
 
     num_equal: int = 0
@@ -51,6 +53,7 @@ class DataSurvey:
     num_people: int | None = None
     layers: LayerSizes | None = None
     columns: tuple[str, ...] = ()
+    repeats: str = ""
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
@@ -82,14 +85,16 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     """Read a task's data, and raise whatever its data functions raise. Most notes matter only if ``is_private``."""
     classes = _probe_classes(task)
     torch_task = find_torch_task(task)
+    repeats = [find_repeats(task, held_out=held_out) for held_out in (False, True) if is_private]
+    unnamed = _describe_repeats(repeats)
     if torch_task is None:
-        return DataSurvey(classes=classes)
+        return DataSurvey(classes=classes, notes=unnamed)
     columns, padding = _survey_columns(task)
     if not is_private:
         return DataSurvey(classes=classes, notes=padding)
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
-    notes = padding
+    notes = unnamed + padding
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         for subject, describe in (
             ("class weights", torch_task.describe_class_weights),
@@ -113,7 +118,14 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
         *_count_records(torch_task, opened, check),
         layers=survey_layers(task),
         columns=columns,
+        repeats=repeats[0],
     )
+
+
+def _describe_repeats(repeats: list[str]) -> DataNotes:
+    if evidence := next(filter(None, repeats), ""):
+        return DataNotes(questions=(f"Private work is refused because {evidence}. To allow it, {PERSON_FIX}.",))
+    return DataNotes()
 
 
 def _survey_columns(task: Task) -> tuple[tuple[str, ...], DataNotes]:

@@ -15,6 +15,7 @@ from ...errors import ConfigError
 from ...models.layout import Role
 from ...models.modelfile import Model
 from ...models.structure import find_structure
+from ...planning.defences import refuse_without_dp_sgd
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..config.data_rules import DataNotes, get_data_rules
 from ..data.people.identifiers import People
@@ -42,6 +43,8 @@ from ..training.trainer import (
     Batches,
 )
 from .recipe import apply_settings
+from .repeats import refuse_repeats
+from .torch_data import TaskData
 from .torch_interface import TaskInterface
 from .torch_rehearsal import take_step
 from .typical import keep_typical
@@ -57,11 +60,10 @@ class TaskDpSgd:
         if job.privacy is None:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
         if self.task.train_function is not None:
-            raise ConfigError(
-                f"task {self.task.name!r} has a custom train_function, to which DP-SGD cannot be applied",
-                hint="remove train_function to use the built-in training loop",
-            )
+            raise refuse_without_dp_sgd(f"task {self.task.name!r}, which has a custom train_function,")
         data = self.task.training_batches(apply_settings(self.task.recipe, job), torch.device("cpu"), private=True)
+        if evidence := TaskData(self.task).describe_repeats(data.examples, held_out=False, check=data.check):
+            raise refuse_repeats(self.task.name, evidence)
         if len(data.examples):
             self.require_rehearsal(job, data)
         people = self.task.find_units(data.examples, data.check)

@@ -31,7 +31,7 @@ from ..config.cluster import Precision
 from ..config.data_rules import DataNotes, EqualRows
 from ..config.devices.choice import UNSET, parse_device
 from ..config.mean_metrics import MetricFindings
-from ..data.held_out.seed import SPLIT_SEED, seed_data
+from ..data.held_out.seed import SPLIT_SEED, seed_data, split_seed
 from ..data.people.columns import Person, find_people
 from ..data.people.identifiers import People
 from ..dpsgd.calibration import repeat_measurement
@@ -144,7 +144,8 @@ class TorchTask:
         person: The ID of each example's person, which makes the person the unit of differential privacy. A name is an
             attribute of the dataset with one ID per example, or else a key or attribute of each example. An integer
             is a position in each example. Such a key or position is removed before ``collate``. A function takes an
-            example and returns its ID.
+            example and returns its ID. False protects single examples. If it is unset and people visibly repeat,
+            private work is refused; see docs/guides/records.md.
         encoder_cache_bytes: Host memory for what the frozen layers compute for each record, and for the model between
             the rounds of DP-SGD; 0 disables the cache. See docs/guides/fine-tuning.md.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
@@ -164,6 +165,7 @@ class TorchTask:
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
             ``nn.Linear`` or a 1x1 convolution. By default, foedus observes which layer ends the model.
         source_files: The files in which DP-SGD looks for class weights. Those that create the task are added.
+        declines_person: Set by ``person=False``, after which ``person`` is None.
     """
 
     name: str
@@ -186,7 +188,7 @@ class TorchTask:
     optimizer: OptimizerFactory | None = None
     micro_batch_size: int | None = None
     precision: Precision = "as-built"
-    person: Person | None = None
+    person: Person | Literal[False] | None = None
     encoder_cache_bytes: int = 1 << 30
     recipe: Recipe | None = None
     labels: Sequence[Any] | None = None
@@ -197,8 +199,12 @@ class TorchTask:
     clip_by_class: bool | None = None
     head: str | None = None
     source_files: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    declines_person: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
+        if self.person is False:  # it equals the position 0
+            object.__setattr__(self, "person", None)
+            object.__setattr__(self, "declines_person", True)
         problems = {
             f"num_workers = {self.num_workers!r}, expected 0 or more": self.num_workers < 0,
             f"encoder_cache_bytes = {self.encoder_cache_bytes!r}, expected 0 or more": self.encoder_cache_bytes < 0,
@@ -259,6 +265,15 @@ class TorchTask:
         A unit is a person, or else a record with its copies.
         """
         return TaskData(self).find_units(examples, check)
+
+    def describe_repeats(self, *, held_out: bool) -> str:
+        """Return the evidence that people have several examples in a set, unless ``person`` is named or declined."""
+        if self.person is not None or self.declines_person:
+            return ""
+        self.layout()  # first, because the model function may draw a split and cache it
+        with split_seed():  # a sampler draws
+            examples = self.open_records(held_out=held_out)
+        return "" if examples is None else TaskData(self).describe_repeats(examples, held_out=held_out)
 
     def draw_training_set(self, job: TrainingJob) -> Data:
         """Call ``train_data`` for a job. Its draws follow the job's seed unless they may affect the held-out set."""
@@ -339,7 +354,7 @@ class TorchTask:
 
         Raises:
             ConfigError: the task has a custom training loop, a stream, a sampler or no examples, or the target ε is
-                unreachable.
+                unreachable, or people repeat and ``person`` is unset.
             CannotLearn: a step on synthetic values, taken once per run, shows that DP-SGD would train on noise alone.
         """
         return TaskDpSgd(self).calibrate(job)

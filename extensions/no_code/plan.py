@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, PositiveInt, WrapValidator, model_validator
+from pydantic import Field, PositiveInt, ValidationInfo, WrapValidator, model_validator
 
 from ...core.columns.cells import to_key
 from ...core.columns.dictionary import Column, Dictionary
 from ...core.configuration import Settings
 from ...core.parameters import MAX_LIST_LENGTH
 from ...plan import (
+    DEFAULT_EPSILON,
+    ROBUST,
     SEED_LIMIT,
+    STORED,
     AlgorithmPlan,
     ApprovalReference,
     ClipNorm,
@@ -125,10 +129,14 @@ class TabularTraining(Settings):
 class TabularPlan(Settings):
     """A run of the built-in tabular task. It needs no code and no initial model.
 
+    With only ``name`` and ``[tabular]``, it has ε = 8, secure aggregation and a robust rule. The opt-outs are
+    ``privacy = "none"``, ``protection = "none"`` and ``aggregator = "mean"``.
+
     Attributes:
         name: Name of the run.
         tabular: The columns and the model.
-        privacy: Differential privacy. Sites with a privacy budget refuse a plan without it.
+        privacy: Differential privacy; by default, ``target_epsilon = 8``. "none", or None in Python, turns it off,
+            which sites with a privacy budget refuse. A plan with ``[training]`` or ``algorithm`` must state it.
         rounds: Number of rounds.
         seed: Seed of the initial model and of batches without DP.
         protection: Secure aggregation mode, as in any plan. Under "homomorphic", any site or submitter who colludes
@@ -137,7 +145,7 @@ class TabularPlan(Settings):
         cohort: As in any plan. By default, every round needs all sites that gave the statistics.
         secure: As in any plan.
         algorithm: As in any plan.
-        aggregator: As in any plan.
+        aggregator: As in any plan. The default is "robust" with ``privacy``, and otherwise "mean".
         server_optimizer: As in any plan. The default is FedAdam, or FedAvg with momentum for an MLP without DP.
             Homomorphic encryption has none.
         purpose: What the study is for. It is shown to the sites.
@@ -169,6 +177,19 @@ class TabularPlan(Settings):
         names = (self.tabular.target, *self.tabular.features)
         return {name: self.dictionary[name] for name in names if name in self.dictionary} or None
 
+    @model_validator(mode="before")
+    @classmethod
+    def _add_default_defences(cls, values: Any, info: ValidationInfo) -> Any:
+        """Spell out the defaults of a new plan. A stored one omits ``privacy`` and the rule if it has none."""
+        if info.context is STORED or not isinstance(values, dict):
+            return values
+        privacy, rule = _choose_privacy(values), values.get("aggregator", {})
+        if isinstance(rule, str):
+            rule = {"name": rule}
+        if privacy is not None and isinstance(rule, dict) and not _asks_for_sum(values, rule):
+            rule = {"name": ROBUST} | rule
+        return values | {"privacy": privacy, "aggregator": rule}
+
     @model_validator(mode="after")
     def _validate_dictionary(self) -> TabularPlan:
         tabular, used = self.tabular, self.used_dictionary or {}
@@ -185,3 +206,29 @@ class TabularPlan(Settings):
         if categories and not (tabular.labels and {*map(to_key, tabular.labels)} <= {*map(to_key, categories)}):
             raise ValueError(f"the target is a category, so classes must list two or more of {categories}")
         return self
+
+
+def _choose_privacy(values: Mapping[str, Any]) -> Any:
+    """Return the value of ``privacy``. Settings that were tuned without DP-SGD must not get its noise by surprise."""
+    if "privacy" not in values:
+        if _has_distributed_noise(values):
+            return None
+        if values.keys() & {"training", "algorithm"}:
+            raise ValueError(
+                "a plan with [training] or an algorithm must say whether it has differential privacy. For DP-SGD, add "
+                f"privacy = {{ target_epsilon = {DEFAULT_EPSILON:g} }} above the first table. To train without it, add "
+                'privacy = "none" (privacy=None in Python)'
+            )
+    privacy = values.get("privacy", {})
+    if isinstance(privacy, dict):
+        return {"target_epsilon": DEFAULT_EPSILON} | privacy
+    return None if privacy == "none" else privacy
+
+
+def _has_distributed_noise(values: Mapping[str, Any]) -> bool:
+    return isinstance(secure := values.get("secure"), dict) and secure.get("noise", "none") != "none"
+
+
+def _asks_for_sum(values: Mapping[str, Any], rule: Mapping[str, Any]) -> bool:
+    is_summed = values.get("protection", "auto") not in ("auto", "none", "committee")
+    return is_summed or _has_distributed_noise(values) or rule.get("weighting") == "examples"

@@ -90,9 +90,11 @@ def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence
     training, optimizer, clip_norm = _choose_settings(plan, statistics, num_rows, is_debiased=is_debiased)
     training |= plan.training.model_dump(exclude_none=True)
     values = {
-        **plan.model_dump(include={"name", "rounds", "seed", "protection", "secure", "aggregator", "algorithm"}),
+        **plan.model_dump(include={"name", "rounds", "seed", "protection", "secure", "algorithm"}),
         **plan.model_dump(include={"purpose", "approval_reference"}),
         "task": TABULAR_TASK,
+        "privacy": None,
+        "aggregator": {"name": "mean"} | plan.aggregator,
         "cohort": {"minimum": plan.cohort.get("count", statistics.num_sites)} | plan.cohort,
         "training": training | {"schedule": "linear", "schedule_span": "run", "parameters": parameters},
         "server_optimizer": plan.server_optimizer or optimizer,

@@ -42,6 +42,9 @@ from .statistics import (
 
 log = logging.getLogger(__name__)
 
+_JOIN = "each site runs 'foedus site data add FILE' and 'foedus site up'"
+_FEWER_SITES = "add a site, or train a task with code, which also works with two sites: see 'foedus new'"
+
 Stub = operations_pb2_grpc.OperationsStub
 Report = Callable[[str], None]
 
@@ -51,7 +54,8 @@ def check_tabular_plan(plan: TabularPlan, num_sites: int) -> None:
     if num_sites < MIN_MASKED_SITES:
         raise ConfigError(
             f"a tabular plan needs {MIN_MASKED_SITES} or more sites for its securely aggregated statistics, "
-            f"but has {num_sites}"
+            f"but has {num_sites}",
+            hint=_FEWER_SITES,
         )
     draft = validate(Plan, draft_plan(plan, num_sites), f"the plan {plan.name!r}")
     trial = resolve_or_suggest(draft, num_sites).plan
@@ -118,7 +122,7 @@ async def submit_tabular(
 async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
     """Return the sites that take part in a tabular plan, or raise ConfigError or TooFewSites if it cannot run."""
     await require_same_version(stub)
-    sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
+    sites = await _wait_for_sites(stub, plan, wait_seconds, warn)
     await asyncio.to_thread(check_tabular_plan, plan, len(sites))
     return sites
 
@@ -150,9 +154,9 @@ def _read_names(plan: TabularPlan) -> Cohort:
     return validate(Cohort, names, f"[cohort] of the plan {plan.name!r}")
 
 
-async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Report) -> list[str]:
+async def _wait_for_sites(stub: Stub, plan: TabularPlan, seconds: float, warn: Report) -> list[str]:
     """Return the plan's connected sites that offer the task, once all are connected or the time is up."""
-    deadline = time.monotonic() + seconds
+    cohort, deadline = _read_names(plan), time.monotonic() + seconds
     while True:
         members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
         known = {member.name: member for member in members if member.role == "site"}
@@ -176,7 +180,12 @@ async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Repo
     if len(ready) < MIN_MASKED_SITES:
         raise TooFewSites(
             "; ".join([f"{len(ready)} connected sites have a table, expected {MIN_MASKED_SITES} or more", *absent]),
-            hint="each site runs 'foedus site data add FILE' and 'foedus site up'",
+            hint=_JOIN if absent else _FEWER_SITES,
+        )
+    if absent and plan.privacy is not None:  # the others could not spend their budgets again
+        raise TooFewSites(
+            f"some sites cannot take part, so nothing was spent; {'; '.join(absent)}",
+            hint=f"{_JOIN}; to train without them, list them in the plan's cohort.exclude",
         )
     if absent:
         warn(f"continuing with {len(ready)} sites; {'; '.join(absent)}")
@@ -244,7 +253,10 @@ async def _ask(
 
 
 def _dump(plan: TabularPlan) -> str:
-    """Return the text by which the sites recognise a plan's queries and its run as one study."""
+    """Return the text by which the sites recognise a plan's queries and its run as one study.
+
+    Read it with the context ``STORED``: it omits the defences that the plan lacks.
+    """
     return plan.model_dump_json(exclude_defaults=True)
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import re
+import shlex
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from ...client_sdk.commands.data_options import read_options
+from ...client_sdk.commands.data_options import parse_person, read_options
 from ...client_sdk.commands.options import home_option, profile_option
 from ...core.output import emit, escape, json_option, print_warning
 from ...core.output import table as format_table
@@ -50,20 +51,28 @@ def _parse_epsilon(_context: click.Context, _parameter: click.Parameter, text: s
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--columns", "listed", multiple=True, help="The columns that may be used, separated by commas.")
 @click.option("--column", "single", multiple=True, help="One column, whose name may contain commas.")
-@click.option("--person", help="The column with the person ID. Without it, each row counts as one person.")
+@click.option(
+    "--person",
+    callback=parse_person,
+    help="The column with the person ID, or 'none' to protect single rows. Required if a column of IDs repeats.",
+)
 @click.option("--name", help="The table's name at this site. Defaults to the file's name.")
 @click.option("--replaces", multiple=True, metavar="NAME", help="A registered table that this one replaces.")
 @click.option(
-    "--max-epsilon", callback=_parse_epsilon, help="The privacy budget of all tables together, or 'none'. At first 8."
+    "--max-epsilon", callback=_parse_epsilon, help="The privacy budget of the whole site, or 'none'. At first 8."
 )
 @click.option("--min-sites", type=click.IntRange(min=3), help="The fewest sites in a result. At first 3.")
 @click.option("--training/--no-training", default=None, help="Allow the built-in tabular task. At first allowed.")
 @click.option(
     "--allow-exact/--no-allow-exact",
     default=None,
-    help="Allow exact analyses, such as regressions, which no ε covers. At first only with --max-epsilon none.",
+    help="Allow exact analyses, such as regressions, which no ε covers. At first denied.",
 )
-@click.option("--loosen", is_flag=True, help="Confirm a higher --max-epsilon, a lower --min-sites or no --person.")
+@click.option(
+    "--loosen",
+    is_flag=True,
+    help="Confirm a higher --max-epsilon, a lower --min-sites, or no --person or --where.",
+)
 @profile_option
 @read_options
 @home_option
@@ -72,7 +81,7 @@ def add(
     file: Path,
     listed: tuple[str, ...],
     single: tuple[str, ...],
-    person: str | None,
+    person: str | Literal[False] | None,
     name: str | None,
     replaces: tuple[str, ...],
     options: ReadOptions,
@@ -87,10 +96,14 @@ def add(
     """
     from ...client_sdk.policy.consent import Consent, register_table
     from .registration import describe_file
+    from .repeats import require_table_person
 
     site_home, before = _open_home(home)
     columns = [one.strip() for one in (*",".join(listed).split(","), *single) if one.strip()]
     entry, table = describe_file(file, columns, person, options)
+    budget = limits["max_epsilon"] or before.limits_of(before.dataset_of("")).max_epsilon or math.inf
+    if budget < math.inf:  # the site would do only private work
+        require_table_person(entry, home)
     name = name or _make_name(file.stem if options.sheet is None else f"{file.stem}-{options.sheet}")
     policy, replaced = register_table(site_home, name, entry, Consent(**limits), replaces)
     report, lines = _describe(name, entry, table, policy, home)
@@ -166,7 +179,8 @@ def _emit_exact(policy: Policy, as_json: bool) -> None:
 def ls(home: Path, as_json: bool) -> None:
     """List the registered tables."""
     tables = _open_home(home)[1].data.tables
-    rows = [(name, ", ".join(entry.columns), entry.person or "-", entry.path) for name, entry in tables.items()]
+    people = {name: "none" if entry.person is False else entry.person or "-" for name, entry in tables.items()}
+    rows = [(name, ", ".join(entry.columns), people[name], entry.path) for name, entry in tables.items()]
     text = format_table(("NAME", "COLUMNS", "PERSON", "FILE"), rows)
     report = [{"name": name} | entry.model_dump(mode="json") for name, entry in tables.items()]
     emit(report, text if rows else "no table is registered; add one with 'foedus site data add FILE'", as_json=as_json)
@@ -279,14 +293,19 @@ def _describe(
     from ...client_sdk.policy.consent import describe_consent
     from ...client_sdk.policy.profiles import describe_profile, find_profile
     from ...core.extensions import TABULAR_TASK
-    from .summary import describe_layout, describe_repeated_ids, list_warnings, summarise_column
+    from .repeats import find_repeated_ids
+    from .summary import describe_layout, list_warnings, summarise_column
 
     columns, allows = [summarise_column(table, one) for one in entry.columns], describe_consent(policy, entry)
     num_people = table.count_people()
     declared = [column for column, layout in (entry.layout or {}).items() if layout.declared_text]
     notes = [*table.notes, *list_warnings(table, declared), *describe_layout(entry)]
-    if repeated := describe_repeated_ids(entry, home):
-        notes.append(f"{repeated}; if it identifies people, add the table again with it as --person")
+    column, repeated = find_repeated_ids(entry, home)
+    if repeated:
+        fix = f"add the table again with --person {shlex.quote(column)}, or with --person none to protect single rows"
+        notes.append(f"{repeated}, so private work is refused; {fix}")
+    elif entry.person is False:
+        notes.append("with --person none, ε protects single rows, even if people have several")
     elif entry.person is None:
         notes.append("each row counts as one person; if people have several rows, add --person COLUMN")
     elif num_people < len(table):

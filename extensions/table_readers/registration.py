@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from ...client_sdk.policy.tables.options import ReadOptions, check_option_columns, fold_name, list_inputs
 from ...client_sdk.policy.tables.registered import TableEntry
@@ -59,7 +59,7 @@ def read_entry(
 
 
 def describe_file(
-    path: Path, columns: Sequence[str], person: str | None, options: ReadOptions
+    path: Path, columns: Sequence[str], person: str | Literal[False] | None, options: ReadOptions
 ) -> tuple[TableEntry, Table]:
     """Read a file that is to be registered, and return its entry and its records.
 
@@ -153,4 +153,5 @@ def _read_columns(entry: TableEntry, path: Path, *, spellings: bool, isolated: b
     except ModuleNotFoundError as error:
         raise diagnose_import(error) or error from None
 
-    return read_table(path, entry.columns, entry.options, spellings=spellings, isolated=isolated, person=entry.person)
+    person = entry.person or None
+    return read_table(path, entry.columns, entry.options, spellings=spellings, isolated=isolated, person=person)

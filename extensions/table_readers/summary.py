@@ -5,29 +5,21 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ...client_sdk.policy.tables.options import fold_name
 from ...client_sdk.policy.tables.registered import TableEntry
-from ...errors import ConfigError
 from .columns import describe_column
 from .dictionary.combine import count_varying
 from .grid import name_column
 from .numbers import looks_numeric
-from .reader import list_columns
-from .registration import read_entry
 from .table import Table
 from .undecided import explain_all, list_undecided
 
 _MAX_SHOWN = 5
 _DECIMAL = re.compile(r"-?\d+[.,]\d+|[1-9]\d+")
-_ID_NAME = re.compile(
-    r"id|pid|mrn|recordid|studyid|usubjid|(pat|patient|patienten|person|subj|subject|participant)\.?(id|no|nr|number)?"
-)
 _DATE_NAME = re.compile(r"(?i)date|datum|fecha|birth|\bdob\b|admitted|discharged|_(at|on)$")
 
 
@@ -118,26 +110,3 @@ def describe_layout(entry: TableEntry) -> list[str]:
         return []
     columns = _abridge([f"{name}: {layout.describe()}" for name, layout in entry.layout.items()], "; ")
     return [f"the server may learn this layout without noise, unless you remove it from policy.toml; {columns}"]
-
-
-def describe_repeated_ids(entry: TableEntry, home: Path) -> str:
-    """Return a warning if a table has no person column, but a column that is named like one repeats. Else return ""."""
-    if entry.person is not None:
-        return ""
-    try:
-        names = list_columns(home / entry.path, entry.options)
-    except ConfigError:  # the header or the sheet can only be found from the registered columns
-        return ""
-    for name in names:
-        if not _ID_NAME.fullmatch(fold_name(name)) or entry.has_columns([name]):
-            continue
-        try:
-            people = read_entry(entry.model_copy(update={"person": name}), home).people
-        except ConfigError:  # it cannot be a person column, for example because it has empty cells
-            continue
-        if people is not None and (num_ids := len(set(people))) < len(people):
-            return (
-                f"the column {name!r} has only {num_ids:,} different values in {len(people):,} rows, "
-                "but each row counts as one person"
-            )
-    return ""

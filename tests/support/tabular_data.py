@@ -39,5 +39,6 @@ def write_sites(folder, frame, shares=(0.05, 0.25, 0.7)):
 
 
 def make_plan(target="cost", model="linear", epsilon=None, tabular=None, **keys):
+    """Return a plan with the mean, and without DP unless it gets an ``epsilon``."""
     plan = {"name": "test", "tabular": {"target": target, "features": FEATURES, "model": model, **(tabular or {})}}
-    return plan | ({"privacy": {"target_epsilon": epsilon}} if epsilon else {}) | keys
+    return plan | {"privacy": {"target_epsilon": epsilon} if epsilon else "none", "aggregator": "mean"} | keys

@@ -6,13 +6,14 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 
 from ...storage.source.import_watch import watch_imports
 from ...training.generators import GENERATOR_LOCK
+from .keyed_splits import KeyedSplit, watch_splits
 
 T = TypeVar("T")
 
@@ -49,12 +50,13 @@ def reseed() -> None:
 
 @dataclass(frozen=True, slots=True)
 class SeededData(Generic[T]):
-    """A data function that is called under ``split_seed``."""
+    """A data function that is called under ``split_seed``. ``splits`` has its latest splits by a key."""
 
     function: Callable[[], T]
+    splits: list[KeyedSplit] = field(default_factory=list, repr=False, compare=False)
 
     def __call__(self) -> T:
-        with split_seed():
+        with split_seed(), watch_splits(self.splits):
             return self.function()
 
 
@@ -97,9 +99,10 @@ def draw_training_set(
 
 def call_and_watch(function: Callable[[], T], seed: int) -> tuple[T, bool]:
     """Call a data function under ``seed``. Also return whether it drew from a global generator."""
-    with _seeded(seed):
+    seeded = seed_data(function)
+    with _seeded(seed), watch_splits(seeded.splits):
         before = _read_states()
-        data = seed_data(function).function()
+        data = seeded.function()
         return data, _read_states() != before
 
 

@@ -32,7 +32,7 @@ _MAX_KNOWN_BLOCKS = 256  # about a million rows, or 32 MB
 _known_blocks: dict[Hashable, bytes] = {}  # the rows' digests, by the shapes and digests of a block of rows
 
 
-def _locate_examples(examples: Any) -> tuple[list[Any], Indices, Indices]:
+def locate_examples(examples: Any) -> tuple[list[Any], Indices, Indices]:
     """Look through selections and concatenations. Return the datasets behind them, and each example's number and index.
 
     A dataset that wraps another one row by row can expose it as ``source_rows``.
@@ -65,7 +65,7 @@ def number_rows(examples: Any, *, across_lists: bool = False) -> Indices:
 
     With ``across_lists``, an object in two lists is one row. The parts of ``split_records`` were fixed without that.
     """
-    sources, source_N, index_N = _locate_examples(examples)
+    sources, source_N, index_N = locate_examples(examples)
     rows_N, start = np.zeros(len(index_N), np.int64), 0
     for number, source in enumerate(sources):
         own = source_N == number
@@ -86,12 +86,12 @@ def renumber(labels_N: Indices) -> Indices:
 
 def list_sources(examples: Any) -> list[Any]:
     """Return the datasets from which a dataset selects or concatenates its examples, or else that dataset."""
-    return _locate_examples(examples)[0]
+    return locate_examples(examples)[0]
 
 
 def list_raw_records(examples: Any) -> list[Any] | None:
     """Return each example before its transforms, such as its file name and label, if a library's dataset has that."""
-    sources, source_N, index_N = _locate_examples(examples)
+    sources, source_N, index_N = locate_examples(examples)
     raw = [find_raw_records(source) for source in sources]
     if any(one is None for one in raw):
         return None

@@ -23,7 +23,7 @@ Indices = npt.NDArray[np.int64]
 
 UNREADABLE = object()  # in place of the ID of an example that cannot be loaded
 
-_MISSING = frozenset({"", "nan", "nat", "none", "null", "na", "n/a", "#n/a", "<na>"})
+MISSING = frozenset({"", "nan", "nat", "none", "null", "na", "n/a", "#n/a", "<na>"})
 _INTEGER = re.compile(r"\+?0*(\d+)(?:[.,]0{1,2})?")
 _ROUNDED = re.compile(r"\d[.,]\d+e\+\d+")
 _EXACT_BITS = {"bfloat16": 8, "float16": 11, "float32": 24}  # larger integers are rounded; float64 has 53 bits
@@ -88,7 +88,7 @@ def _normalise(value: Any) -> Hashable:
     if isinstance(value, tuple | list) and value:
         return _normalise(value[0]) if len(value) == 1 else tuple(map(_normalise, value))
     text = "" if isinstance(value, tuple | list) else normalise(value).casefold()
-    if text in _MISSING:
+    if text in MISSING:
         raise _InvalidIdError("is missing", "give every example the ID of its person, or leave the example out")
     has_text = any("__str__" in vars(kind) for kind in type(value).__mro__[:-1])  # a repr may be an address
     if not has_text and not isinstance(value, numbers.Number):

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from ....errors import ConfigError
 from ...task import no_check
+from ..held_out.keyed_splits import KeyedSplit, record_split
 from ..held_out.keys import Keys, mix_keys
 from ..held_out.records import can_hash, has_class
 from .contents import hash_examples, list_raw_records, list_sources, number_repeats, number_rows, shorten
@@ -54,7 +55,7 @@ def split_records(
         key: The ID of each record's person, in any form of ``TorchTask.person`` or as a sequence with one ID per
             record. Records with equal IDs end in the same part. By default the key is the record's content, or its
             file name in a dataset of torchvision or MONAI, so a corrected record may change parts. A dataset class of
-            your own needs a key.
+            your own needs a key. If keys repeat, differential privacy needs the task's ``person``.
         salt: Any name for this split. Splits with different salts are independent, so pass one to split a part again.
             Without a salt or a key, numbers are hashed as float32, which cannot tell long IDs apart.
 
@@ -77,9 +78,7 @@ def split_records(
     if not isinstance(salt, str):
         raise ConfigError(f"split_records got the salt {salt!r}", hint='pass text, as in salt="validation"')
     keys_N = _hash_contents(data, exact=bool(salt)) if key is None else _hash_keys(data, key, exact=bool(salt))
-    if salt:
-        keys_N = mix_keys(keys_N) ^ hash_ids([str(salt)])
-    draws_N = mix_keys(keys_N) / 2.0**64
+    draws_N = mix_keys(mix_keys(keys_N) ^ hash_ids([str(salt)]) if salt else keys_N) / 2.0**64
     part_N = np.searchsorted(np.cumsum(fractions[:-1]), draws_N, side="right")
     parts = [_select(data, np.flatnonzero(part_N == part)) for part in range(len(fractions))]
     if max(fractions) < 1 and _is_part(data, draws_N):
@@ -90,7 +89,14 @@ def split_records(
     for number, part in enumerate(parts):
         if 0 < len(part) < len(data):
             _recent_parts.append(_identify(part, draws_N[part_N == number]))
+    if key is not None:
+        _record_keys(keys_N, [part_N == part for part in range(len(fractions))])
     return parts
+
+
+def _record_keys(keys_N: Keys, masks: Sequence[npt.NDArray[np.bool_]]) -> None:
+    own_N = np.where(keys_N == 0, np.arange(len(keys_N), dtype=np.uint64), keys_N)  # unreadable records share no key
+    record_split(KeyedSplit(tuple(int(mask.sum()) for mask in masks), tuple(np.unique(own_N[mask]) for mask in masks)))
 
 
 def _identify(data: Any, draws_N: npt.NDArray[np.float64]) -> tuple[int, int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from ....core.extras import explain_imports
 
@@ -41,7 +41,7 @@ def huggingface_task(
     model_options: Mapping[str, Any] | None = None,
     loss: PerExampleLoss | None = None,
     independent_examples: bool | None = None,
-    person: str | Callable[[Mapping[str, Any]], Any] | None = None,
+    person: str | Callable[[Mapping[str, Any]], Any] | Literal[False] | None = None,
     **options: Any,
 ) -> TorchTask:
     """Create a task that fine-tunes a Hugging Face model. See docs/guides/fine-tuning.md.
@@ -90,7 +90,7 @@ def huggingface_task(
             name or folder, without config overrides or remote code, and trained in full or with LoRA or IA³. It is not
             assumed with LayerDrop, dynamic RoPE scaling, or T5 or BART in float16.
         person: The column with each row's person ID, or a function of the row that returns it. It makes the person the
-            unit of differential privacy.
+            unit of differential privacy. False protects single rows, even if people repeat.
         options: Further fields of ``TorchTask``, such as ``device`` and ``metrics``.
 
     Raises:
@@ -134,14 +134,14 @@ def huggingface_task(
         "collate": Collator(source, max_length),
         "evaluation_batch_size": batch_limit,
         "examples_at_once": batch_limit,
-        "person": None if person is None else PERSON_COLUMN,
+        "person": PERSON_COLUMN if person else person,
     }
     return TorchTask(
         name=name,
         model=source.build,
         loss=loss,
-        train_data=partial(encode_dataset, train_data, encoder, person),
-        test_data=no_test_data if test_data is None else partial(encode_dataset, test_data, encoder, person),
+        train_data=partial(encode_dataset, train_data, encoder, person or None),
+        test_data=no_test_data if test_data is None else partial(encode_dataset, test_data, encoder, person or None),
         **fields | options,
     )
 

@@ -53,7 +53,7 @@ def export_model(
     categories: Mapping[str, Sequence[str]] | None = None,
     warn: Callable[[str], None] = log.warning,
 ) -> Path:
-    """Write a trained model to a new or empty folder, in the task's dtypes, and return the folder.
+    """Write a trained model to a new or empty folder, in the task's dtypes, and return it. Only you can read it.
 
     A transformers model then loads with ``from_pretrained``, and a peft model with ``PeftModel.from_pretrained``. If an
     adapter does not fit the base that it names, the base is written too, to ``folder/base``. Any other model becomes a
@@ -100,7 +100,7 @@ def export_model(
     scratch = target.with_name(f".{target.name}-{secrets.token_hex(4)}")
     try:
         with storage_errors(f"writing {folder}"):
-            scratch.mkdir(parents=True)
+            scratch.mkdir(parents=True, mode=0o700)
             if task is None:
                 extensions.no_code.write_tabular_graph(
                     extensions.no_code.TabularModel.from_model(trained), scratch, categories or {}, warn
@@ -116,6 +116,8 @@ def export_model(
             source = None if isinstance(model, Model) else Path(model)
             labels, columns = read_class_names(trained), list_column_names(task) if task else ()
             write_folder_card(scratch, source, target.name, labels, warn, trained.layout.is_adapted, columns)
+            for file in filter(Path.is_file, scratch.rglob("*")):
+                file.chmod(0o600)
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None

@@ -8,19 +8,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
-from ....client_sdk.policy.ledger.settings import DatasetSettings
+from ....client_sdk.policy.current import open_policy
 from ....client_sdk.policy.tables.options import ReadOptions
 from ....client_sdk.policy.tables.registered import TableEntry, find_table
 from ....client_sdk.storage.home import SiteHome
+from ....client_sdk.task import no_check
 from ....core.columns.dictionary import Variable
 from ....core.columns.roles import Roles
-from ....core.configuration import read_toml, validate
+from ....core.configuration import validate
 from ....errors import ConfigError
 from ...table_readers.dictionary.requests import apply_dictionary
 from ...table_readers.registration import keep_first_records, read_entry, read_simulated
+from ...table_readers.repeats import require_table_person
 from ..preprocessing import Columns
 from .split import Mask, split_rows
 
@@ -33,7 +36,7 @@ class Rows:
     """Columns of a table with one row per person, the rows that are held out, and a digest of those.
 
     Unless the table ``names_people``, one person may have several of the rows. ``prepare`` returns the same
-    people from ``prepare_rows``.
+    people from ``prepare_rows``. ``require_person`` raises ConfigError if the rows do not suit private work.
     """
 
     columns: Columns
@@ -41,6 +44,7 @@ class Rows:
     split: str
     names_people: bool
     prepare: Callable[[Mapping[str, Variable], str | None, bool], Table]
+    require_person: Callable[[], None] = no_check
 
     def select_columns(
         self, dictionary: Mapping[str, Variable] | None, *, strict: bool = True, target: str | None = None
@@ -74,7 +78,7 @@ class RegisteredRows:
 
     def names_people(self, columns: Sequence[str]) -> bool:
         """Return whether the table with these columns has a person ID, or raise ``SiteVeto``. It is not read."""
-        return find_table(self._home, columns).person is not None
+        return bool(find_table(self._home, columns).person)
 
     def read(self, columns: Sequence[str]) -> Rows:
         """Return the rows of the table that has these columns.
@@ -89,24 +93,26 @@ class RegisteredRows:
             version = status.st_ino, status.st_size, status.st_ctime_ns
         key = entry, tuple(columns), version
         if self._cached is None or self._cached[0] != key:
-            self._cached = key, _select_rows(read_entry(entry, self._home), columns, self._home)
+            rows = _select_rows(read_entry(entry, self._home), columns, self._home)
+            self._cached = key, replace(rows, require_person=partial(require_table_person, entry, self._home))
         return self._cached[1]
 
 
-def read_file(path: Path, columns: Sequence[str], person: str | None, options: ReadOptions) -> Rows:
+def read_file(path: Path, columns: Sequence[str], person: str | Literal[False] | None, options: ReadOptions) -> Rows:
     """Return the rows of a file as if it were registered with these columns; raise ConfigError if it cannot be read."""
     values = {"path": str(path), "columns": columns, "person": person, "options": options}
     try:
-        return _select_rows(read_simulated(validate(TableEntry, values, "the table")), columns, None)
+        entry = validate(TableEntry, values, "the table")
+        rows = _select_rows(read_simulated(entry), columns, None)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}", hint=error.hint) from None
+    return replace(rows, require_person=partial(require_table_person, entry, Path()))
 
 
 def _has_budget(home: Path | None) -> bool:
     if home is None:
         return False
-    datasets = read_toml(SiteHome(home).policy).get("datasets", {})
-    return any(validate(DatasetSettings, one, f"datasets.{name}").limited for name, one in datasets.items())
+    return open_policy(SiteHome(home)).read().has_any_budget
 
 
 def _select_rows(table: Table, columns: Sequence[str], home: Path | None) -> Rows:

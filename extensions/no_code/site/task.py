@@ -109,13 +109,18 @@ class TabularTask:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
         require_supported(job)
         dimensions = Dimensions.from_parameters(job.training.parameters)
-        unit = self._read_unit(job.training.parameters)  # a refusal here costs no budget
+        self._read(_list_columns(job.training.parameters)).require_person()  # a refusal here costs no budget
+        unit = self._read_unit(job.training.parameters)
         return replace(calibrate_dp_sgd(job.privacy, job.training, dimensions.rows_per_site, job.rounds), unit=unit)
 
     @property
     def privacy_unit(self) -> Coverage:
         """The unit of differential privacy in the current run."""
         return self._read_unit(current_parameters())
+
+    def require_person(self) -> None:
+        """Raise ConfigError if the table of the current run has repeated person IDs, but no ``person``."""
+        self._read(_list_columns(current_parameters())).require_person()
 
     def outline_evaluation(self) -> EvaluationOutline:
         """Describe the evaluation without reading the table."""

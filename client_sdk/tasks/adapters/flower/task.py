@@ -180,7 +180,8 @@ class FlowerTask:
         raise ConfigError(  # a hint would stay at the site, but the fix is the operator's
             f"task {self.name!r} cannot use DP-SGD: a Flower client runs its own training loop, so the privacy ledger "
             "cannot vouch for its sampling, clipping and noise; port its model, loss and data to a foedus.TorchTask, "
-            'or use central DP with privacy.unit = "site"'
+            'use central DP with privacy.unit = "site", or write privacy = "none" in the plan and have each site join '
+            "with --max-epsilon none"
         )
 
     def train_privately(self, received: Model, job: TrainingJob) -> NoReturn:  # noqa: ARG002
