@@ -113,7 +113,7 @@ def storage_errors(doing: str) -> Iterator[None]:
 
 
 @contextmanager
-def atomic_write(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iterator[BinaryIO]:
+def atomic_write(path: Path, *, mode: int = 0o600, durable: bool = True) -> Iterator[BinaryIO]:
     """Open a temporary file that atomically replaces ``path`` when the block ends. Concurrent writers are safe.
 
     With ``durable``, the content is synced before the rename and the folder after it.

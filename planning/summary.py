@@ -135,13 +135,14 @@ def _describe_metrics(plan: Mapping[str, Any], private_metrics: bool) -> str:
     if not evaluation["every"]:
         return "Nothing is evaluated."
     is_pooled = evaluation.get("protection", "none") != "none"
-    if is_pooled and evaluation.get("privacy"):
+    is_noisy = evaluation.get("privacy") or (plan["privacy"] or {}).get("unit") == "example"
+    if is_pooled and is_noisy:
         return "The server sees noisy evaluation metrics, pooled over the sites."
     if is_pooled:
         return (
             "The server sees exact evaluation metrics pooled over the sites, or noisy ones where a budget requires it."
         )
-    if private_metrics or evaluation.get("privacy"):
+    if private_metrics or is_noisy:
         return "The server sees each site's noisy metrics."
     return "The server sees each site's metrics, which are exact unless its privacy budget forbids that."
 

@@ -56,7 +56,8 @@ def validate_plan(plan: Plan) -> None:
 
 def find_conflicts(plan: Plan) -> list[Conflict]:
     """Return the conflicts between a plan's settings or, if there are none, the limits that its numbers miss."""
-    if conflicts := list(list_tuning_conflicts(plan)):  # the conflicts of its algorithm would only repeat them
+    # The conflicts of an automatic algorithm would only repeat these.
+    if conflicts := [*_check_automatic_settings(plan)] or [*list_tuning_conflicts(plan)]:
         return conflicts
     combinations: dict[str, Check] = {
         "aggregator/options": list_unsupported,
@@ -132,6 +133,19 @@ def validate_initial_model(plan: Plan, path: Path) -> None:
         model.require_finite()
     except FoedusError as error:
         raise ConfigError(str(error).replace(str(path), "the initial model"), hint=error.hint) from None
+
+
+def _check_automatic_settings(plan: Plan) -> Iterator[Conflict]:
+    """Refuse the default training settings where the server cannot choose them."""
+    if not (plan.is_tuned or plan.has_auto_schedule):
+        return
+    by_hand = 'state rounds and [training], and set privacy = "none"'
+    if plan.split is not None:
+        yield Conflict("automatic/split", "split learning has no automatic training settings and no DP-SGD", by_hand)
+    elif plan.mode.hides_model:
+        text = f"automatic training settings need statistics that the server can read, but {plan.mode.nature}"
+        hint = f'set protection = "auto", or {by_hand} (for DP-SGD, a [privacy] table with unit = "example")'
+        yield Conflict("automatic/encrypted", text, hint)
 
 
 def _check_reference(plan: Plan) -> Iterator[Conflict]:

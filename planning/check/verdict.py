@@ -135,7 +135,7 @@ class Blocked:
 def check_plan(
     values: Mapping[str, Any], num_sites: int, layout: Layout = NOMINAL_LAYOUT, link: SiteLink = TYPICAL_LINK
 ) -> Runnable | Blocked:
-    """Check whether a plan can run among ``num_sites`` sites with default policies.
+    """Check whether a plan can run among ``num_sites`` sites.
 
     Args:
         values: The plan's TOML values.

@@ -13,7 +13,7 @@ from ..rule_choice import distrusts_metrics
 
 EXACT_METRICS = "evaluation_exact"
 _EXACT_TEXT = (
-    "Evaluation metrics are exact at sites without a privacy budget, so differential privacy does not cover the "
+    "Evaluation metrics are exact at sites whose policy allows it, so differential privacy does not cover the "
     "records that they evaluate on. Add [evaluation.privacy], or set evaluation.every = 0."
 )
 
@@ -25,7 +25,7 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         return
     if evaluation.privacy is not None:
         yield from describe_private_metrics(plan)
-    if _leaves_metrics_exact(plan):
+    if _leaves_metrics_exact(plan) and plan.example_privacy is None:  # under DP-SGD, sites add noise themselves
         yield Notice(EXACT_METRICS, _EXACT_TEXT, "info")
     if not evaluation.is_pooled:
         return

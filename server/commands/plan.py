@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,12 +14,12 @@ import click
 from ...core import extensions
 from ...core.output import emit, escape, json_option, print_warning
 from ...errors import EXIT_FAILED
+from ...plan import DEFAULT_EPSILON, Plan
 from .run_format import describe_notices, format_notice
 from .run_summary import format_rows, summarise_budget
 
 if TYPE_CHECKING:
     from ...models.layout import Layout
-    from ...plan import Plan
     from ...planning.check.verdict import Blocked, Runnable
 
 MAX_SITES = 10_000
@@ -57,7 +58,7 @@ def plan() -> None:
 def check(
     path: Path, sites: int, model: Path | None, values: int | None, as_json: bool, mbit: float = 100, rtt_ms: float = 40
 ) -> None:
-    """Check whether PLAN can run among sites with default policies. No server is needed.
+    """Check whether PLAN can run, and what the sites' policies must allow. No server is needed.
 
     Shows who learns what, how many attackers and dropouts a round tolerates, and its traffic and time. Without a model
     file or --values, traffic is given per value. If the plan cannot run, shows the nearest plan that can and exits
@@ -66,7 +67,6 @@ def check(
     from ...algorithms.description import list_needing_consent
     from ...algorithms.registry import algorithm_for
     from ...core.configuration import read_toml, validate
-    from ...plan import Plan
     from ...planning.check.verdict import Blocked, check_plan
     from ...planning.outline import NOMINAL_LAYOUT
     from ...planning.summary import summarise_plan
@@ -94,7 +94,7 @@ def check(
     fitted = result.outline.plan.model_dump(mode="json")
     data["summary"] = summarise_budget(fitted) | summarise_plan(fitted)
     data["link"] = {"mbit": mbit, "rtt_ms": rtt_ms}
-    data["rule"] = result.outline.plan.aggregator.name  # "robust" is resolved
+    data |= {"rule": fitted["aggregator"]["name"], "protection": result.outline.plan.protection}  # for these sites
     algorithm = algorithm_for(result.outline.plan.algorithm)
     data["algorithm_needs_consent"] = algorithm is not None and bool(list_needing_consent(algorithm))
     if tabular is not None and tabular.privacy is not None:  # the draft's noise and bounds rest on made-up statistics
@@ -150,6 +150,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
         "mixing": outline.plan.gossip.mixing if outline.plan.gossip else None,
         "learns": dict(result.learns),
         "tolerates": asdict(result.tolerance),
+        "budget_needed": _find_budget_needed(outline.plan),
         "strict_refusal": result.strict_refusal,
         "strict_exposures": list(list_strict_exposures(outline.plan, outline.num_sites).values()),
         "strict_uploads": result.strict_uploads,
@@ -162,6 +163,14 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
     }
 
 
+def _find_budget_needed(plan: Plan) -> str | None:
+    """Return the value of ``--max-epsilon`` that a plan needs, if the default budget is known not to cover it."""
+    privacy = plan.example_privacy
+    if privacy is None:
+        return "none" if plan.trains and not plan.noises_sum else None
+    return f"{privacy.target_epsilon:g}" if (privacy.target_epsilon or 0) > DEFAULT_EPSILON else None
+
+
 def _format_blocked(data: dict[str, Any]) -> str:
     nearest = data["nearest"]["text"] if data["nearest"] else "none found"
     rows = [("reason", data["reason"]), *([("hint", data["hint"])] if data["hint"] else []), ("nearest", nearest)]
@@ -172,7 +181,7 @@ def _format_runnable(data: dict[str, Any]) -> str:
     tolerates, round, gossip = data["tolerates"], data["round"], data["coordinator"] == "gossip"
     protection = f"gossip with {data['mixing']} mixing" if gossip else data["protection"]
     rows = [
-        ("protection", protection + ' (selected by "auto")' * data["auto"]),
+        ("protection", protection + ' (selected by "auto")' * (data["auto"] and data["protection"] != "none")),
         (
             "rounds",
             f"{data['coordinator']}, {data['rule']}, {_count(round['sites'], 'site')}, quorum {round['quorum']}",
@@ -187,8 +196,7 @@ def _format_runnable(data: dict[str, Any]) -> str:
         *(("", text) for text in _format_members(tolerates)),
         *(("" if row else "traffic", text) for row, text in enumerate(_format_traffic(data))),
         *_format_time(data),
-        ("policies", _describe_consent(data)),
-        ("", f"sites that require secure aggregation {_describe_strict_sites(data)}"),
+        *(("" if row else "policies", text) for row, text in enumerate(_describe_policies(data))),
     ]
     notices = [notice for notice in data["notices"] if notice["code"] not in _SHOWN_ABOVE]
     notices.sort(key=lambda notice: notice["level"] == "warning")  # last, where a terminal shows them
@@ -201,16 +209,31 @@ def _format_runnable(data: dict[str, Any]) -> str:
     return "\n\n".join("\n".join(lines) for lines in sections if lines)
 
 
-def _describe_strict_sites(data: dict[str, Any]) -> str:
-    if data["strict_refusal"] and data["strict_exposures"] and not data["privacy"]:
-        return f"refuse, unless they have no budget and consent when they approve the study: {data['strict_refusal']}"
-    if data["strict_refusal"]:
-        return f"refuse: {data['strict_refusal']}"
+def _describe_policies(data: dict[str, Any]) -> list[str]:
+    """Return what each site must change in its default policy, or that it need not."""
+    needs = list(_list_policy_changes(data))
+    lines = needs or ["sites with the default policy accept, once their administrators approve"]
     if data["strict_exposures"]:
-        return "accept if they approve studies, and consent to the exposure of their updates in this one"
+        lines.append("each administrator is asked to accept that the study can expose the site's update")
     if data["strict_uploads"]:
-        return f"accept, but a round with one of them waits for {data['strict_uploads']} updates"
-    return "accept"
+        lines.append(f"a round waits for {data['strict_uploads']} updates, unless the sites have the profile open")
+    return lines
+
+
+def _list_policy_changes(data: dict[str, Any]) -> Iterator[str]:
+    if data["budget_needed"] is not None:
+        yield f"sites must set --max-epsilon {data['budget_needed']}"
+    if "split" in data:
+        needed = "activations" if data["split"]["head"] else "activations-and-labels"
+        yield f'sites must set split_learning = "{needed}" for the task'
+    if data["algorithm_needs_consent"]:
+        yield f'sites must add "{data["algorithm"]}" to algorithms'
+    if data["protection"] == "homomorphic":
+        yield 'sites must add "homomorphic" to protections'
+    elif data["coordinator"] == "gossip" and not data["strict_exposures"]:
+        yield "sites must allow each other under [peers], and set --profile open"
+    elif data["strict_refusal"] and not data["strict_exposures"]:
+        yield f"sites refuse unless they set --profile open: {data['strict_refusal']}"
 
 
 def _format_members(tolerates: dict[str, Any]) -> list[str]:
@@ -220,19 +243,6 @@ def _format_members(tolerates: dict[str, Any]) -> list[str]:
     if substitutes:
         return [*lines, f"{_count(substitutes, 'failed committee member')}, with the proposed substitutes"]
     return [*lines, "no failed committee member: rounds wait for all four, unless the roster names a substitute"]
-
-
-def _describe_consent(data: dict[str, Any]) -> str:
-    if "split" in data:
-        needed = "activations" if data["split"]["head"] else "activations-and-labels"
-        return f'sites must set split_learning = "{needed}" for the task'
-    if data["coordinator"] == "gossip":
-        return "sites must allow each other under [peers]" + ", or by approval" * bool(data["strict_exposures"])
-    if data["protection"] == "homomorphic":
-        return 'sites must add "homomorphic" to protections'
-    if data["algorithm_needs_consent"]:
-        return f'sites must add "{data["algorithm"]}" to algorithms'
-    return "sites with the default policy accept"
 
 
 def _format_traffic(data: dict[str, Any]) -> list[str]:

@@ -144,7 +144,7 @@ def test_unusable_invitation_is_not_quoted(text, cause):
 
 @pytest.mark.parametrize("name", ["My Study.toml", "STUDY.TOML", "study.toml.txt", "研究", "_" + "x" * 90])
 def test_scenario_may_have_any_file_name(tmp_path, name):
-    (tmp_path / name).write_text('title = "t"\ntask = "a:b"\n[plan]\nrounds = 3\ntraining.steps = 1')
+    (tmp_path / name).write_text('title = "t"\ntask = "a:b"\n[plan]\nrounds = 3')
     assert read_scenario(str(tmp_path / name)).cases[""].plan.rounds == 3
 
 

@@ -25,9 +25,9 @@ def test_a_plan_that_does_nothing_is_invalid():
         make_plan(evaluation={"every": 0})
 
 
-def test_a_plan_that_trains_still_needs_its_training_table():
-    with pytest.raises(ConfigError, match="training"):
-        make_plan(rounds=1)
+def test_a_plan_that_only_evaluates_takes_no_defence_of_training():
+    plan = make_plan()
+    assert (plan.privacy, plan.protection, plan.aggregator.name) == (None, "none", "mean")
 
 
 def test_training_settings_are_dropped_with_one_warning():

@@ -39,6 +39,7 @@ PROSE = {
     r"without \[buffer\] or \[gossip\]": {"buffer": None, "gossip": None},
     r'"none", \[training\] and privacy.clip_norm': BY_HAND | {"privacy.clip_norm": 1},
     "set aggregator.reference to": {"aggregator.reference": "site-0"},
+    r"state rounds and \[training\]": BY_HAND,
     "set clip$": {"aggregator.clip": 1},
     "set gossip.clip$": {"gossip.clip": 1},
     r"with DP-SGD (\(|within)": DP_SGD,

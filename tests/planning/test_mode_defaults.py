@@ -16,7 +16,7 @@ QUICKSTART = {
     "aggregator": {"name": "robust"},
     "privacy": {"target_epsilon": 8.0},
 }
-MEAN = {"aggregator": {}}
+MEAN = {"aggregator": {"name": "mean"}}
 NO_DP = {"privacy": None, "rounds": 6, "training": {"epochs": 1}}
 
 

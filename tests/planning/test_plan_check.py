@@ -16,12 +16,12 @@ from foedus.plan import PROTECTIONS, Plan
 from foedus.planning.check.nearest import apply_changes
 from foedus.planning.check.verdict import Blocked, Runnable, check_plan
 from foedus.planning.outline import make_flat_layout
-from foedus.planning.requirements import DEFAULT_REQUIREMENTS, STRICT_REQUIREMENTS
+from foedus.planning.requirements import DEFAULT_REQUIREMENTS, OPEN_REQUIREMENTS, STRICT_REQUIREMENTS
 from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error
 from loopback import loopback, toy_model
-from opt_outs import PLAIN
+from opt_outs import OPEN_POLICY, PLAIN
 from secure_trial import SecureTrial
 
 BASE = PLAIN | {"name": "study", "task": "toy", "rounds": 2, "training": {"epochs": 1}}
@@ -136,7 +136,8 @@ def test_sites_with_the_default_policy_agree(num_sites, monkeypatch):
 
 def test_assumed_limits_are_those_of_the_site_policy():
     assert Policy().derive_requirements() == DEFAULT_REQUIREMENTS
-    assert Policy(protections=STRICT_REQUIREMENTS.modes).derive_requirements() == STRICT_REQUIREMENTS
+    assert Policy(**OPEN_POLICY).derive_requirements() == OPEN_REQUIREMENTS
+    assert Policy(**OPEN_POLICY | {"protections": ["masks", "committee"]}).derive_requirements() == STRICT_REQUIREMENTS
 
 
 @pytest.mark.parametrize(

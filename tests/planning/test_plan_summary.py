@@ -45,7 +45,7 @@ def test_the_reference_study_has_a_short_summary_and_no_warning(tmp_path, num_si
     assert "warning" not in output
     spec = resolve(Plan.model_validate(REFERENCE), num_sites)
     assert len(summarise(spec.plan).split()) <= 120
-    assert {"committee_trust", "evaluation_exact"} <= {notice.code for notice in spec.notices}
+    assert "committee_trust" in {notice.code for notice in spec.notices}
 
 
 @pytest.mark.parametrize(

@@ -105,7 +105,7 @@ def test_arrays_have_no_plan_to_select_from():
 
 def test_plan_check_shows_the_rule_and_the_reason(tmp_path):
     path = tmp_path / "plan.toml"
-    path.write_text('name = "a"\ntask = "a"\nrounds = 3\ntraining = { epochs = 1 }\naggregator = { name = "robust" }\n')
+    path.write_text('name = "a"\ntask = "a"\nprivacy = "none"\naggregator = "robust"\n')
     command = ["plan", "check", str(path), "--sites", "5"]
     assert "selected geometric-median with f = 1" in CliRunner().invoke(root, command).output
     data = json.loads(CliRunner().invoke(root, [*command, "--json"]).output)["data"]

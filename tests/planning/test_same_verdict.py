@@ -17,6 +17,7 @@ from foedus.privacy.pki.signing_keys import new_signing_key_pem
 from foedus.protos.status import from_rpc_error
 from foedus.server.api.privacy import describe_privacy
 from foedus.simulations.resolution import resolve_for_tasks
+from opt_outs import OPEN_TOML
 from ordinary_settings import BASE, NUM_SITES, combine, list_plans
 from secure_trial import SecureTrial
 
@@ -35,11 +36,14 @@ task = TorchTask(
 )
 """
 SITE = 'name = "a"\nfederation = "f"\nserver = "h:1"\ntasks.sweep.entry = "sweep.py:task"\n'
-POLICY = """
+POLICY = (
+    OPEN_TOML
+    + """
 tasks.sweep.code_sha256 = "{}"
 tasks.sweep.split_learning = "activations-and-labels"
 peers."*" = "any"
 """
+)
 # Keys that are set to their default, which a serialised plan does not show.
 DEFAULTS = {
     "stated-default-refused": BASE | {"aggregator": {"name": "median", "buckets": 2}},
@@ -56,7 +60,7 @@ def write_toml(path, values):
     def format_value(value):
         if isinstance(value, dict):
             return "{" + ", ".join(f"{key} = {format_value(each)}" for key, each in value.items()) + "}"
-        return json.dumps(value)
+        return json.dumps("none" if value is None else value)
 
     path.write_text("".join(f"{key} = {format_value(value)}\n" for key, value in values.items()))
     return path
