@@ -36,7 +36,7 @@ def test_with_the_keys_of_a_plan_that_it_takes(name: str) -> None:
 
 @pytest.mark.parametrize("block", PLANS, ids=[block["aggregator"]["name"] for block in PLANS])
 def test_each_plan_that_is_shown_can_work(block: dict[str, object]) -> None:
-    plan = Plan.model_validate({"name": "n", "task": "t", "rounds": 2, "training": {"steps": 1}, **block})
+    plan = Plan.model_validate({"name": "n", "task": "t", **block})
     assert resolve(plan, 10).obstacle is None
 
 

@@ -1,4 +1,4 @@
-"""The policies on the site's pages have the effects that the text claims. The reference lists all keys."""
+"""The policies and opt-outs in the manual have the effects that the text claims. The reference lists all keys."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from pathlib import Path
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.policy.profiles import apply_profile, find_profile
 from foedus.core.configuration import validate
+from foedus.plan import Plan
+from foedus.planning.defences import list_missing_defences
+from foedus.planning.resolver import resolve
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "operations"
 
@@ -18,22 +21,42 @@ def read_first_policy(page: str) -> Policy:
     return validate(Policy, tomllib.loads(blocks[0]), page)
 
 
-def test_default_policy_allows_no_task_but_plain_updates_without_a_budget() -> None:
+def read_opt_outs() -> dict[str, list[list[str]]]:
+    """Return the code in the cells of each row, for the plan, the command and the policy."""
+    section = (PAGES / "../who-sees-what.md").read_text().split("## Turning a defence off")[1].split("\n## ")[0]
+    rows = [line.split("|")[1:5] for line in section.splitlines() if line.startswith("| ")][1:]
+    return {name.strip(): [re.findall("`(.*?)`", cell) for cell in cells] for name, *cells in rows}
+
+
+def test_default_policy_requires_approval_secure_aggregation_and_noise() -> None:
     default = Policy()
     assert default.tasks == {}
-    assert "none" in default.protections
-    assert not default.limits_of("training").limited
-    assert find_profile(default) == "open"
+    assert default.approve_studies
+    assert find_profile(default) == "secure"
+    assert default.limits_of(default.dataset_of("heart")).max_epsilon == 8
 
 
-def test_safe_policy_requires_approval_secure_aggregation_and_noise() -> None:
-    policy = read_first_policy("../who-sees-what.md")
-    assert policy.approve_studies
+def test_each_opt_out_of_a_plan_turns_its_defence_off() -> None:
+    missing = []
+    for lines in ([], *(lines for lines, _, _ in read_opt_outs().values() if lines)):
+        plan = validate(Plan, {"name": "n", "task": "t"} | tomllib.loads("".join(lines)), "the page")
+        missing.append([one.name for one in list_missing_defences(resolve(plan, 5, calibrate=False).plan)])
+    assert missing == [
+        [],
+        ["differential privacy", "robust aggregation"],
+        ["secure aggregation"],
+        ["robust aggregation"],
+    ]
+
+
+def test_each_opt_out_of_a_policy_turns_its_defence_off() -> None:
+    rows = read_opt_outs()
+    policy = validate(
+        Policy, tomllib.loads("\n".join(rows["Differential privacy"][2] + rows["Approval"][2])), "the page"
+    )
+    assert not policy.has_budget("heart")
+    assert not policy.approve_studies
     assert find_profile(policy) == "secure"
-    assert policy.has_budget("heart")
-    written: dict[str, object] = {}
-    apply_profile(written, Policy(), "secure")
-    assert written == {"protections": list(policy.protections), "small_sums": policy.small_sums}
 
 
 def test_competitors_example_is_what_the_profile_writes() -> None:

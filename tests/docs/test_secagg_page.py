@@ -13,11 +13,12 @@ from foedus.privacy.committee.limits import RULES, TRUST_MODEL
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGE = (DOCS / "guides" / "secure-aggregation.md").read_text()
-ROBUST, PLAN, POLICY = map(tomllib.loads, re.findall(r"^```toml.*?\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
-BASE = {"name": "n", "task": "t", "rounds": 1, "training": {"steps": 1}}
+ROBUST, PLAN = map(tomllib.loads, re.findall(r"^```toml.*?\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
+BASE = {"name": "n", "task": "t"}
 
 
-def test_the_robust_plan_runs_with_five_sites_that_require_protection() -> None:
+def test_the_committee_computes_the_robust_plan_among_five_default_sites() -> None:
+    assert Plan.model_validate(BASE | ROBUST).protection == "committee"
     assert check_plan(BASE | ROBUST, 5).strict_refusal is None
 
 
@@ -27,12 +28,12 @@ def test_the_guide_states_the_trust_model_and_the_committee_rules() -> None:
 
 
 def test_the_plan_is_one_that_five_sites_of_six_can_finish() -> None:
-    plan = Plan.model_validate({**BASE, "aggregator": {"name": "mean"}, **PLAN})
+    plan = Plan.model_validate(BASE | PLAN)
     assert (plan.protection, plan.cohort.quorum, plan.cohort.minimum) == ("masks", 5, 6)
 
 
-def test_the_policy_requires_a_pinned_roster_key() -> None:
-    assert Policy.model_validate(POLICY).needs_roster_key
+def test_the_default_policy_requires_a_pinned_roster_key() -> None:
+    assert Policy().needs_roster_key
 
 
 def test_troubleshooting_codes_exist() -> None:

@@ -43,7 +43,7 @@ class Terminal:
         words = shlex.split(line)
         if words[0] == "cd":
             self.folder /= words[1]
-        elif words[2:3] in (["up"], ["dashboard"]) or "--watch" in words:
+        elif words[2:3] in (["join"], ["up"], ["dashboard"]) or "--watch" in words:
             with (self.folder / f"{len(self.running)}.log").open("wb") as log:
                 self.running.append(
                     subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
@@ -94,6 +94,10 @@ def test_each_site_runs_three_commands_before_training():
         assert [line.split()[2] for line in before if f"homes/{site}" in line] == ["join", "data", "up"]
 
 
+def test_members_are_admitted_only_after_a_check():
+    assert not [line for line in COMMANDS if "--approved" in line or "--yes" in line]
+
+
 def test_page_shows_the_templates_plan_and_row_counts():
     assert blocks("toml") == [(ROOT / "examples/templates/tabular/plan.toml").read_text().replace("{{name}}", "heart")]
     assert [int(count) for count in re.findall(r"` \| (\d+) \|", PAGE)] == list(map(len, load_patients()[0].values()))
@@ -115,7 +119,7 @@ async def approve_in_browser(link):
 @pytest.mark.timeout(600)
 def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     find_chromium()
-    port, output = reserve_port(), {}
+    port, output, joins = reserve_port(), {}, {}
     for line in COMMANDS:
         if line == "foedus server up":  # the page's fixed ports may be taken
             settings = terminal.folder / "foedus-server" / "server.toml"
@@ -123,7 +127,12 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
         if line.endswith("approve heart --home homes/long-beach"):
             assert not list(terminal.folder.glob("homes/*/ledger/ledger"))
         output[line] = terminal.run(line.replace("8443", str(port)))
-        if line.startswith("foedus run submit"):
+        if line.startswith("foedus site join"):
+            joins[terminal.running[-1]] = terminal.wait_for(r"(?<=telephone: )\S{48,}(?=\n)")
+        elif line.startswith("foedus roster sign"):
+            assert all(fingerprint in output[line].stderr for fingerprint in joins.values())
+            assert [process.wait(120) for process in joins] == [0] * (len(HOSPITALS) + 1)
+        elif line.startswith("foedus run submit"):
             submission = len(terminal.running) - 1
             terminal.wait_for(r"waiting for budapest, cleveland, long-beach, zurich \(approval pending\)")
         elif line.startswith("foedus site dashboard"):
@@ -138,7 +147,7 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     (summary,) = client.runs()
     run = client.show(summary).to_json()
 
-    signing = output["foedus roster sign"].stderr
+    signing = output["foedus roster sign --admit"].stderr
     assert "Submit as ada" in signing
     assert "Committee, only for plans" in signing
     assert "ada (verified)" in output["foedus site studies --home homes/budapest"].stdout
@@ -157,7 +166,7 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
         uses = [charge["use"] for charge in charges if charge["entry"] == "Charge"]
         assert {use["run"] for use in uses if use["purpose"] == "answer"} == queries
         assert [use["purpose"] for use in uses[len(queries) :]] == ["training"] * 50 + ["evaluation"]
-        assert {use["dataset"] for use in uses} == {"tables"}
+        assert {use["dataset"] for use in uses} == {"site"}
         total = max(charge["epsilon"] for charge in charges if charge["entry"] == "Charge")
         assert total == pytest.approx(shown, abs=0.01)
         assert run["privacy_by_site"][site]["training_epsilon"] == pytest.approx(

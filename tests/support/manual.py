@@ -14,7 +14,7 @@ from foedus.server.config import ServerConfig
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 TITLED = re.compile(r'^( *)```\w+ title="([^"\n]+)"\n(.*?)^\1```', re.DOTALL | re.MULTILINE)
 # An example may leave out the required keys that it is not about.
-PLAN_KEYS = {"name": "n", "task": "t", "rounds": 10, "training": {"steps": 1}}
+PLAN_KEYS = {"name": "n", "task": "t"}
 FORMATS = {
     "site.toml": (SiteConfig, {"name": "a", "federation": "f", "server": "h:1"}),
     "server.toml": (ServerConfig, {"federation": "f", "address": "h:1"}),
