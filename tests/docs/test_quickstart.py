@@ -44,6 +44,10 @@ class Reader:
         self.remaining = [line.replace("8443", port) for line in commands()]
         self.processes = {}
 
+    def omit(self, sites):
+        for site in sites:
+            self.remaining = [line.replace(f" {site}", "") for line in self.remaining if f"--home {site}" not in line]
+
     def start(self, words):
         [line] = [line for line in self.remaining if line.startswith(f"foedus {words}")]
         self.remaining.remove(line)
@@ -96,7 +100,7 @@ def reader(tmp_path):
     assert not any(statuses.values()), statuses
 
 
-def approve_in_dashboard(reader, site):
+def approve_in_dashboard(reader, site, *, is_exposed):
     words = f"site up --home {site}"
     link = Path(reader.expect(words, r"its link is in (.*)\n"))
     origin, token = re.fullmatch(r"(.*)/#.*token=(.*)\n", link.read_text()).groups()
@@ -106,8 +110,14 @@ def approve_in_dashboard(reader, site):
     assert (study.state, study.requested_epsilon, study.max_epsilon) == ("waiting", 8, 8)
     assert "unverified" not in study.requester
     headers = {"Authorization": f"Bearer {token}", "Origin": origin, "Content-Type": "application/json"}
-    decision = json.dumps({"study": study.id, "action": "approve", "sha256": study.sha256}).encode()
-    request = urllib.request.Request(f"{origin}/decide", decision, headers)  # noqa: S310
+    assert bool(study.exposures) == is_exposed
+    decision = {
+        "study": study.id,
+        "action": "approve",
+        "sha256": study.sha256,
+        "accept_exposure": "yes" if is_exposed else None,
+    }
+    request = urllib.request.Request(f"{origin}/decide", json.dumps(decision).encode(), headers)  # noqa: S310
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
 
 
@@ -119,6 +129,12 @@ def test_the_page_counts_its_commands():
         assert sum(f"--home {site}" in line for line in commands()[:-1]) == 2
 
 
+def test_the_page_relies_on_the_defaults():
+    assert tomllib.loads(blocks("toml")[0]).keys() == {"name", "task", "purpose"}
+    flags = {flag for line in commands() if "site join" in line for flag in re.findall(r"--[\w-]+", line)}
+    assert flags == {"--home", "--task", "--with"}
+
+
 def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
     create_project(tmp_path / "study", "torch")
     assert blocks("toml") == [(tmp_path / "study" / "plan.toml").read_text()]
@@ -127,8 +143,10 @@ def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
 @pytest.mark.slow
 @pytest.mark.no_fork
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("restarts", [False, True])
-def test_the_page_works(reader, restarts):
+@pytest.mark.parametrize(("num_sites", "restarts"), [(2, False), (3, False), (4, False), (4, True)])
+def test_the_page_works(reader, num_sites, restarts):
+    sites, is_pair = SITES[:num_sites], num_sites == 2
+    reader.omit(SITES[num_sites:])
     reader.run("new")
     reader.folder /= "study"
     reader.run("server init")
@@ -137,7 +155,7 @@ def test_the_page_works(reader, restarts):
     reader.start("server up")
     reader.expect("server up", "server_started")
     reader.run("server invite")
-    joins = [f"site join {name}" for name in ("ada", *SITES)]
+    joins = [f"site join {name}" for name in ("ada", *sites)]
     for words in joins:
         reader.start(words)
     fingerprints = [reader.expect(words, r"telephone: (\S{48,})\n") for words in joins]
@@ -147,13 +165,13 @@ def test_the_page_works(reader, restarts):
         reader.finish(words)
 
     # The researcher does not wait for the last hospital, which must still take part.
-    for site in SITES[:-1]:
+    for site in sites[:-1]:
         reader.start(f"site up --home {site}")
     reader.start("run submit")
-    for site in SITES[:-1]:
-        approve_in_dashboard(reader, site)
-    reader.start(f"site up --home {SITES[-1]}")
-    approve_in_dashboard(reader, SITES[-1])
+    for site in sites[:-1]:
+        approve_in_dashboard(reader, site, is_exposed=is_pair)
+    reader.start(f"site up --home {sites[-1]}")
+    approve_in_dashboard(reader, sites[-1], is_exposed=is_pair)
     if restarts:
         for words, number in (("server up", 8), ("site up --home south", 15)):
             reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
@@ -166,17 +184,20 @@ def test_the_page_works(reader, restarts):
     assert re.search(f"^{chosen} +{printed} ", adapted, re.MULTILINE), adapted
     assert "from round" not in adapted
     assert not reader.remaining
-    assert restarts or "warning" not in output
+    assert restarts or num_sites < 4 or "warning" not in output
+    assert ("Secure aggregation is off" in output) == is_pair
     assert "run finished: improved" in output
 
     run = foedus.connect(reader.folder / "ada").show("study")
-    assert (run.plan["protection"], run.plan["aggregator"]["name"]) == ("committee", "agreement")
+    assert (run.plan["protection"], run.plan["aggregator"]["name"]) == (
+        ("none", "mean") if is_pair else ("committee", "agreement")
+    )
     assert [number for number, _ in run.curve("accuracy")] == [1, 11, 22, 31]
-    assert all(7.9 < run.privacy_by_site[site].training_epsilon <= 8 for site in SITES)
+    assert all(7.9 < run.privacy_by_site[site].training_epsilon <= 8 for site in sites)
     task = runpy.run_path(str(reader.folder / "task.py"))
     model = task["build_model"]()
     model.load_state_dict(load_file(reader.folder / "model.safetensors"))
-    examples = [one for site in range(4) for one in task["load_data"](site, "test")]
+    examples = [one for site in range(num_sites) for one in task["load_data"](site, "test")]
     accuracy = sum(int(model(features).argmax() == label) for features, label in examples) / len(examples)
     assert accuracy > 0.85
     assert run.curve("accuracy")[-1][1] == pytest.approx(accuracy, abs=0.1)
