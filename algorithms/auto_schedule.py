@@ -1,4 +1,4 @@
-"""The algorithm of a plan that has no DP, and leaves out its rounds or [training]. See docs/design/automatic-schedule.md.
+"""The algorithm of a plan without DP that leaves out rounds or [training]. See docs/design/automatic-schedule.md.
 
 Sites send nothing beyond their updates. The server steers their learning rate by the aggregates, and by the trend of
 the validation loss (``server.rounds.convergence``). Shape suffix: D trainable values.

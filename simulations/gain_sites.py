@@ -49,7 +49,7 @@ def divide_task(task: TorchTask, sites: Sequence[Indices], *, by_class: bool) ->
     test = replace(task, train_data=task.test_data)  # type: ignore[arg-type]
     tasks = {}
     for name, indices in name_sites(sites).items():
-        tasks[name] = replace(task, train_data=_gather([task], indices))
+        tasks[name] = replace(task, train_data=_gather([task], indices), declines_person=task.person is None)
         if by_class:
             labels_N = labels_of(task)
             is_own_N = np.isin(np.arange(len(labels_N)), indices)
@@ -97,7 +97,7 @@ def make_linear(task: TorchTask, model: Model) -> TorchTask | None:
         loss=lambda module, batch: loss(module(batch[0]), batch[1]),
         train_data=lambda: data[0],
         test_data=lambda: data[1],
-        person=None if task.person is None else 2,
+        person=False if task.person is None else 2,
         equal_rows=task.equal_rows,
     )
 

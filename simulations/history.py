@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from ..core.counts.labels import list_site_averages
 from ..core.frames import add_metrics, make_frame
@@ -29,8 +29,7 @@ class Round:
         num_bytes: Cumulative bytes uploaded and downloaded by all sites. Gossip needs a virtual clock for it, and the
             Flower engine reports 0.
         upload_bytes: The part of ``num_bytes`` that was uploaded.
-        metrics: Evaluation metrics on held-out examples. Under DP-SGD they have noise, as at a real site. Empty if the
-            round was not evaluated.
+        metrics: Evaluation metrics on held-out examples. Empty if the round was not evaluated.
         site_metrics: Each site's own evaluation metrics. Empty under secure aggregation of the metrics.
         pooled: The names and tables of the metrics that are computed over all sites' examples together, as in a run's
             ``Round.pooled``, or None if there are none.
@@ -61,6 +60,14 @@ class Round:
         )
 
 
+class _Reporter(Protocol):
+    """Computes ``History.reported`` and ``History.verdict`` on request."""
+
+    def report(self, history: History) -> History: ...
+
+    def decide(self, history: History) -> RunVerdict | None: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
     """Results of a simulation.
@@ -83,12 +90,21 @@ class History:
     privacy: str = ""
     spec: RunSpec | None = field(default=None, repr=False)
     privacy_loss: PrivacyLoss | None = field(default=None, repr=False)
-    _judge: Callable[[History], RunVerdict | None] | None = field(default=None, repr=False, compare=False)
+    _reporter: _Reporter | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def reported(self) -> History:
+        """The history with the noisy metrics and the privacy statement that real sites would send.
+
+        The first access evaluates each held-out example, so read it before you pickle the history. It is the history
+        itself without DP-SGD or distributed DP, and with ``[evaluation.privacy]``.
+        """
+        return self._reporter.report(self) if self._reporter else self
 
     @property
     def verdict(self) -> RunVerdict | None:
-        """The verdict that a real run would give, with the defences that were off. None without a simulation."""
-        return self._judge(self) if self._judge else None
+        """The verdict of a real run on ``reported``, with the defences that were off. None without a simulation."""
+        return self._reporter.decide(self) if self._reporter else None
 
     def curve(self, metric: str, over: Literal["round", "seconds"] = "round") -> list[tuple[float, float]]:
         """Return a (round or seconds, value) pair for each round that reports the metric."""

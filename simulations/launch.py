@@ -13,9 +13,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
 from ..client_sdk.connection.enrolment import mark_split_worker
+from ..client_sdk.policy.ledger.settings import NO_LIMIT
 from ..client_sdk.rounds.loading import InstalledTask
 from ..client_sdk.site import Site
 from ..client_sdk.storage.home import SiteHome
@@ -101,6 +102,8 @@ class RunningFederation(LocalFederation):
         consent = Consent(allow_exact=allow_exact or None)
         for name, file in files.items():
             entry, _ = extensions.table_readers.describe_file(file.path, list(columns), file.person, file.options)
+            if self.policy.get("max_epsilon") != NO_LIMIT:
+                extensions.table_readers.require_table_person(entry, Path())
             home = self.add_host(name)
             register_table(home, "table", entry, consent, ())
             if allow_exact:
@@ -126,7 +129,7 @@ def local_federation(
     seed: int = 0,
     tables: SiteFiles | None = None,
     columns: Sequence[str] = (),
-    person: str | None = None,
+    person: str | Literal[False] | None = None,
     allow_exact: bool = False,
     folder: str | os.PathLike[str] | None = None,
     policy: Mapping[str, Any] | None = None,
@@ -152,7 +155,7 @@ def local_federation(
             ``simulate_analysis`` takes. It is registered as by ``foedus site data add``. Each site runs in its own
             process.
         columns: The columns of ``tables`` that may be used.
-        person: The column of ``tables`` with the person ID.
+        person: The column of ``tables`` with the person ID. False protects single rows, even if an ID repeats.
         allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions, also of subgroups.
         folder: A new or empty folder in which to keep the homes and logs. By default they are deleted on closing.
         policy: Top-level keys for each site's ``policy.toml``, such as ``{"max_epsilon": "none"}`` for a plan

@@ -16,13 +16,17 @@ from ..client_sdk.task import Task, TrainingJob, get_privacy_unit
 from ..client_sdk.training.algorithm.runner import dp_sgd_parameters
 from ..core.logs import log_event
 from ..core.parameters import use_parameters
+from ..models.modelfile import Model
+from ..models.site_state import SiteState
 from ..plan import Evaluation, Plan
 from ..privacy.evaluation import calibrate
 from ..privacy.events import Event, NoiselessRelease
-from ..privacy.guarantee import Coverage
+from ..privacy.guarantee import Coverage, Guarantee
 from ..server.api.privacy import PrivacyLoss, describe_privacy, find_privacy_loss, read_site_level
 
 log = logging.getLogger(__name__)
+
+MAX_KEPT_BYTES = 16 << 20  # of a site's evaluated models; the first and the last are kept in any case
 
 
 class SimulatedLedger:
@@ -30,6 +34,8 @@ class SimulatedLedger:
 
     Attributes:
         num_examples: The reported size of the held-out set, by evaluated round.
+        models: The evaluated models that are kept for ``History.reported``, each with the site's state.
+        guarantee: For a real site of a local federation, its own statement, which covers the training.
     """
 
     def __init__(self, task: Task) -> None:
@@ -37,6 +43,11 @@ class SimulatedLedger:
         self._releases: Counter[tuple[Purpose, Event]] = Counter()
         self._training_unit: Coverage = "example"
         self.num_examples: dict[int, int] = {}
+        self.models: dict[int, tuple[Model, SiteState]] = {}
+        self.guarantee: Guarantee | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"task": None, "models": {}}  # tasks often cannot be pickled
 
     @property
     def is_charged(self) -> bool:
@@ -57,6 +68,22 @@ class SimulatedLedger:
     def charge_evaluation(self, evaluation: Evaluation, rounds: int) -> None:
         """Record an evaluation in a run of ``rounds`` rounds."""
         self._releases["evaluation", calibrate(evaluation, rounds) if evaluation.privacy else NoiselessRelease()] += 1
+
+    def keep_model(self, round: int, model: Model, state: SiteState) -> None:
+        """Keep a model that was just evaluated, and a copy of the state if the evaluation has read it."""
+        if len(self.models) >= max(2, MAX_KEPT_BYTES // max(1, model.trainable_D.nbytes)):
+            self.models.popitem()
+        kept = SiteState()
+        for group in state.list_groups() if state.used else ():
+            kept.put(group, state.get(group, exact=False))
+        self.models[round] = model, kept.advance()
+
+    def copy_training(self) -> SimulatedLedger:
+        """Return a ledger without the charges for evaluation."""
+        ledger = SimulatedLedger(self.task)
+        ledger.guarantee, ledger._training_unit = self.guarantee, self._training_unit
+        ledger._releases = Counter({key: count for key, count in self._releases.items() if key[0] == "training"})
+        return ledger
 
     def list_uses(self, plan: Plan) -> tuple[Use, ...]:
         """Return the releases as a ledger lists them, or nothing if none had noise."""
@@ -101,6 +128,9 @@ def describe_spent_privacy(
     # The accountant is slow, and many sites have the same releases. A site without noise reports nothing.
     composed = {one: compute_guarantee(one, DatasetSettings()) for one in set(uses.values()) if one}
     guarantees = {site: composed.get(one) for site, one in uses.items()}
+    for site, own in guarantees.items():
+        if own and (stated := ledgers[site].guarantee):
+            guarantees[site] = replace(stated, held_out_epsilon=own.held_out_epsilon)
     values, accounts = plan.model_dump(mode="json"), list(accounts)
     site_level = read_site_level(accounts)
     loss = find_privacy_loss(values, site_level and site_level[0], guarantees)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from ..algorithms.personalised import find_personal, personalise_all
+from ..algorithms.private_training.selection import select_private_training
 from ..client_sdk.policy.algorithms import ORDINARY
+from ..client_sdk.policy.ledger.settings import SITE_DATASET
 from ..client_sdk.storage.home import SiteHome
 from ..client_sdk.storage.state_store import StateStore
 from ..client_sdk.task import Task
@@ -27,10 +29,11 @@ from ..server.api.verdict import has_model_metrics
 from ..server.rounds.pausing import was_paused
 from .history import History, Round
 from .launch import RunningFederation, local_federation
+from .ledger import SimulatedLedger
 from .local import OPEN_POLICY
 from .notices import describe_early_end
 from .progress import show_round
-from .verdict import judge_history
+from .reporting import Reporter
 
 # The sites take turns to train, so one may make no progress until all the others have finished.
 DEADLINE_SECONDS = 7 * 86_400.0
@@ -50,6 +53,8 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
     """
     sites = _name_members(tasks)
     policy = dict(OPEN_POLICY)
+    if plan.example_privacy is not None:  # ``History.reported`` adds the noise
+        policy["datasets"] = {SITE_DATASET: {"metrics": "non-private"}}
     if plan.shares_noise:
         policy["secure"] = {"shared_noise": True}
     if plan.protection not in PROTECTIONS:
@@ -68,6 +73,15 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         personal = sites if find_personal(plan.algorithm) else {}
         states = {site: _open_state(federation, member, run.id) for member, site in personal.items()}
         site_epsilon = next((one.account["epsilon"] for one in reversed(run.rounds) if one.account), None)
+        ledgers = {site: _read_ledger(run, member, tasks[site]) for member, site in sites.items()}
+        for site, ledger in ledgers.items():  # the server does not keep the models in between
+            if not select_private_training(plan).trains(1) and 1 in ledger.num_examples:  # round 1 does not train
+                ledger.keep_model(1, initial, SiteState())
+            state = states.get(site, SiteState())
+            state.used = True
+            if run.round in ledger.num_examples:
+                ledger.keep_model(run.round, model, state)
+        accounts = [json.dumps(one.account) for one in run.rounds if one.account]
         return History(
             rounds=_read_rounds(federation, run, sites),
             model=model,
@@ -75,18 +89,18 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
             personal_models=personalise_all(plan, model, states),
             privacy=run.privacy,
             privacy_loss=find_privacy_loss(run.plan, site_epsilon, run.privacy_by_site),
-            _judge=partial(judge_history, plan, {site: _read_sizes(run, member) for member, site in sites.items()}),
+            _reporter=Reporter(plan, ledgers, accounts),
         )
 
 
-def _read_sizes(run: Run, member: str) -> dict[int, int]:
-    """Return the size of a site's held-out set, as it has reported it in each evaluated round."""
-    sizes = {}
+def _read_ledger(run: Run, member: str, task: Task) -> SimulatedLedger:
+    ledger = SimulatedLedger(task)
+    ledger.guarantee = run.privacy_by_site.get(member)
     for round in run.rounds:
         if has_model_metrics(round.evaluation_metrics):
             parts = [part for part in round.participations if part.site == member and part.phase != "train"]
-            sizes[round.number] = max((part.num_examples for part in parts), default=0)
-    return sizes
+            ledger.num_examples[round.number] = max((part.num_examples for part in parts), default=0)
+    return ledger
 
 
 def _wait(client: Client, id: str, num_rounds: int) -> Run:

@@ -7,12 +7,11 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Literal
 
 from ..algorithms.personalised import personalise_all
 from ..algorithms.tuning.run_structure import with_structure
-from ..client_sdk.task import PrivateTask, Task
+from ..client_sdk.task import Task
 from ..client_sdk.tasks.interchange.importing import import_model
 from ..client_sdk.tasks.interchange.modules import find_torch_task
 from ..client_sdk.training.algorithm.structure import poll_structure
@@ -28,7 +27,6 @@ from ..models.head_only import thaw_body, use_form
 from ..models.modelfile import Model
 from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
 from ..planning.check.traffic import estimate_round_traffic
-from ..planning.defences import refuse_without_dp_sgd
 from ..planning.outline import RoundOutline
 from ..planning.ported_training import adopt_best_metric, describe_ported
 from ..server.api.inputs import PlanSource, load_plan
@@ -51,12 +49,11 @@ from .layers import settle_layers
 from .ledger import describe_spent_privacy
 from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
-from .private_metrics import report_missing_metrics
 from .progress import show_stage
+from .reporting import Reporter
 from .resolution import resolve_for_tasks, select_sites
-from .site_checks import report_doubts, report_equal_rows, report_mismatches, report_padding
+from .site_checks import report_doubts, report_equal_rows, report_mismatches, report_padding, require_private_tasks
 from .site_tasks import assign_tasks, require_sites
-from .verdict import judge_history
 from .virtual.fleet import INSTANT_FLEET, Fleet
 from .virtual.timed_run import count_bytes
 
@@ -171,10 +168,7 @@ def run(
     spec = resolve_for_tasks(plan, tasks, initial)
     spec.require_round()
     plan = spec.plan
-    if plan.example_privacy is not None:
-        for task in admitted.values():
-            if not isinstance(task, PrivateTask):
-                raise refuse_without_dp_sgd(f"task {task.name!r}")
+    require_private_tasks(plan, admitted)
     runtime = choose_runtime(plan, fleet)
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
@@ -189,7 +183,6 @@ def run(
         plan = spec.plan
     with use_labels(labels), use_form(initial.layout):
         spec = report_doubts(spec, admitted)
-        metric_notices = report_missing_metrics(plan, admitted)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:
@@ -201,7 +194,7 @@ def run(
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
     with use_parameters(plan.training.parameters), use_labels(labels), use_form(initial.layout):
-        notices = [*report_mismatches(admitted, history.model), *history.notices, *row_notices, *metric_notices]
+        notices = [*report_mismatches(admitted, history.model), *history.notices, *row_notices]
     if runtime is not Runtime.LOCAL_FEDERATION:
         log_warnings(label_notices)
         notices += label_notices
@@ -302,7 +295,7 @@ def run_executor(executor: SynchronousExecutor | GossipExecutor) -> History:
         personal_models=personalise_all(plan, executor.model, executor.states),
         privacy=privacy,
         privacy_loss=loss,
-        _judge=partial(judge_history, plan, {site: one.num_examples for site, one in executor.ledgers.items()}),
+        _reporter=Reporter(plan, executor.ledgers),
     )
 
 
@@ -336,7 +329,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
         personal_models=result.personal_models,
         privacy=result.privacy,
         privacy_loss=result.privacy_loss,
-        _judge=partial(judge_history, plan, {site: one.num_examples for site, one in result.ledgers.items()}),
+        _reporter=Reporter(plan, result.ledgers, [round.account for round in result.rounds]),
     )
 
 

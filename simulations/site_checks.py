@@ -1,4 +1,4 @@
-"""The warnings that a simulation gives in place of a real site's checks of its task and data.
+"""The refusals and warnings that a simulation gives in place of a real site's checks of its task and data.
 
 One user holds all sites' records, so the checks of the columns are exact.
 """
@@ -12,17 +12,31 @@ from dataclasses import replace
 from ..algorithms.scaling.comparison import warn_of_mismatch
 from ..client_sdk.rounds.isolation.call import NO_CONTROL
 from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
-from ..client_sdk.task import Task
+from ..client_sdk.task import PrivateTask, Task
 from ..client_sdk.tasks.column_check import compare_task, describe_padding
 from ..client_sdk.tasks.placement import find_torch_task
+from ..client_sdk.tasks.repeats import require_person
 from ..client_sdk.tasks.survey import find_equal_rows
 from ..core.notice import Notice
+from ..core.parameters import use_parameters
 from ..models.modelfile import Model
 from ..plan import Plan
+from ..planning.defences import refuse_without_dp_sgd
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
 from ..planning.resolver import RunSpec
 from .inprocess.cohort import make_job
 from .notices import log_warnings
+
+
+def require_private_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
+    """Raise ConfigError if a task cannot use the plan's DP-SGD, or if its people repeat and it names no person."""
+    trains = plan.example_privacy is not None
+    evaluates = bool(plan.evaluation.every) and (trains or plan.evaluation.privacy is not None)
+    for task in tasks.values():
+        if trains and not isinstance(task, PrivateTask):
+            raise refuse_without_dp_sgd(f"task {task.name!r}")
+        with use_parameters(plan.training.parameters):
+            require_person(task, training=trains, held_out=evaluates)
 
 
 def report_doubts(spec: RunSpec, tasks: Mapping[str, Task]) -> RunSpec:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from ..client_sdk.policy.tables.options import ReadOptions, check_option_columns
 from ..client_sdk.policy.tables.registered import TableEntry
@@ -20,7 +20,7 @@ SiteFiles = Sequence[FilePath] | Mapping[str, FilePath | Mapping[str, Any]] | Fi
 
 class _Entry(ReadOptions):
     path: Path
-    person: str | None = None
+    person: str | Literal[False] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class SiteFile:
     """A site's table, its column of person IDs, and how to read it."""
 
     path: Path
-    person: str | None
+    person: str | Literal[False] | None
     options: ReadOptions
 
     def make_entry(self, columns: Sequence[str]) -> TableEntry:
@@ -52,7 +52,7 @@ class SiteFile:
 
 
 def resolve_files(
-    files: SiteFiles, person: str | None = None, options: ReadOptions | None = None
+    files: SiteFiles, person: str | Literal[False] | None = None, options: ReadOptions | None = None
 ) -> dict[str, SiteFile]:
     """Return each site's file. ``person`` and ``options`` supply the keys that a site does not set.
 

@@ -197,6 +197,9 @@ class _SiteTask(TorchTask):
     share: slice  # this site's part of the test set in private evaluation
     shares_test_set = True
 
+    def describe_repeats(self, *, held_out: bool) -> str:
+        return self.evaluator.describe_repeats(held_out=held_out)  # the evidence is in the whole task's split
+
     def outline_evaluation(self) -> EvaluationOutline:
         if self.metrics is not self.evaluator.task.metrics or self.mean_metrics is not None:
             return TorchTask.outline_evaluation(self)
@@ -227,7 +230,8 @@ class _SiteTask(TorchTask):
 
 def _make_site_task(task: TorchTask, examples: Data, evaluator: _CachedEvaluator, share: slice) -> _SiteTask:
     kept = {field.name: getattr(task, field.name) for field in fields(TorchTask)}
-    return _SiteTask(**kept | {"train_data": lambda: examples, "evaluator": evaluator, "share": share})
+    own = {"train_data": lambda: examples, "evaluator": evaluator, "share": share}
+    return _SiteTask(**kept | own | {"declines_person": task.person is None})  # see ``describe_repeats``
 
 
 class _CachedEvaluator:
@@ -237,6 +241,7 @@ class _CachedEvaluator:
         self.task = task
         self._last: tuple[Model, Measurement, str] | None = None
         self._splits: dict[str, str] = {}
+        self._repeats: dict[str, str] = {}
 
     def __call__(self, model: Model) -> Measurement:
         settings = to_json([current_parameters(), evaluates_unpadded()])
@@ -250,6 +255,12 @@ class _CachedEvaluator:
         if (parameters := to_json(current_parameters())) not in self._splits:
             self._splits[parameters] = self.task.fingerprint_split(check)
         return self._splits[parameters]
+
+    def describe_repeats(self, *, held_out: bool) -> str:
+        """Return the whole task's evidence that people repeat, found once for all sites."""
+        if (key := to_json([current_parameters(), held_out])) not in self._repeats:
+            self._repeats[key] = self.task.describe_repeats(held_out=held_out)
+        return self._repeats[key]
 
 
 def _is_same_model(one: Model, other: Model) -> bool:

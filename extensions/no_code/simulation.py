@@ -7,7 +7,7 @@ import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
@@ -46,7 +46,7 @@ def simulate_tabular(
     plan: PlanSource | TabularPlan,
     files: SiteFiles,
     *,
-    person: str | None = None,
+    person: str | Literal[False] | None = None,
     options: ReadOptions | None = None,
 ) -> History:
     """Simulate a tabular plan on this machine, with one site per file.
@@ -59,6 +59,7 @@ def simulate_tabular(
         plan: A plan with a ``[tabular]`` table: the path of its file, or a dictionary.
         files: Three or more CSV, Excel, Parquet, SPSS, Stata or SAS files, given as for ``simulate_analysis``.
         person: The column of person IDs. The plan's dictionary combines a person's rows, or else the first is used.
+            False protects single rows, even if an ID repeats.
         options: How to read the files, where they are ambiguous.
 
     Raises:
@@ -106,6 +107,8 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
 
 def _prepare(plan: TabularPlan, site: str, rows: Rows) -> Table:
     try:
+        if plan.privacy is not None:
+            rows.require_person()
         return rows.prepare(plan.used_dictionary or {}, plan.tabular.target, True)
     except ConfigError as error:
         raise ConfigError(f"{site}: {error}", hint=error.hint) from None

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -37,17 +36,22 @@ from ...server.rounds.pooling.outcome import combine_reports, combine_sum
 from ...server.rounds.pooling.private import apply_choices, combine_private, estimate_sum_errors, label_private
 from ...server.storage.records import Notice
 from ..ledger import SimulatedLedger
-from ..private_metrics import can_evaluate_privately, choose_default_evaluation
 from .cohort import make_job, sample_cohort
 from .links import Links
 from .step import ModelUpdater
 
 
 def evaluate_site(
-    plan: Plan, task: Task, model: Model, site: str, number: int, state: SiteState, history: SplitHistory | None
+    plan: Plan,
+    task: Task,
+    model: Model,
+    site: str,
+    number: int,
+    state: SiteState,
+    history: SplitHistory | None,
+    default: Evaluation | None = None,
 ) -> Measurement:
-    """Evaluate a model after a round, as a real site does."""
-    default = _choose_default(plan, number)
+    """Evaluate a model after a round, as the plan states, or with ``default`` privacy."""
     return evaluate_task(
         task,
         model,
@@ -61,13 +65,6 @@ def evaluate_site(
         origin=JobOrigin(plan.name, number, site),
         is_default=default is not None,
         is_final=number >= plan.rounds,
-    )
-
-
-def _choose_default(plan: Plan, number: int) -> Evaluation | None:
-    evaluation, is_final = plan.evaluation, number >= plan.rounds
-    return choose_default_evaluation(
-        evaluation, plan.example_privacy, evaluation.every, number, plan.rounds, is_final=is_final
     )
 
 
@@ -151,19 +148,14 @@ class TaskExecutor:
 
     def _evaluate_sites(self, number: int) -> tuple[dict[str, float], Score]:
         plan, models = self.plan, self.get_site_models()
-        if default := _choose_default(plan, number):
-            models = {site: model for site, model in models.items() if site in self._private_evaluators}
         for site in models:
-            self.ledgers[site].charge_evaluation(default or plan.evaluation, plan.rounds)
+            self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
         results = self._run_evaluations(models, number)
         for site, result in results.items():
             self.ledgers[site].num_examples[number] = result.num_examples
+            if plan.leaves_metric_noise_open:
+                self.ledgers[site].keep_model(number, models[site], self.states[site])
         return self._combine(number, results)
-
-    @cached_property
-    def _private_evaluators(self) -> set[str]:
-        training, evaluation = self.plan.training, self.plan.evaluation
-        return {site for site, task in self.tasks.items() if can_evaluate_privately(task, training, evaluation)}
 
     def _combine(self, number: int, results: Mapping[str, Measurement]) -> tuple[dict[str, float], Score]:
         plan = self.plan

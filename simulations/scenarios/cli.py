@@ -9,11 +9,11 @@ from dataclasses import asdict
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import Literal, TypeVar, get_args
 
 import click
 
-from ...client_sdk.commands.data_options import read_options
+from ...client_sdk.commands.data_options import parse_person, read_options
 from ...client_sdk.policy.tables.options import ReadOptions
 from ...core import extensions
 from ...core.configuration import read_toml
@@ -54,7 +54,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option("--dashboard", is_flag=True, help="Then show the results in a browser, until Ctrl-C.")
 @click.option("--table", "tables", multiple=True, type=_FILE, help="One site's table. Repeatable.")
 @click.option("--tables", "listing", type=_FILE, help="A TOML file with each site's table and how to read it.")
-@click.option("--person", metavar="COLUMN", help="The tables' column of person IDs.")
+@click.option("--person", metavar="COLUMN", callback=parse_person, help="The tables' column of person IDs, or 'none'.")
 @click.option("--out", type=_FILE, help="For a tabular plan: write the trained model to this file.")
 @read_options
 @json_option
@@ -70,7 +70,7 @@ def simulate(
     dashboard: bool,
     tables: Sequence[Path],
     listing: Path | None,
-    person: str | None,
+    person: str | Literal[False] | None,
     out: Path | None,
     options: ReadOptions,
     as_json: bool,
@@ -176,7 +176,13 @@ def _print_notes(notices: Iterable[Notice]) -> None:
 
 
 def _simulate_analyses(
-    query: Path, files: SiteFiles, person: str | None, report: Path | None, options: ReadOptions, *, as_json: bool
+    query: Path,
+    files: SiteFiles,
+    person: str | Literal[False] | None,
+    report: Path | None,
+    options: ReadOptions,
+    *,
+    as_json: bool,
 ) -> None:
     if report:
         extensions.analytics.check_report_folder(report)
@@ -192,7 +198,13 @@ def _simulate_analyses(
 
 
 def _simulate_tables(
-    plan: Path, files: SiteFiles, person: str | None, out: Path | None, options: ReadOptions, *, as_json: bool
+    plan: Path,
+    files: SiteFiles,
+    person: str | Literal[False] | None,
+    out: Path | None,
+    options: ReadOptions,
+    *,
+    as_json: bool,
 ) -> History:
     from ...models.modelfile import write_model
 
@@ -203,8 +215,10 @@ def _simulate_tables(
     scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     num_sites = len(resolve_files(files))
     lines = [f"{len(history.rounds)} rounds at {num_sites} sites; on held-out rows: {scores or 'no metrics'}"]
-    if history.privacy and (verdict := history.verdict):
+    verdict = history.verdict
+    if history.privacy and verdict:
         lines = [f"{verdict.label}: {verdict.result}", *lines, history.privacy]
+    lines += verdict.missing_defences.values() if verdict else []
     lines += [f"wrote {escape(str(out))}"] if out else []
     _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
     emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)
@@ -212,11 +226,11 @@ def _simulate_tables(
 
 
 def _describe_private_results(outcome: CaseResult) -> list[str]:
-    """Return the verdicts on the runs of a private case, unless it reproduces a published result."""
+    """Return the verdicts on the noisy metrics of real sites. A published result is compared without noise."""
     if outcome.case.published is not None or not outcome.case.plan.leaves_metric_noise_open:
         return []
     label, verdicts = _label(outcome.scenario, outcome.name), (history.verdict for history in outcome.histories)
-    return [escape(f"{label}: {one.label}: {one.result}") for one in verdicts if one]
+    return [escape(f"{label}: with noisy metrics: {one.label}: {one.result}") for one in verdicts if one]
 
 
 def _label(scenario: Scenario, case: str) -> str:

@@ -56,7 +56,6 @@ from ...protos.messages import (
 from ...protos.objections import hash_review
 from ...server.sessions import LiveSession
 from ..ledger import SimulatedLedger
-from ..private_metrics import can_evaluate_privately, choose_default_evaluation
 from ..progress import show_round
 from .fleet import Machine, make_rng
 from .peer_transport import FEDERATION, PeerNetwork
@@ -368,17 +367,7 @@ class VirtualTrainer:
         site, assignment = self.site, self.job.assignment
         async with self.turn():
             settings, parameters = assignment.evaluation_settings, assignment.training.parameters
-            default = choose_default_evaluation(
-                settings,
-                assignment.privacy,
-                assignment.evaluation_every,
-                assignment.work.round,
-                assignment.rounds,
-                is_final=assignment.is_final,
-            )
-            if default and not await run_task_code(can_evaluate_privately, site.task, assignment.training, settings):
-                return Measurement(num_examples=0, metrics={})
-            settings, ledger = default or settings, site.get_ledger(assignment.work.run)
+            ledger = site.get_ledger(assignment.work.run)
             is_limited = assignment.peers is not None and settings.privacy is not None
             has_one_left = has_evaluation_left(
                 settings, assignment.work.round, assignment.rounds, ledger.num_evaluations
@@ -392,13 +381,13 @@ class VirtualTrainer:
                 dp_sgd=assignment.privacy is not None,
                 history=site.splits[assignment.work.run],
                 origin=JobOrigin(assignment.work.run, assignment.work.round, site.name),
-                is_default=default is not None,
-                is_final=assignment.is_final,
             )
             result = await run_task_code(
                 evaluate, site.task, model, settings, assignment.rounds, no_check, parameters, *personal
             )
             ledger.num_examples[assignment.work.round] = result.num_examples
+            if assignment.privacy is not None and settings.privacy is None:
+                ledger.keep_model(assignment.work.round, model, personal[1])
             await site.spend(assignment, "evaluate", site.machine.step_seconds)
         return result
 
