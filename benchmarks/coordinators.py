@@ -35,6 +35,7 @@ from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import CABLE, DSL, MOBILE, Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually
 from foedus.simulations.virtual.timed_run import count_bytes
+from support.opt_outs import PLAIN_PLAN
 from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 
@@ -128,7 +129,7 @@ def train_to_target(coordinator: dict[str, Any], sites: int, options: argparse.N
         seed=options.seed,
         training=LocalTraining(epochs=1, batch_size=10, learning_rate=0.1),
         evaluation=Evaluation(every=0),  # otherwise every site would download every model
-        **coordinator,
+        **PLAIN_PLAN | coordinator,
     )
 
     def accuracy(model: Model) -> float:

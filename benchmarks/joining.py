@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from foedus.examples.heart.scaling import expected_scaling
 from foedus.models.modelfile import Model, ModelFile, write_model
-from foedus.simulations.gain import DEFAULT_PLAN, compare_models
+from foedus.simulations.gain import compare_models
 from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import GridSearchCV, KFold
 from support.joining_tasks import STUDIES, Study
@@ -35,7 +35,7 @@ INVERSE_PENALTIES = (0.03, 0.1, 0.3, 1, 3, 10, 30, 100)
 def federate(study: Study, initial: Model, seed: int, path: Path) -> Model:
     """Return the model of the quickstart's plan, which is simulated once."""
     if not path.exists():
-        plan = DEFAULT_PLAN | {"privacy": {"target_epsilon": study.epsilon}, "evaluation": {"every": 0}, "seed": seed}
+        plan = {"privacy": {"target_epsilon": study.epsilon}, "evaluation": {"every": 0}, "seed": seed}
         write_model(path, foedus.simulate(study.sites | study.attackers, plan, model=initial).model)
     return ModelFile.open(path).view()
 

@@ -32,7 +32,7 @@ from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.record import StudyRecord
 from foedus.client_sdk.tasks.entry import load_task
-from foedus.simulations.local import LocalFederation
+from foedus.simulations.local import OPEN_POLICY, LocalFederation
 from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 
@@ -61,7 +61,6 @@ PLAN = {
     "evaluation": {"every": 5, "protection": "masks", "privacy": {"bounds": {"loss": [0, 5]}, "target_epsilon": 8.0}},
 }
 SHORT_STUDY = PLAN | {"privacy": {"unit": "example", "target_epsilon": 8.0}, "training": {"steps": 2, "batch_size": 16}}
-STRICT_POLICY = {"protections": ["masks", "committee"], "small_sums": True, "approve_studies": True}
 PROPOSAL_SECONDS = 120.0  # longest wait for a site to record a study
 SETTLE_SECONDS = 1.0  # between the end of a study and its sample
 SAMPLED_EVENTS = ("round_opened", "round_closed", "round_committed")
@@ -180,16 +179,16 @@ def main() -> None:
     """Run the benchmark and print the results."""
     parser = make_parser(__doc__)
     parser.add_argument("--rounds", type=int, default=100, help="of each study")
-    parser.add_argument("--studies", type=int, help="run this many studies in a row, under a strict policy")
+    parser.add_argument("--studies", type=int, help="run this many studies in a row, each with its approval")
     parser.add_argument("--sites", type=int, default=5)
     parser.add_argument("--hidden", type=int, default=320, help="hidden units, each with 311 parameters")
     parser.add_argument("--keep", type=Path, help="keep the homes and logs in this new folder")
     options = parser.parse_args()
     if (options.studies or options.rounds) < 5:
         parser.error("at least 5 rounds or studies are needed")
-    policy = None
+    policy = dict(OPEN_POLICY)
     if options.studies:
-        policy = STRICT_POLICY | {"datasets": {"long": {"max_epsilon": 8.0 * options.studies}}}
+        policy = {"max_epsilon": 8.0 * options.studies, "approve_studies": True}
     sites = {f"site-{number}": {"site": number, "hidden": options.hidden} for number in range(1, options.sites + 1)}
     with tempfile.TemporaryDirectory(prefix="foedus-long-run-") as name:
         (Path(name) / "task.py").write_text(TASK)

@@ -30,6 +30,7 @@ from foedus.simulations.attacks.eavesdropping import eavesdrop
 from foedus.simulations.datasets.images import load_images
 from foedus.simulations.local_run import run_locally
 from foedus.simulations.task_wrapper import TaskWrapper
+from support.opt_outs import PLAIN_PLAN
 from support.tuning_tasks import Problem, Records, Sources, load_problem
 from torch import nn
 
@@ -110,6 +111,7 @@ def deal_with_referrals(records: Records, num_sites: int, seed: int, rare: int) 
 def train_model(case: Case, tasks: dict[str, Task]) -> Model:
     """Return the last model of a simulation, or of a run with a real server and committee."""
     plan: dict[str, Any] = {
+        **PLAIN_PLAN,
         "name": "attack",
         "task": next(iter(tasks.values())).name,
         "rounds": case.rounds,

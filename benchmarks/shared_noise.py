@@ -26,7 +26,7 @@ from foedus.client_sdk.task import Task, TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.models.modelfile import Model
-from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining, Plan
+from foedus.plan import AggregatorPlan, Evaluation, ExamplePrivacy, LocalTraining, Plan
 from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.privacy.secagg.parameters.shared_noise import decode_gradient_mean, encode_clipped_sum
@@ -104,6 +104,7 @@ def measure(method: str, epsilon: float, seed: int) -> float:
         rounds=STEPS,
         seed=seed,
         protection="masks" if noise == "shared" else "none",
+        aggregator=AggregatorPlan(name="mean"),
         training=LocalTraining(steps=1, batch_size=NUM_TRAINING, learning_rate=LEARNING_RATE),
         privacy=ExamplePrivacy(target_epsilon=epsilon, noise="shared" if noise == "shared" else "local"),
         evaluation=Evaluation(every=0),

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from foedus.plan import Plan
-from foedus.simulations.local import LocalFederation
+from foedus.simulations.local import OPEN_POLICY, LocalFederation
 from support import dense_network
+from support.opt_outs import PLAIN_PLAN
 from support.report import make_parser, make_row, print_json, publish, table
 
 CASES: dict[str, dict[str, Any]] = {
@@ -33,7 +34,7 @@ CASES: dict[str, dict[str, Any]] = {
 async def measure(folder: Path, data: str, sites: int, rounds: int) -> list[dict[str, Any]]:
     """Run every case in one federation."""
     counts, rows = {"up": 0, "down": 0}, []
-    with LocalFederation(folder) as federation:
+    with LocalFederation(folder, policy=OPEN_POLICY) as federation:
 
         async def pump(way: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(OSError):
@@ -70,7 +71,7 @@ def start(federation: LocalFederation, port: int, data: str, sites: int) -> None
 
 def run(federation: LocalFederation, keys: dict[str, Any], sites: int, rounds: int) -> float:
     """Run one case and return its final accuracy."""
-    values = {"name": "links", "task": "dense", "rounds": rounds, "cohort": {"minimum": sites}}
+    values = {**PLAIN_PLAN, "name": "links", "task": "dense", "rounds": rounds, "cohort": {"minimum": sites}}
     values |= {"training": {"steps": 20, "batch_size": 32, "learning_rate": 0.1}}
     plan = Plan.model_validate(values | {"evaluation": {"metric": "accuracy", "every": rounds}} | keys)
     initial = dense_network.make_task(str(federation.folder / "0.npz")).initial(0)

@@ -115,7 +115,12 @@ def measure(data: Dataset, model: str, seed: int, folder: Path) -> list[float]:
     scores = [score(test.y, fit_pooled(data, train, model, seed).predict(test[features]))]
     tabular = {"target": "y", "features": features, "model": model, "classes": data.classes}
     for epsilon in EPSILONS:
-        plan = {"name": data.name, "seed": seed, "tabular": tabular | {"categorical": data.categorical}}
+        plan = {
+            "name": data.name,
+            "seed": seed,
+            "aggregator": "mean",
+            "tabular": tabular | {"categorical": data.categorical},
+        }
         try:
             history = foedus.simulate_tabular(plan | {"privacy": epsilon and {"target_epsilon": epsilon}}, files)
         except foedus.FoedusError as error:

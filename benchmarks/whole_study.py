@@ -22,7 +22,6 @@ from typing import Any
 import numpy as np
 import psutil
 import torch
-from foedus.client_sdk.policy.consent import require_approval, select_profile, set_budget
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.record import StudyRecord
@@ -124,14 +123,11 @@ def write_task(folder: Path) -> str:
 
 
 def start_federation(federation: LocalFederation, links: SiteLinks, entry: str) -> list[SiteHome]:
-    """Start the server and the sites with the quickstart's policy, and wait until all are connected."""
+    """Start the server and the sites with the default policy, and wait until all are connected."""
     federation.start_server()
     homes = [federation.add_site(name, entry, {"site": number}) for number, name in enumerate(SITES)]
     federation.sign_roster(SITES, as_submitter=True)
     for name, home in zip(SITES, homes, strict=True):
-        require_approval(home)
-        select_profile(home, "secure")
-        set_budget(home, EPSILON)
         reroute(federation, links, name, home.config, direct=False)
         federation.start_site(name)
     deadline = time.monotonic() + START_SECONDS

@@ -26,7 +26,8 @@ import psutil
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.models.modelfile import Model
 from foedus.plan import Plan
-from foedus.simulations.local import LocalFederation
+from foedus.simulations.local import OPEN_POLICY, LocalFederation
+from support.opt_outs import PLAIN_PLAN
 from support.report import make_parser, make_row, print_json, publish, table
 from support.rounds import status_mb
 from support.site_links import SERVER, SiteLinks
@@ -98,7 +99,10 @@ def measure(options: argparse.Namespace, mb: float, task: str) -> Iterator[tuple
     entry = f"{Path(__file__).resolve().parent / 'support' / 'wide_area_tasks.py'}:{function}"
     names, parameters = [f"site{number}" for number in range(options.sites)], {"num_values": math.ceil(mb * 250_000)}
     links = SiteLinks(options.mbit, options.rtt_ms / 1000, options.server_mbit)
-    with tempfile.TemporaryDirectory(prefix="foedus-wide-") as folder, LocalFederation(Path(folder)) as federation:
+    with (
+        tempfile.TemporaryDirectory(prefix="foedus-wide-") as folder,
+        LocalFederation(Path(folder), policy=OPEN_POLICY) as federation,
+    ):
         federation.start_server()
         for number, name in enumerate(names):
             home = federation.add_site(name, entry, parameters | {"number": number})
@@ -109,7 +113,7 @@ def measure(options: argparse.Namespace, mb: float, task: str) -> Iterator[tuple
         if options.reset_seconds:
             links.keep_resetting(names[:2], options.reset_seconds)
         for seed, mode in enumerate(options.modes):
-            plan = {"name": mode, "task": "toy", "rounds": options.rounds, "evaluation": {"every": 0}}
+            plan = {**PLAIN_PLAN, "name": mode, "task": "toy", "rounds": options.rounds, "evaluation": {"every": 0}}
             plan |= {"cohort": {"minimum": options.sites}, **keys, **MODES[mode]}
             initial = load_task(entry, parameters, federation.folder).initial(seed)
             start, end = time_median_round(federation, plan, initial)

@@ -10,9 +10,10 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ..algorithms.scaling.comparison import warn_of_mismatch
+from ..client_sdk.rounds.dp_support import describe_non_private
 from ..client_sdk.rounds.isolation.call import NO_CONTROL
 from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
-from ..client_sdk.task import PrivateTask, Task
+from ..client_sdk.task import Task
 from ..client_sdk.tasks.column_check import compare_task, describe_padding
 from ..client_sdk.tasks.placement import find_torch_task
 from ..client_sdk.tasks.repeats import require_person
@@ -33,8 +34,8 @@ def require_private_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
     trains = plan.example_privacy is not None
     evaluates = bool(plan.evaluation.every) and (trains or plan.evaluation.privacy is not None)
     for task in tasks.values():
-        if trains and not isinstance(task, PrivateTask):
-            raise refuse_without_dp_sgd(f"task {task.name!r}")
+        if trains and (kind := describe_non_private(task)):
+            raise refuse_without_dp_sgd(kind)
         with use_parameters(plan.training.parameters):
             require_person(task, training=trains, held_out=evaluates)
 

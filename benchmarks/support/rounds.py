@@ -14,7 +14,7 @@ from typing import Literal
 import psutil
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.plan import AggregatorPlan, Cohort, Evaluation, LocalTraining, Plan, Protection
-from foedus.simulations.local import LocalFederation
+from foedus.simulations.local import OPEN_POLICY, LocalFederation
 
 TASK = """
 import numpy as np
@@ -76,7 +76,10 @@ def time_foedus_rounds(
         rule: An aggregation rule, with f = 1 if it is robust. The sites then have normally distributed updates and
             unequal numbers of examples. Otherwise each adds a constant to the model.
     """
-    with tempfile.TemporaryDirectory(prefix="foedus-rounds-") as name, LocalFederation(Path(name)) as federation:
+    with (
+        tempfile.TemporaryDirectory(prefix="foedus-rounds-") as name,
+        LocalFederation(Path(name), policy=OPEN_POLICY) as federation,
+    ):
         folder, num_values = Path(name), max(1, int(mb * 1e6 / 4))
         (folder / "task.py").write_text(TASK)
         entry, names = f"{folder / 'task.py'}:make", [f"site{number}" for number in range(sites)]
@@ -96,8 +99,9 @@ def time_foedus_rounds(
             name="rounds",
             task="echo",
             rounds=rounds,
+            privacy=None,
             protection=protection,
-            aggregator=AggregatorPlan() if rule in (None, "mean") else AggregatorPlan(name=rule, f=1),
+            aggregator=AggregatorPlan(name="mean") if rule in (None, "mean") else AggregatorPlan(name=rule, f=1),
             cohort=Cohort(minimum=sites),
             training=LocalTraining(steps=1),
             evaluation=Evaluation(every=0),

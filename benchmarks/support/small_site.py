@@ -18,7 +18,7 @@ import numpy as np
 import psutil
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.extensions.no_code.plan import TabularPlan
-from foedus.simulations.local import LocalFederation
+from foedus.simulations.local import OPEN_POLICY, LocalFederation
 
 NUM_SITES = 5
 SAMPLE_SECONDS = 0.02
@@ -146,7 +146,10 @@ def run_small_site(python: str, kind: str, size: float, mode: str, limit_mb: flo
         mode: A key of ``MODES``. A table always trains with masks and DP-SGD.
     """
     usage, stop = Usage(), threading.Event()
-    with tempfile.TemporaryDirectory(prefix="foedus-small-") as name, LocalFederation(Path(name)) as federation:
+    with (
+        tempfile.TemporaryDirectory(prefix="foedus-small-") as name,
+        LocalFederation(Path(name), policy=OPEN_POLICY) as federation,
+    ):
         folder, sites = Path(name), [f"site{number}" for number in range(NUM_SITES)]
         limited = [python, "-P", "-c", LIMITED, str(int(limit_mb * 1e6))]
         (folder / "task.py").write_text(TASKS)
@@ -181,12 +184,22 @@ def run_small_site(python: str, kind: str, size: float, mode: str, limit_mb: flo
         watcher = threading.Thread(target=watch)
         watcher.start()
         try:
-            plan: dict[str, Any] = {"name": "small", "rounds": rounds, "cohort": {"minimum": NUM_SITES}}
+            plan: dict[str, Any] = {
+                "name": "small",
+                "aggregator": "mean",
+                "rounds": rounds,
+                "cohort": {"minimum": NUM_SITES},
+            }
             if kind == "tables":
                 plan["tabular"] = {"target": "outcome", "features": COLUMNS, "model": "logistic"}
                 run = federation.client.submit(TabularPlan.model_validate(plan | {"privacy": {"target_epsilon": 4.0}}))
             else:
-                plan |= {"task": "small", "training": {"steps": 20, "learning_rate": 0.01}, **MODES[mode]}
+                plan |= {
+                    "task": "small",
+                    "privacy": None,
+                    "training": {"steps": 20, "learning_rate": 0.01},
+                    **MODES[mode],
+                }
                 run = federation.client.submit(plan, load_task(entry, parameters, folder))
             status = federation.wait(run.id, has_ended, RUN_SECONDS)
             usage.finished = status.state == "finished" and not has_failed()

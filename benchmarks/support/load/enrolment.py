@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from pathlib import Path
 
+import tomlkit
 from foedus.client_sdk.config import TaskEntry, format_site_toml
 from foedus.client_sdk.policy import format_policy_toml
 from foedus.client_sdk.rounds.loading import load_tasks
@@ -15,13 +16,16 @@ from foedus.privacy.pki.signing_keys import new_signing_key_pem, read_signing_ke
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import invite
+from foedus.simulations.local import OPEN_POLICY
 
 CONCURRENT_SITES = 16
 
 
 async def enrol_sites(operator: Path, homes: list[Path], tasks: Mapping[str, TaskEntry], roster_key: bytes) -> None:
     """Create the homes of sites that are named after their folders and allow ``tasks``."""
-    policy = format_policy_toml({name: task.code_sha256 for name, task in load_tasks(tasks, operator).items()})
+    policy = tomlkit.dumps(OPEN_POLICY) + format_policy_toml(
+        {name: task.code_sha256 for name, task in load_tasks(tasks, operator).items()}
+    )
     waiting = iter(homes)
 
     async def enrol(home: SiteHome) -> None:

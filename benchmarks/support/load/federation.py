@@ -32,6 +32,7 @@ from foedus.server.commands.roster_signing import make_roster_key, read_roster_k
 from foedus.server.config import URL_VARIABLES, ServerHome
 from foedus.simulations.local import FOEDUS, LocalFederation, free_port
 
+from ..opt_outs import PLAIN_PLAN
 from .enrolment import enrol_sites
 from .task import STEP, make_task
 
@@ -125,7 +126,7 @@ class LoadFederation(LocalFederation):
         """Submit a run without evaluation that needs all sites, and return its id. ``keys`` override the plan's."""
         self._num_runs += 1  # a site masks only one update of each model
         defaults = {"cohort": {"minimum": len(self.sites)}, "training": {"steps": 1}, "evaluation": {"every": 0}}
-        plan = {"name": "load", "task": "echo", "rounds": rounds, **defaults, **keys}
+        plan = {"name": "load", "task": "echo", "rounds": rounds, **PLAIN_PLAN, **defaults, **keys}
         Plan.model_validate(plan)
         model = make_task(self.values).initial(self._num_runs)
         content = write_model(self.folder / "initial.safetensors", model).path.read_bytes()

@@ -115,7 +115,7 @@ def prepare_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, 
         output = "probability_1"
     if not is_linear:
         tabular["model"] = "mlp"
-    plan = {"name": "study", "seed": seed, "tabular": tabular}
+    plan = {"name": "study", "seed": seed, "tabular": tabular, "privacy": None, "aggregator": "mean"}
     if math.isfinite(epsilon):
         plan["privacy"] = {"target_epsilon": epsilon}
     sites, held_out = {}, []
