@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     type=click.Choice(["copies", "patients"]),
     help="Declare whether equal rows of TASK are copies of one record or different patients.",
 )
-@click.option("--dataset", help="The dataset whose privacy budget a new TASK spends. A new name gets its own budget.")
+@click.option("--dataset", help="The dataset that a new TASK charges. A new name is a budget for other patients.")
 @home_option
 @json_option
 def approve(
@@ -48,7 +48,8 @@ def approve(
     Shows how the code of TASK differs from the approved version, without running it, and pins it in policy.toml once
     you confirm. A running site needs no restart. Without TASK, reviews every task that the policy lists.
 
-    A new task shares the site's privacy budget, unless you name another dataset.
+    A new task shares the site's privacy budget, unless you name another dataset. The site then refuses the task if
+    another budget has paid for one of its patients.
 
     A site with a privacy budget or study approval then reads the allowed task's data, tries its loss on single
     examples, and prints any question.
@@ -104,34 +105,30 @@ def approve(
 
 
 def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool) -> None:
-    """Allow a new task under a privacy budget, if the site has one, and say which."""
+    """Allow a new task, and say which privacy budget it spends."""
     from ...core.configuration import load
-    from ...core.extensions import TABULAR_TASK
     from ..policy import Policy
-    from ..policy.consent import allow_task, find_shared_dataset, list_limited
+    from ..policy.consent import allow_task, find_shared_dataset
+    from ..policy.ledger.settings import SITE_DATASET
 
-    policy = load(Policy, home.policy)
-    if dataset is None and list_limited(policy):
+    policy, is_chosen = load(Policy, home.policy), dataset is not None
+    if dataset is None:
         try:
-            dataset = find_shared_dataset(home, policy, review.task)
+            dataset = find_shared_dataset(policy, review.task)
         except ConfigError as error:
             if not asks:
                 raise
-            echo(str(error), err=True)
-        if asks:
-            echo("Tasks that read the same people must share a dataset. A new name gets its own budget.", err=True)
-            dataset = click.prompt(f"Dataset of task {review.task}", default=dataset, err=True)
-        elif dataset == policy.default_dataset and review.task not in (*policy.datasets, TABULAR_TASK):
-            # Without the key "dataset", the task follows default_dataset, or a [datasets.TASK] that is added later.
-            echo(f"{review.task} shares the privacy budget of dataset {dataset}, as set in {home.policy}", err=True)
-            return
-    if dataset is not None:
-        is_shared = dataset in policy.datasets
-        if allow_task(home, review.task, review.code.sha256, dataset).limits_of(dataset).limited:
-            verb = "shares the" if is_shared else "has the new"
-            echo(f"{review.task} {verb} privacy budget of dataset {dataset}, as set in {home.policy}", err=True)
-            return
-    echo(f"{review.task} has no privacy budget", err=True)
+            echo(f"{error}\nTasks that read the same people must share a dataset.", err=True)
+            dataset, is_chosen = click.prompt(f"Dataset of task {review.task}", err=True), True
+    known = {SITE_DATASET, *policy.declared_datasets}
+    if is_chosen or dataset != SITE_DATASET:
+        policy = allow_task(home, review.task, review.code.sha256, dataset)
+        dataset = policy.dataset_of(review.task)
+    if policy.limits_of(dataset).limited:
+        verb = "shares the" if dataset in known else "has the new"
+        echo(f"{review.task} {verb} privacy budget of dataset {dataset}, as set in {home.policy}", err=True)
+    else:
+        echo(f"{review.task} has no privacy budget", err=True)
 
 
 def read_data_notes(home: SiteHome, task: str) -> DataNotes:

@@ -42,9 +42,8 @@ def show(home: Path, as_json: bool) -> None:
     opened, policy = _open_ledger(home), load(Policy, SiteHome(home).policy)
     entries = opened.chain.entries()
     used = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
-    statements = [
-        summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))
-    ]
+    used.update(name for name in policy.list_datasets() if policy.limits_of(name).limited)
+    statements = [summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used)]
     data, lines = [asdict(row) for row in statements], []
     for row, source in zip(data, statements, strict=True):
         lines.append(str(source))
@@ -72,7 +71,7 @@ def verify(home: Path, as_json: bool) -> None:
     from ..storage.home import SiteHome
 
     chain = _open_ledger(home).chain
-    entries = chain.entries()
+    entries = chain.read_stored()
     require_no_gap(SiteHome(home))
     read_record_key(chain.path.parent)  # raises if it is damaged
     last = chain.hashes[-1] if entries else ""
@@ -91,7 +90,7 @@ def export(home: Path, as_json: bool) -> None:
     from ..policy.ledger.entries import entry_fields, format_entry
 
     chain = _open_ledger(home).chain
-    entries = chain.entries()
+    entries = chain.read_stored()
     lines = (f"{digest} {format_entry(entry)}" for digest, entry in zip(chain.hashes, entries, strict=True))
     data = [entry_fields(entry) for entry in entries]
     for fields in data:
@@ -126,7 +125,7 @@ def recover(assume: Literal["exhausted", "unused"], home: Path, as_json: bool) -
 
     site_home, opened = SiteHome(home), _open_ledger(home)
     config, policy = load(SiteConfig, site_home.config), load(Policy, site_home.policy)
-    datasets = {*policy.datasets, *map(policy.dataset_of, config.tasks)}
+    datasets = {*policy.list_datasets(), *map(policy.dataset_of, config.tasks)}
     with storage_errors(f"using {site_home.ledger_gap}"):
         sealed = b""
         if site_home.ledger_gap.exists():
@@ -151,6 +150,8 @@ def new_dataset(task: str, name: str, yes: bool, home: Path, as_json: bool) -> N
     Reads the data of TASK, and refuses if another budget has paid for any of it. The dataset NAME gets the limits
     of the task's current one. The other tasks of that dataset move too, unless they still read earlier patients.
     If this command has already created NAME, the tasks join it.
+
+    The TASK "tabular" stands for the registered tables and all queries.
     """
     from ..connection.reviewer.new_dataset import check_new_dataset, start_dataset
     from ..storage.home import SiteHome

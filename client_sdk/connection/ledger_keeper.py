@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from ...core.configuration import load
 from ...core.files import write_private
 from ...core.logs import log_event
 from ...errors import Corrupt, FoedusError
 from ...protos.messages import LedgerState, SiteMessage, Welcome
+from ..config import SiteConfig
 from ..policy.current import open_policy
 from ..policy.ledger.entries import Charge
 from ..policy.ledger.ledger import Ledger
@@ -20,6 +22,7 @@ from ..policy.ledger.recovery import FIX, Recovery
 from ..policy.ledger.sealing import Sealer
 from ..policy.ledger.witness import Link
 from ..storage.home import SiteHome
+from ..storage.secagg_store import SecAggStore
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +33,17 @@ def open_recovery(home: SiteHome, federation: str, ledger: Ledger) -> Recovery:
     """Return the recovery of a home's ledger."""
     sealer = Sealer(home.key, ledger.chain.path.parent)
     return Recovery(ledger, sealer, federation, lambda dataset: open_policy(home).read().limits_of(dataset))
+
+
+def charge_stored_answers(home: SiteHome, recovery: Recovery) -> None:
+    """Move to the ledger the answers to queries that a stored home has only in its secure aggregation state."""
+    if not home.sums.exists() or not hasattr(SecAggStore, "list_answers"):
+        return
+    with closing(SecAggStore.open(home.sums)) as store:
+        if answers := store.list_answers():
+            records = load(SiteConfig, home.config).records if home.config.exists() else None
+            recovery.add_answers(answers, "both" if records and records.person else "example")
+            store.delete_answers()
 
 
 def require_no_gap(home: SiteHome) -> None:
@@ -95,6 +109,7 @@ class LedgerKeeper:
             raise
         with suppress(OSError):
             self.home.ledger_gap.unlink(missing_ok=True)
+        charge_stored_answers(self.home, self.recovery)
         if count is not None:
             log_event(log, "ledger_recovered", logging.WARNING, charges=count)
         uses = (entry.use for entry in self.recovery.ledger.chain.entries() if isinstance(entry, Charge))

@@ -27,15 +27,13 @@ from ..storage.mounts import MountRecord
 from ..storage.source.pin import rewrite_policy, set_pin
 from ..storage.source.store import FOLDER
 from . import ANY_CODE, Policy
-from .ledger.balance import list_uses
-from .ledger.ledger import open_ledger
-from .ledger.settings import DatasetSettings
+from .datasets import TABLES_DATASET, pop_stored_keys
+from .ledger.settings import NO_LIMIT, SITE_DATASET, DatasetSettings
 from .profiles import apply_profile, find_profile
 from .schema import DECLARES_SPLIT
 from .tables.registered import TableEntry
 
-DEFAULT_MAX_EPSILON = 8.0
-SITE_DATASET = "site"  # of a site that joins with a budget and no task
+NO_CODE = "0" * 64  # pins the tabular task of a site that declares a dataset for its tables, but allows no training
 _LOOSEN = "add --loosen if that is intended"
 
 Document = MutableMapping[str, Any]
@@ -43,13 +41,12 @@ Document = MutableMapping[str, Any]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Consent:
-    """The limits given with a table. None keeps the present one, or chooses the default for the first table.
+    """The limits given with a table. None keeps the present one.
 
     Attributes:
-        max_epsilon: The budget of all tables; infinite for none.
+        max_epsilon: The budget that the tables charge; infinite for none.
         training: Whether the built-in tabular task is allowed.
-        allow_exact: Whether exact analyses are allowed. Without it, giving up the budget allows them, and setting one
-            again denies them.
+        allow_exact: Whether exact analyses are allowed. Without it, setting a budget where there was none denies them.
         loosen: Whether a present limit may be weakened.
         profile: A named profile for the whole site.
     """
@@ -79,17 +76,23 @@ def register_table(
     def edit(document: Document, policy: Policy) -> None:
         replaced[:] = _list_replaced(policy, name, entry, replaces)
         for old in replaced:
-            if (person := policy.data.tables[old].person) and entry.person is None and not consent.loosen:
+            if (person := policy.data.tables[old].person) and not entry.person and not consent.loosen:
                 raise ConfigError(
                     f"the table {old!r} is protected per person, but this one would be protected per row",
                     hint=f"add --person {shlex.quote(person)}, or {_LOOSEN}",
                 )
+            conditions = [one for one in policy.data.tables[old].options.where if one not in entry.options.where]
+            if conditions and not consent.loosen:
+                raise ConfigError(
+                    f"the table {old!r} has only the rows where {conditions[0]}, but this one would have others too",
+                    hint=f"add --where {shlex.quote(conditions[0])}, or {_LOOSEN}",
+                )
         _set_limits(document, policy, consent)
         _set_exact(document, policy, consent)
         if consent.profile is not None:
-            _set_profile(document, policy, consent.profile)
+            _set_profile(document, policy, consent.profile, loosen=consent.loosen)
         if not own_task:  # the code of the site's own task of this name needs its own approval
-            _set_training(document, policy, consent.training)
+            _set_training(document, policy, consent)
         tables = _get_table(document, "data", "tables")
         for old in replaced:
             del tables[old]
@@ -99,14 +102,24 @@ def register_table(
     return _edit_policy(home, edit), replaced
 
 
-def select_profile(home: SiteHome, profile: str) -> Policy:
-    """Tighten the policy to a named profile, or raise ``ConfigError`` if it is stricter or has conflicting keys."""
-    return _edit_policy(home, lambda document, policy: _set_profile(document, policy, profile))
+def select_profile(home: SiteHome, profile: str, *, loosen: bool = False) -> Policy:
+    """Set a named profile, or raise ``ConfigError`` if the policy states a stricter one or has conflicting keys."""
+    return _edit_policy(home, lambda document, policy: _set_profile(document, policy, profile, loosen=loosen))
 
 
-def require_approval(home: SiteHome) -> Policy:
-    """Make every study wait for the administrator's approval."""
-    return _edit_policy(home, lambda document, _: document.update(approve_studies=True))
+def require_approval(home: SiteHome, required: bool = True, *, loosen: bool = False) -> Policy:
+    """Set whether every study waits for the administrator's approval.
+
+    Raises:
+        ConfigError: the policy states that it does, and would be weakened without ``loosen``.
+    """
+
+    def edit(document: Document, policy: Policy) -> None:
+        if policy.approve_studies and "approve_studies" in policy.model_fields_set and not (required or loosen):
+            raise ConfigError("this would end the approval of studies that is set", hint=_LOOSEN)
+        document["approve_studies"] = required
+
+    return _edit_policy(home, edit)
 
 
 def declare_equal_rows(home: SiteHome, task: str, answer: str) -> Policy:
@@ -114,51 +127,31 @@ def declare_equal_rows(home: SiteHome, task: str, answer: str) -> Policy:
     return _edit_policy(home, lambda document, _: _get_table(document, "tasks", task).update(equal_rows=answer))
 
 
-def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]:
-    """Limit the dataset of each allowed task, and return the limits by dataset. Later tasks share the first.
+def set_budget(home: SiteHome, max_epsilon: float, *, loosen: bool = False) -> Policy:
+    """Set the budget of every dataset; infinite for none.
 
     Raises:
-        ConfigError: a lower budget is set.
+        ConfigError: the policy states a lower one, and ``loosen`` is false.
     """
 
     def edit(document: Document, policy: Policy) -> None:
-        datasets = [policy.dataset_of(task) for task in policy.tasks]
-        default = policy.default_dataset or next(iter(datasets), SITE_DATASET)
-        document["default_dataset"] = default
-        for dataset in (default, *datasets):
-            present = policy.limits_of(dataset).max_epsilon or math.inf
-            if max_epsilon > present:
-                raise ConfigError(
-                    f"this would raise the privacy budget of ε = {present:g} that is set for {dataset}",
-                    hint="if that is intended, edit max_epsilon in policy.toml",
-                )
-            _get_table(document, "datasets", dataset)["max_epsilon"] = max_epsilon
+        for dataset in (SITE_DATASET, *sorted(policy.declared_datasets)):
+            if not (loosen or policy.has_default_budget(dataset)):
+                _require_no_raise(policy, dataset, max_epsilon)
+        _write_budget(document, policy, max_epsilon)
 
-    edited = _edit_policy(home, edit)
-    limited = {edited.default_dataset, *map(edited.dataset_of, edited.tasks)}
-    return {dataset: limits for dataset, limits in edited.datasets.items() if dataset in limited}
+    return _edit_policy(home, edit)
 
 
-def list_limited(policy: Policy) -> list[str]:
-    """Return the datasets that have a privacy budget."""
-    return [dataset for dataset, limits in policy.datasets.items() if limits.limited]
-
-
-def find_shared_dataset(home: SiteHome, policy: Policy, name: str) -> str:
+def find_shared_dataset(policy: Policy, name: str) -> str:
     """Return the dataset whose budget a new task shares. Raise ``ConfigError`` if the administrator has to choose."""
-    limited = list_limited(policy)
-    if policy.default_dataset in limited:
-        limited = [policy.default_dataset]
-    if len(limited) > 1:
-        reason = f"the site has several privacy budgets ({', '.join(limited)})"
-    elif policy.limits_of(limited[0]).split == "disjoint":
-        reason = f"{limited[0]} {DECLARES_SPLIT}"
-    elif name not in limited and list_uses(
-        open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries(), name
-    ):
-        reason = f"the ledger has earlier charges to the dataset {name}, which {limited[0]} would not count"
+    dataset, *others = policy.list_datasets()
+    if others:
+        reason = f"the site has several datasets ({', '.join([dataset, *others])})"
+    elif policy.tasks and policy.limits_of(dataset).split == "disjoint":
+        reason = f"{dataset} {DECLARES_SPLIT}"
     else:
-        return limited[0]
+        return dataset
     raise ConfigError(f"choose a dataset for {name}: {reason}", hint="name the one with the same people with --dataset")
 
 
@@ -167,37 +160,30 @@ def allow_task(home: SiteHome, task: str, code_sha256: str, dataset: str) -> Pol
 
     def edit(document: Document, policy: Policy) -> None:
         _get_table(document, "tasks", task).update(code_sha256=code_sha256, dataset=dataset)
-        budgets = [policy.limits_of(name) for name in list_limited(policy)]
-        known = {*policy.datasets, *map(policy.dataset_of, policy.tasks), policy.analytics.dataset}
-        if policy.data.tables:
-            known.add(policy.data.dataset)
-        if budgets and dataset not in known:
+        known = {SITE_DATASET, TABLES_DATASET, *policy.declared_datasets, *policy.datasets, *policy.tasks}
+        if dataset not in known:
+            budgets = map(policy.limits_of, policy.list_datasets())
             lowest = min(budgets, key=lambda limits: limits.max_epsilon or math.inf)
-            copied = lowest.model_dump(exclude_defaults=True, exclude={"split", "metrics"})
-            _get_table(document, "datasets", dataset).update(copied)
+            _copy_limits(document, policy, dataset, lowest, exclude={"split", "metrics"})
 
     return _edit_policy(home, edit, pin=(task, code_sha256))
 
 
 def move_tasks(home: SiteHome, tasks: Sequence[str], dataset: str) -> Policy:
-    """Move tasks of one dataset, and the default for later ones, to another. A new one gets the same limits."""
+    """Move tasks of one dataset to another. A new one gets the same limits. Queries move with the tabular task."""
 
     def edit(document: Document, policy: Policy) -> None:
-        current = policy.dataset_of(tasks[0])
-        if dataset not in policy.datasets:
-            limits = policy.limits_of(current).model_dump(exclude_defaults=True)
-            _get_table(document, "datasets", dataset).update(limits)
-        datasets = {task: dataset if task in tasks else policy.dataset_of(task) for task in policy.tasks}
-        for task in policy.tasks:
-            if policy.dataset_of(task) == current and not policy.trains_on_tables(task):
-                _get_table(document, "tasks", task).update(dataset=datasets[task])
-        if policy.default_dataset == current:
-            document["default_dataset"] = dataset
-        used = {policy.analytics.dataset, *datasets.values()}
-        if "data" in policy.model_fields_set:
-            used.add(policy.data.dataset)
-        if current not in used:  # a policy may not list a dataset that is unused
-            del _get_table(document, "datasets")[current]
+        if (current := policy.dataset_of(tasks[0])) == dataset:
+            return
+        _rewrite_stored_keys(document, policy)
+        if dataset not in policy.declared_datasets:
+            _copy_limits(document, policy, dataset, policy.limits_of(current))
+        for task in tasks:
+            entry = _get_table(document, "tasks", task)
+            entry.update({"dataset": dataset} if task in policy.tasks else {"code_sha256": NO_CODE, "dataset": dataset})
+        is_left = all(task in tasks for task in policy.tasks if policy.dataset_of(task) == current)
+        if current != SITE_DATASET and is_left:  # the table would otherwise describe the site's dataset
+            _get_table(document, "datasets").pop(current, None)
 
     return _edit_policy(home, edit)
 
@@ -272,7 +258,7 @@ def get_entry(policy: Policy, name: str) -> TableEntry:
 
 def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
     """Describe, in one line each, what the policy allows on a table and which other limits apply."""
-    budget, task = policy.limits_of(policy.data.dataset), policy.tasks.get(TABULAR_TASK)
+    budget, task = policy.limits_of(policy.dataset_of("")), policy.tasks.get(TABULAR_TASK)
     limits, unit = policy.for_queries(entry.columns), "person" if entry.person else "row"
     allowed = policy.for_columns(entry.columns).analytics
     columns = [one for one in entry.columns if allowed.columns == "any" or one in allowed.columns]
@@ -287,8 +273,10 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
         lines.append("with exactly 3 sites, the ε of a statistic assumes that no site colludes with the server")
     elif (fewest := policy.for_queries(entry.columns, noisy=True).count_needed()) < limits.min_sites:
         lines.append(f"with noise, also over {fewest} or more sites, of which one may collude with the server")
-    if task is None or policy.dataset_of(TABULAR_TASK) != policy.data.dataset:
-        lines.append("no training" if task is None else f"training as [tasks.{TABULAR_TASK}] in policy.toml specifies")
+    if task is None or task.code_sha256 == NO_CODE:
+        lines.append("no training")
+    elif task.code_sha256 != ANY_CODE:
+        lines.append(f"training as [tasks.{TABULAR_TASK}] in policy.toml specifies")
     else:
         modes = policy.for_task(TABULAR_TASK).protections
         private = " with differential privacy" if budget.limited else ""
@@ -301,7 +289,7 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
         lines.append("NO privacy budget: repeated results can reveal individuals")
     else:
         lines.append(
-            f"a total of ε = {budget.max_epsilon:g} per {unit} at δ = {budget.delta:g}, for all tables together"
+            f"a total of ε = {budget.max_epsilon:g} per {unit} at δ = {budget.delta:g}, for all studies together"
         )
     if others := _list_owner_limits(policy):
         lines.append(f"only within your other limits: {'; '.join(others)}")
@@ -336,8 +324,8 @@ def _list_replaced(policy: Policy, name: str, entry: TableEntry, replaces: Colle
     return replaced
 
 
-def _set_profile(document: Document, policy: Policy, profile: str) -> None:
-    apply_profile(document, policy, profile)
+def _set_profile(document: Document, policy: Policy, profile: str, *, loosen: bool) -> None:
+    apply_profile(document, policy, profile, loosen=loosen)
     edited = document.unwrap() if isinstance(document, tomlkit.TOMLDocument) else document
     keys = {key: edited[key] for key in ("protections", "secure", "committee", "peers") if key in edited}
     if find_profile(validate(Policy, keys, "the policy")) != profile:
@@ -348,34 +336,77 @@ def _set_profile(document: Document, policy: Policy, profile: str) -> None:
 
 
 def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
-    is_first, dataset = "data" not in policy.model_fields_set, policy.data.dataset
-    present, wanted = policy.limits_of(dataset).max_epsilon, consent.max_epsilon
-    if wanted is None and present is None and is_first:
-        wanted = DEFAULT_MAX_EPSILON
-    if wanted is not None and present is not None and wanted > present and not consent.loosen:
-        raise ConfigError(f"this would raise the privacy budget of ε = {present:g} that is set", hint=_LOOSEN)
+    dataset, wanted = policy.dataset_of(""), consent.max_epsilon
+    is_unused = not policy.tasks and "data" not in policy.model_fields_set and policy.has_default_budget(dataset)
+    if wanted is not None and not (consent.loosen or is_unused):
+        _require_no_raise(policy, dataset, wanted)
     if consent.min_sites is not None and consent.min_sites < policy.data.min_sites and not consent.loosen:
         raise ConfigError(f"this would lower the minimum of {policy.data.min_sites} sites that is set", hint=_LOOSEN)
-    data = _get_table(document, "data")
-    data["dataset"], data["min_sites"] = dataset, consent.min_sites or policy.data.min_sites
-    if wanted is not None and math.isfinite(wanted):
-        _get_table(document, "datasets", dataset)["max_epsilon"] = wanted
-    elif wanted is not None and present is not None:
-        del document["datasets"][dataset]["max_epsilon"]
-        modes = task.protections if (task := policy.tasks.get(TABULAR_TASK)) else None
-        if modes in (("masks", "committee"), ("masks", "committee", "homomorphic")):  # see ``_set_training``
-            document["tasks"][TABULAR_TASK]["protections"] = [mode for mode in modes if mode != "committee"]
+    _get_table(document, "data")["min_sites"] = consent.min_sites or policy.data.min_sites
+    if wanted is None:
+        return
+    if dataset == SITE_DATASET and not policy.declared_datasets:
+        _write_budget(document, policy, wanted)
+    else:  # the other datasets keep their budgets
+        _rewrite_stored_keys(document, policy)
+        for name in policy.find_tables(dataset) or [dataset]:
+            _get_table(document, "datasets", name)["max_epsilon"] = _format_budget(wanted)
+    modes = task.protections if (task := policy.tasks.get(TABULAR_TASK)) else None
+    is_lifted = wanted == math.inf and policy.has_budget("")
+    if is_lifted and modes in (("masks", "committee"), ("masks", "committee", "homomorphic")):  # see ``_set_training``
+        document["tasks"][TABULAR_TASK]["protections"] = [mode for mode in modes if mode != "committee"]
+
+
+def _require_no_raise(policy: Policy, dataset: str, max_epsilon: float) -> None:
+    if max_epsilon > (present := policy.limits_of(dataset).max_epsilon or math.inf):
+        raise ConfigError(f"this would raise the privacy budget of ε = {present:g} that is set", hint=_LOOSEN)
+
+
+def _format_budget(max_epsilon: float | None) -> float | str:
+    return NO_LIMIT if max_epsilon is None or max_epsilon == math.inf else max_epsilon
+
+
+def _write_budget(document: Document, policy: Policy, max_epsilon: float) -> None:
+    """Set the top-level budget, and remove the values that would replace it."""
+    _rewrite_stored_keys(document, policy)
+    for name in policy.datasets:
+        _get_table(document, "datasets", name).pop("max_epsilon", None)
+    document["max_epsilon"] = _format_budget(max_epsilon)
+
+
+def _copy_limits(
+    document: Document, policy: Policy, dataset: str, limits: DatasetSettings, exclude: Collection[str] = ()
+) -> None:
+    copied = limits.model_dump(exclude_defaults=True, exclude={"max_epsilon", *exclude})
+    if limits.max_epsilon != policy.max_epsilon:
+        copied["max_epsilon"] = _format_budget(limits.max_epsilon)
+    _get_table(document, "datasets", dataset).update(copied)
+
+
+def _rewrite_stored_keys(document: Document, policy: Policy) -> None:
+    """Write the datasets as ``policy`` has resolved them, so that no stored key or name can undo an edit."""
+    is_stored, is_disjoint = bool(pop_stored_keys(document)), policy.limits_of(SITE_DATASET).split == "disjoint"
+    for name, task in policy.tasks.items():
+        if task.dataset or (is_stored and is_disjoint):
+            _update(_get_table(document, "tasks", name), {"dataset": policy.dataset_of(name)})
+    for name, table in policy.datasets.items():
+        stated = table.model_dump(exclude_unset=True)
+        _update(
+            _get_table(document, "datasets", name), {key: NO_LIMIT if v is None else v for key, v in stated.items()}
+        )
+
+
+def _update(table: Document, values: Mapping[str, Any]) -> None:
+    table.update({key: value for key, value in values.items() if table.get(key) != value})
 
 
 def _set_exact(document: Document, policy: Policy, consent: Consent) -> None:
     allowed, is_set = consent.allow_exact, "exact_methods" in policy.analytics.model_fields_set
-    had_no_budget = "data" in policy.model_fields_set and policy.limits_of(policy.data.dataset).max_epsilon is None
+    had_no_budget = "data" in policy.model_fields_set and not policy.has_budget("")
     if allowed:
         _write_methods(document, {*METHODS, *policy.analytics.exact_methods})
     elif allowed is not None:
         _write_methods(document, ())
-    elif consent.max_epsilon == math.inf and not is_set:
-        _write_methods(document, METHODS)
     elif consent.max_epsilon not in (None, math.inf) and had_no_budget and is_set:
         del document["analytics"]["exact_methods"]
 
@@ -385,20 +416,23 @@ def _write_methods(document: Document, methods: Collection[str]) -> None:
     _get_table(document, "analytics")["exact_methods"] = [method for method in PERMISSIONS if method in methods]
 
 
-def _set_training(document: Document, policy: Policy, training: bool | None) -> None:
-    listed = TABULAR_TASK in policy.tasks
-    if training is False and listed:
+def _set_training(document: Document, policy: Policy, consent: Consent) -> None:
+    training, listed = consent.training, policy.tasks.get(TABULAR_TASK)
+    if training is False and policy.dataset_of("") != SITE_DATASET:
+        document["tasks"][TABULAR_TASK]["code_sha256"] = NO_CODE
+    elif training is False and listed:
         del document["tasks"][TABULAR_TASK]
     elif training or (training is None and "data" not in policy.model_fields_set):
         task = _get_table(document, "tasks", TABULAR_TASK)
         # Two committee candidates can read an update, which is acceptable only if it has DP-SGD noise.
-        has_budget = "max_epsilon" in document.get("datasets", {}).get(policy.data.dataset, {})
+        has_budget = policy.has_budget("") if consent.max_epsilon is None else math.isfinite(consent.max_epsilon)
         modes = ["masks", "committee"] if has_budget else ["masks"]
         if "homomorphic" in policy.protections:  # the owner has opted in
             modes.append("homomorphic")
-        for key, value in (("code_sha256", ANY_CODE), ("dataset", policy.data.dataset), ("protections", modes)):
-            if key not in task:
-                task[key] = value
+        if listed is None or listed.code_sha256 == NO_CODE:
+            task["code_sha256"] = ANY_CODE
+        if "protections" not in task:
+            task["protections"] = modes
 
 
 def _get_table(document: Document, *keys: str) -> Document:

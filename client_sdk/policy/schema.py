@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Annotated, Any, ClassVar, Literal
@@ -28,9 +28,9 @@ from ...core.extensions import TABULAR_TASK
 from ...core.parameters import Scalar, to_json
 from ...core.protections import RETIRED_MODES
 from ...core.retired_keys import Retired, UserInput, note_ignored
-from ...core.rounding import round_up
-from ...errors import BudgetExhausted, SiteVeto
+from ...errors import SiteVeto
 from ...plan import (
+    MIN_MASKED_SITES,
     Evaluation,
     Name,
     Plan,
@@ -38,13 +38,11 @@ from ...plan import (
 )
 from ...planning.consents import CONSENTS, GOSSIP
 from ...planning.exposures import list_exposures
-from ...planning.requirements import DP_SGD_EPSILON, Requirements, require_sites
+from ...planning.requirements import DEFAULT_MAX_EPSILON, DEFAULT_MODES, DP_SGD_EPSILON, Requirements, require_sites
 from ...privacy.accounting.accountant import compute_privacy_loss
-from ...privacy.accounting.renyi import epsilon
 from ...privacy.committee.roster import NUM_MEMBERS, Candidate
 from ...privacy.evaluation import calibrate, count_releases
 from ...privacy.events import Event, self_compose
-from ...privacy.guarantee import DELTA
 from ...privacy.peers.records import SERVER_NAME
 from ...privacy.queries.policy import KINDS, NOISY_METHODS, ExposureLimits, Kind, MethodName, NoisyMethod, QueryPolicy
 from ...privacy.secagg.client.policy import SumPolicy
@@ -52,13 +50,14 @@ from ...privacy.secagg.parameters.descriptor import Mode
 from ..config import quote_toml
 from ..config.data_rules import EqualRows
 from .algorithms import ORDINARY
-from .ledger.settings import DEFAULT_MAX_EPSILON, SITE_DATASET, Budget, DatasetSettings
+from .datasets import TABLES_DATASET, StoredKeys, merge_limits, pop_stored_keys
+from .ledger.settings import SITE_DATASET, Budget, DatasetSettings
 from .tables.options import fold_name
 from .tables.registered import DataSettings
 
 
 class QuerySettings(Settings):
-    """Limits on federated analytics queries. The limits in ``[secure]`` also apply.
+    """Limits on federated analytics queries. The privacy budget and the limits in ``[secure]`` also apply.
 
     Attributes:
         columns: The columns of ``[records]`` that may be queried, or "any". If set, it also limits registered tables.
@@ -66,17 +65,15 @@ class QuerySettings(Settings):
             allow "profile", "summary", "crosstab" and "kaplan-meier".
         exact_methods: The methods of analyses that may be answered without noise, from registered tables. No ε covers
             their results, which can reveal single records. They are recorded, but are exempt from every budget.
-        min_sites: The minimum number of sites in a result. For registered tables it applies only if set.
+        min_sites: The minimum number of sites in a result. For registered tables, and with ``small_sums``, it applies
+            only if set.
         min_records: The site refuses a query if a statistic or an analysis has fewer local records. With noise,
             it counts all of the site's people, whether or not they have a value.
         min_cell_size: The site refuses an exact analysis that describes a group of fewer local records, unless the
             group is empty.
         max_parameter_ratio: The site refuses an exact analysis whose model has more parameters per local record;
             unlimited if unset.
-        min_noise_multiplier: The minimum noise, relative to one person's largest contribution; 0 allows exact answers.
-        max_epsilon: The total ε per person over all queries, at δ = 10⁻⁶; unlimited if unset. Any limit forbids exact
-            answers, except those of ``exact_methods``.
-        dataset: A dataset whose privacy budget queries are also charged to.
+        min_noise_multiplier: The minimum noise, relative to one person's largest contribution; 0 sets none.
         max_counters: The maximum number of counters, such as histogram bins, in a statistic without noise.
         max_records_per_person: The maximum number of records that one person may contribute.
     """
@@ -89,8 +86,6 @@ class QuerySettings(Settings):
     min_cell_size: NonNegativeInt = 0
     max_parameter_ratio: Annotated[float, Field(gt=0)] | None = None
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
-    max_epsilon: Annotated[float, Field(gt=0)] | None = None
-    dataset: Name | None = None
     max_counters: PositiveInt = 64
     max_records_per_person: PositiveInt = 1
 
@@ -116,18 +111,6 @@ class QuerySettings(Settings):
         return ExposureLimits(
             min_records=self.min_records, min_cell_size=self.min_cell_size, max_parameter_ratio=self.max_parameter_ratio
         )
-
-    def require_budget(self, query: extensions.analytics.Query, spent: Iterable[Event]) -> None:
-        """Check the composed privacy loss of ``spent``, which includes this query.
-
-        Raises:
-            BudgetExhausted: the loss exceeds ``max_epsilon``.
-        """
-        if self.max_epsilon is not None and (total := epsilon(spent, DELTA)) > self.max_epsilon:
-            raise BudgetExhausted(
-                f"query {query.name!r}: all answers together would be ε ≤ {round_up(total):g} at δ = {DELTA:g}, this "
-                f"site allows {self.max_epsilon:g}"
-            )
 
     def require_records(self, query: extensions.analytics.Query, num_records: tuple[float, ...]) -> None:
         """Check that each exact statistic has enough records. The error does not reveal the count.
@@ -215,8 +198,9 @@ class TaskPolicy(Settings):
 
     Attributes:
         code_sha256: The digest of the reviewed code, or "any". ``foedus site approve`` sets it.
-        dataset: The dataset to charge. If unset, it is the task's name if ``datasets`` lists that or there is no
-            ``default_dataset``. Tasks that use the same records, or data derived from them, must share a dataset.
+        dataset: A dataset with a budget of its own, for other patients than the site's. The site refuses the task if
+            it finds a patient for whom another budget has paid. Queries follow the task "tabular".
+            ``foedus ledger new-dataset`` sets it.
         parameters: The names that a plan's ``[training.parameters]`` may set, each with its limits, or ``{}`` for any
             value. If unset, all parameters are allowed; an empty table allows none.
         protections: The secure aggregation modes for this task, among those that the policy allows; all if unset.
@@ -408,7 +392,8 @@ class Policy(Settings):
 
     Attributes:
         tasks: The allowed tasks, by name.
-        datasets: The details of a privacy budget, by dataset. The site's own dataset is named "site".
+        datasets: The details of a privacy budget, by dataset. The site's dataset is named "site", and any table that
+            no task names describes it too.
         max_epsilon: The total ε of all runs and queries, or "none" for no limit. With a limit, releases without noise
             are refused, except the analyses in ``analytics.exact_methods``.
         approve_studies: Make every run and query wait until ``foedus site studies approve`` has approved it.
@@ -434,11 +419,9 @@ class Policy(Settings):
         submitters: The users who may submit, amend and extend studies, or "*" for all on the roster. If it is set,
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
-            ``dp_sgd_epsilon``, and of noisy statistics if the budget of its tables is. Limits that are set in
+            ``dp_sgd_epsilon``, and of noisy statistics if its budget is. Limits that are set in
             ``[secure]`` still apply. It defaults to false if the policy sets ``protections``, or a task of the site's
             own sets them without "none".
-        default_dataset: The entry of ``datasets`` that is charged for tasks without a dataset of
-            their own. ``foedus site join --max-epsilon`` sets it.
         one_example_at_a_time: Run DP-SGD and private evaluation on one example at a time and without the cache of
             frozen layers, whatever the task and the plan say. This is slower, but a server cannot then choose weights
             with which one record changes the rounding of others. A task with its own code for either is refused.
@@ -453,7 +436,7 @@ class Policy(Settings):
     max_rounds: PositiveInt | None = None
     evaluate: bool = True
     evaluation_counts: Literal["none", "protected", "any"] | None = None
-    protections: Protections = ("masks", "committee")
+    protections: Protections = DEFAULT_MODES
     algorithms: tuple[PeerName, ...] = (ORDINARY,)
     secure: SecAggSettings = SecAggSettings()
     committee: CommitteeSettings = CommitteeSettings()
@@ -462,7 +445,6 @@ class Policy(Settings):
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
     submitters: tuple[PeerName, ...] | None = None
     small_sums: bool = True
-    default_dataset: Name | None = None
     one_example_at_a_time: bool = False
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
@@ -671,9 +653,11 @@ class Policy(Settings):
 
     def for_columns(self, columns: Collection[str]) -> Policy:
         """Return the policy for a query. A registered table supplies the keys of ``[analytics]`` that are not set."""
-        if not self.uses_table(columns):
-            return self
         own, given = self.analytics, self.analytics.model_fields_set
+        if not self.uses_table(columns):
+            if self.relaxed or not self.small_sums or "min_sites" in given:
+                return self
+            return self.model_copy(update={"analytics": own.model_copy(update={"min_sites": MIN_MASKED_SITES})})
         if "columns" in given and own.columns != "any":
             columns = [one for one in columns if fold_name(one) in map(fold_name, own.columns)]
         min_sites = max(self.data.min_sites, own.min_sites if "min_sites" in given else 0)
@@ -712,12 +696,15 @@ class Policy(Settings):
                 if noisy and num_sites == limits.min_honest:  # tolerating a colluder among three only adds noise
                     limits = site.relax(limits, min_honest=2)
             elif noisy and num_sites < limits.count_needed():
-                budget = self.limits_of(self.data.dataset).max_epsilon or math.inf
-                limits = replace(site, max_epsilon=budget).for_noisy_queries()
+                limits = site.for_noisy_queries()
             limits = require_sites(limits, self.for_columns(columns).analytics.min_sites, "data.min_sites")
             return require_sites(limits, self.smallest_cohort, "smallest_cohort")
         if not self.relaxed:
-            return limits
+            if not noisy or num_sites >= limits.count_needed():
+                return limits
+            fewest = self.for_columns(columns).analytics.min_sites
+            limits = require_sites(site.for_noisy_queries(), min(fewest, limits.min_sites), "analytics.min_sites")
+            return require_sites(limits, self.smallest_cohort, "smallest_cohort")
         fewest = min(limits.min_sites, self.analytics.min_sites)
         return site.relax(limits, min_sites=fewest, min_survivors=fewest)
 
@@ -726,20 +713,65 @@ class Policy(Settings):
         return self.derive_requirements().for_sums()
 
     def dataset_of(self, task: str) -> str:
-        """Return the name of the dataset that a task uses."""
-        allowed = self.tasks.get(task)
-        if allowed and allowed.dataset:
-            return allowed.dataset
-        if task in self.datasets:
-            return task
-        return self.default_dataset or SITE_DATASET
+        """Return the name of the dataset that a task charges, or without one, that of queries and tables."""
+        allowed = self.tasks.get(task or TABULAR_TASK)
+        return (allowed and allowed.dataset) or SITE_DATASET
+
+    @property
+    def declared_datasets(self) -> frozenset[str]:
+        """The datasets besides the site's."""
+        return frozenset(map(self.dataset_of, self.tasks)) - {SITE_DATASET}
+
+    def list_datasets(self) -> list[str]:
+        """Return the datasets that the allowed tasks and queries charge, or else the site's."""
+        queries = [""] if self.data.tables or self.analytics.columns else []
+        return sorted({*map(self.dataset_of, [*self.tasks, *queries])} or {SITE_DATASET})
+
+    @property
+    def has_any_budget(self) -> bool:
+        """Whether one of ``list_datasets`` has a limit on ε."""
+        return any(self.limits_of(dataset).limited for dataset in self.list_datasets())
+
+    def find_tables(self, dataset: str) -> dict[str, DatasetSettings]:
+        """Return the tables of ``[datasets]`` that describe a dataset. A name that no task declares is the site's."""
+        declared = self.declared_datasets
+        if dataset in declared:
+            return {name: table for name, table in self.datasets.items() if name == dataset}
+        return {name: table for name, table in self.datasets.items() if name not in declared}
 
     def limits_of(self, dataset: str) -> DatasetSettings:
         """Return a dataset's privacy budget."""
-        limits = self.datasets.get(dataset, DatasetSettings())
-        if "max_epsilon" in limits.model_fields_set:
-            return limits
-        return limits.model_copy(update={"max_epsilon": self.max_epsilon})
+        return merge_limits(self.find_tables(dataset), self.max_epsilon)
+
+    def has_default_budget(self, dataset: str) -> bool:
+        """Return whether no key states a dataset's ``max_epsilon``."""
+        return not any("max_epsilon" in one.model_fields_set for one in (self, *self.find_tables(dataset).values()))
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _resolve_datasets(cls, values: Any, handler: ModelWrapValidatorHandler[Policy]) -> Policy:
+        if not isinstance(values, Mapping):
+            return handler(values)
+        values = {key: dict(value) if isinstance(value, Mapping) else value for key, value in values.items()}
+        stored, policy = StoredKeys.model_validate(pop_stored_keys(values)), handler(values)
+        named, tables = {name: task.dataset for name, task in policy.tasks.items()}, policy.datasets
+        vars(policy)["datasets"] = stored.resolve_tables(named, tables, policy.max_epsilon)
+        for name, dataset in stored.resolve_tasks(named, tables).items():
+            if dataset != named[name]:
+                policy.tasks[name] = policy.tasks[name].model_copy(update={"dataset": dataset})
+        known = {SITE_DATASET, TABLES_DATASET, *named, *named.values(), *stored.model_dump().values()}
+        if policy.declared_datasets - tables.keys() and (unused := sorted(tables.keys() - known)):
+            raise ValueError(
+                f"datasets.{unused[0]} is not used by any task, and {min(policy.declared_datasets - tables.keys())} "
+                f"has no table under [datasets]: correct the name, or rename the table to datasets.{SITE_DATASET}"
+            )
+        unnamed = [name for name, task in policy.tasks.items() if task.dataset is None]
+        if len(unnamed) > 1 and policy.limits_of(SITE_DATASET).split == "disjoint":
+            raise ValueError(
+                f"tasks.{unnamed[-1]} must name its dataset, such as dataset = {quote_toml(SITE_DATASET)}, because "
+                f"{SITE_DATASET} {DECLARES_SPLIT}"
+            )
+        return policy
 
     @model_validator(mode="after")
     def _resolve_small_sums(self) -> Policy:
@@ -748,30 +780,6 @@ class Policy(Settings):
         is_strict = any(one is not None and "none" not in one for one in modes)
         if "small_sums" not in self.model_fields_set and (is_strict or "protections" in self.model_fields_set):
             vars(self)["small_sums"] = False
-        return self
-
-    @model_validator(mode="after")
-    def _check_default_dataset(self) -> Policy:
-        default = self.default_dataset
-        if default is None:
-            return self
-        if default not in self.datasets:
-            raise ValueError(f"default_dataset is {quote_toml(default)}, but [datasets] has no such entry")
-        sharing = [name for name in self.tasks if self.dataset_of(name) == default]
-        undeclared = [name for name in sharing if name != default and self.tasks[name].dataset is None]
-        if undeclared and len(sharing) > 1 and self.datasets[default].split == "disjoint":
-            raise ValueError(f"tasks.{undeclared[0]} must name its dataset, because {default} {DECLARES_SPLIT}")
-        return self
-
-    @model_validator(mode="after")
-    def _require_datasets_used(self) -> Policy:
-        used = {SITE_DATASET, self.default_dataset, self.analytics.dataset, *map(self.dataset_of, self.tasks)}
-        used |= {self.data.dataset} if "data" in self.model_fields_set else set()
-        if unused := sorted(set(self.datasets) - used):
-            raise ValueError(
-                f"datasets.{unused[0]} is not used by any task: set dataset = {quote_toml(unused[0])} under "
-                "the tasks that read it"
-            )
         return self
 
     @field_validator("peers")

@@ -31,8 +31,8 @@ from ..policy.ledger.entries import Charge, Purpose, Use
 from ..policy.ledger.forecast import choose_metrics_epsilon
 from ..policy.ledger.ledger import Ledger
 from ..policy.ledger.ledger import open_ledger as open_ledger
-from ..policy.ledger.new_budgets import NewBudgets
-from ..policy.ledger.paid_records import Records, add_paid, keep_paid, read_records
+from ..policy.ledger.new_budgets import require_unshared
+from ..policy.ledger.paid_records import Records, add_paid, read_records
 from ..policy.ledger.settings import DatasetSettings
 from ..policy.ledger.units import convert_uses, find_unit
 from ..storage.evaluations import EvaluationStore
@@ -150,10 +150,12 @@ class PrivacyBudgets:
         return HealthCheck(self.home, task, run, training, control, self.policy.approve_studies)
 
     def find_metrics_epsilon(self, assignment: Assignment) -> float | None:
-        """Return the ε, at the dataset's δ, of all of a run's metrics if the budget forbids exact ones, or None."""
+        """Return the ε, at the dataset's δ, of all of a run's metrics if the site adds noise to them, or None."""
         policy = self.policy
         limits = policy.limits_of(policy.dataset_of(assignment.task))
-        if not limits.forbids_exact_metrics or assignment.evaluation_settings.privacy is not None:
+        if not limits.needs_noisy_metrics(dp_sgd=assignment.privacy is not None):
+            return None
+        if assignment.evaluation_settings.privacy is not None:
             return None
         reservation = self.ledger.find_reservation(self.federation, assignment.work.run)
         if reservation is not None and (reservation.metrics_epsilon or reservation.objections):
@@ -172,7 +174,7 @@ class PrivacyBudgets:
             pays: The use is about to be charged, so its records count as paid for from now on.
 
         Raises:
-            BudgetExhausted: another budget has paid for some of the records; see ``NewBudgets``.
+            BudgetExhausted: another budget has paid for some of the records; see ``require_unshared``.
             ConfigError: the use is a private evaluation per person, which invalid IDs would fail after its charge.
             TaskFailed: the sets were compared before, but cannot be read now.
         """
@@ -187,19 +189,24 @@ class PrivacyBudgets:
     def check_records(
         self, use: Use, task: SiteTask, control: Control, training: LocalTraining, *, pays: bool = True
     ) -> None:
-        """Like ``attach_split``, for a use that needs no split. Only a site with a new dataset reads the records."""
-        if self.policy.limits_of(use.dataset).limited and NewBudgets(self.ledger.chain.path.parent).exist():
+        """Like ``attach_split``, for a use that needs no split. Only a site with several datasets reads the records."""
+        if self.policy.has_any_budget and self._has_other_datasets(use.dataset):
             _, records = self._fingerprint(use, task, control, training)
             self._require_one_budget(use, get_name(task), records, pays=pays)
 
+    def _has_other_datasets(self, dataset: str) -> bool:
+        charged = {entry.use.dataset for entry in self.ledger.chain.entries() if isinstance(entry, Charge)}
+        return bool({*charged, *self.policy.list_datasets()} - {dataset}) or self.ledger.new_budgets.exist()
+
     def _require_one_budget(self, use: Use, task: str, records: Records | None, *, pays: bool) -> None:
-        budgets = NewBudgets(self.ledger.chain.path.parent)
-        if not self.policy.trains_on_tables(task):  # only the policy can give a table such a dataset
+        budgets = self.ledger.new_budgets
+        if not self.policy.trains_on_tables(task):  # tables always give keys
             budgets.require_comparable(use.dataset, task, records)
         if records is None:
             return
-        with self.ledger.chain.held() as entries:  # of two jobs with the same patients, only the first passes
-            budgets.require_unshared(entries, use.dataset, records)
+        with self.ledger.chain.held():  # of two jobs with the same patients, only the first passes
+            if self.policy.declared_datasets or budgets.exist():
+                require_unshared(self.ledger.list_paid(), use.dataset, records)
             if pays:
                 add_paid(budgets.folder, use, records)
 
@@ -245,8 +252,7 @@ class PrivacyBudgets:
     ) -> tuple[str, Records | None]:
         folder, entries = self.ledger.chain.path.parent, self.ledger.chain.entries()
         if entries:
-            with self.ledger.chain.held() as held:
-                keep_paid(folder, held)
+            self.ledger.keep_members()
         charged = tuple(sorted({one.split for one in list_uses(entries, use.dataset)}))
         with self.home.open_scratch_file() as output:
             split = call_task(task, FingerprintSplit(training, folder, use.dataset, charged, output), control)
@@ -346,10 +352,13 @@ class PrivacyBudgets:
         use = self._build_session_use(session, self.policy.dataset_of(task), "sum")
         self.charge(replace(use, honest_sites=session.honest_survivors, colluders=session.colluders))
 
-    def charge_answer(self, session: SessionDescriptor, cost: Event, unit: Coverage = "example") -> None:
-        """Charge a query to ``analytics.dataset``, if the policy sets it. Call this before sending the answer."""
-        if (dataset := self.policy.analytics.dataset) is not None:
-            self.charge(replace(self._build_session_use(session, dataset, "answer", cost), unit=unit))
+    def plan_answer(self, run: str, events: tuple[Event, ...], unit: Coverage) -> Use:
+        """Return the use of a query, whether it reads a registered table or ``[records]``. Its cost is not checked."""
+        dataset = self.policy.dataset_of("")
+        self.ledger.new_budgets.require_confirmed_queries(self.ledger.chain.entries(), dataset)
+        return Use(
+            dataset=dataset, purpose="answer", federation=self.federation, run=run, round=0, events=events, unit=unit
+        )
 
     def require(self, use: Use) -> PrivacyLoss:
         """Check a use and return the dataset's privacy loss including it."""

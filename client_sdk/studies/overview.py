@@ -28,6 +28,7 @@ from ..policy.code_approval import load_policy
 from ..policy.ledger.balance import compute_spent, is_disjoint, list_uses
 from ..policy.ledger.entries import Charge, Released
 from ..policy.ledger.ledger import open_ledger
+from ..policy.ledger.settings import SITE_DATASET
 from ..storage.columns import ColumnRecord, ColumnStore
 from ..storage.home import SiteHome
 from ..storage.run_labels import LabelStore
@@ -303,7 +304,9 @@ def list_budgets(home: SiteHome) -> list[Budget]:
     policy, ledger = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger)
     entries = [one for one in ledger.chain.entries() if isinstance(one, LedgerEntry)]
     histories = _gather_histories(home, entries)
-    points: dict[str, list[BudgetPoint]] = {dataset: [] for dataset in policy.datasets}
+    points: dict[str, list[BudgetPoint]] = {
+        dataset: [] for dataset in policy.list_datasets() if policy.limits_of(dataset).limited
+    }
     exact: dict[str, dict[str, None]] = {}
     for charge in entries:
         if isinstance(charge, Charge) and charge.use.exact_method:
@@ -315,6 +318,10 @@ def list_budgets(home: SiteHome) -> list[Budget]:
             total = max(math.inf if charge.epsilon is None else charge.epsilon, known[-1].epsilon if known else 0.0)
             known.append(BudgetPoint(charge.unix_seconds, total, histories[charge.use.run].id))
     limits = {dataset: policy.limits_of(dataset) for dataset in sorted(points)}
+    if ledger.chain.entries() != ledger.chain.stored and (known := points.get(SITE_DATASET, [])):
+        # A composed charge states only the ε of the dataset under which it is stored.
+        total = compute_spent(list_uses(entries, SITE_DATASET), limits[SITE_DATASET])
+        known[-1] = replace(known[-1], epsilon=max(total, known[-1].epsilon))
     return [
         Budget(dataset, one.max_epsilon, one.delta, tuple(points[dataset]), tuple(exact.get(dataset, ())))
         for dataset, one in limits.items()
@@ -348,7 +355,9 @@ def _gather_histories(home: SiteHome, entries: Sequence[LedgerEntry]) -> dict[st
 def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFiles) -> Study:
     policy, federation = files.policy, files.federation
     uses = [entry.use for entry in entries if isinstance(entry, Charge)]
-    dataset = uses[-1].dataset if uses else history.proposals[-1].dataset if history.proposals else ""
+    dataset = uses[-1].dataset if uses else ""
+    if not uses and history.proposals and (history.proposals[-1].dataset or not history.disclosures):
+        dataset = policy.dataset_of(history.proposals[-1].task)
     limits, disclosures = policy.limits_of(dataset), _list_disclosures(history, entries)
     times = [one.unix_seconds for group in (history.proposals, entries, disclosures) for one in group[:1]]
     is_exact = any(use.exact_method for use in uses)
@@ -402,7 +411,9 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     asks_exact = _asks_exact_metrics(terms) and limits.metrics == "charged"
     requested = math.inf if asks_exact and outlook.metrics == "exact" else noisy
     spent = study.spent_epsilon
-    if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
+    if (
+        terms.query is not None and not study.dataset and study.disclosures
+    ):  # a stored query that was not charged by itself
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
     state: State = "running" if consent == "approved" else consent
     if history.is_done and state in ("waiting", "running"):
@@ -558,7 +569,8 @@ def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms
     if plan.evaluation.privacy is not None:
         return Outlook((), "private", None, disjoint)
     releases = [use for use in uses if use.purpose == "evaluation"]
-    if not limits.forbids_exact_metrics or any(NoiselessRelease() in use.events for use in releases):
+    has_noise = limits.needs_noisy_metrics(dp_sgd=plan.example_privacy is not None)
+    if not has_noise or any(NoiselessRelease() in use.events for use in releases):
         return Outlook((), "exact")
     return Outlook((), "private", compute_spent(releases, limits), disjoint) if releases else Outlook((), "none")
 

@@ -35,8 +35,6 @@ def describe_remainder(
     """
     limits = files.policy.limits_of(dataset)
     budget, delta = limits.max_epsilon, limits.delta
-    if budget is None and plan is None and files.policy.analytics.max_epsilon:  # that limit is not in the ledger
-        return ""
     if budget is None:
         return "These records have no privacy budget (max_epsilon) that limits all studies together."
     whole = f"the privacy budget (ε = {budget:g}), which never renews"

@@ -6,14 +6,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+import numpy as np
+
+from ....core import extensions
+from ....core.extensions import TABULAR_TASK
 from ....errors import ConfigError, FoedusError
 from ...policy import Policy
 from ...policy.code_approval import load_policy
-from ...policy.consent import move_tasks
+from ...policy.consent import NO_CODE, move_tasks
+from ...policy.datasets import TABLES_DATASET
 from ...policy.ledger.entries import Charge, Use
 from ...policy.ledger.ledger import Ledger
-from ...policy.ledger.new_budgets import Comparison, NewBudget, NewBudgets
-from ...policy.ledger.paid_records import Records, list_paid
+from ...policy.ledger.new_budgets import Comparison, NewBudget
+from ...policy.ledger.paid_records import Records, hash_records
+from ...policy.ledger.settings import SITE_DATASET
 from ...storage.home import SiteHome
 from ...studies.decisions import find_user
 from .data_survey import open_task, read_keys
@@ -45,10 +51,9 @@ class NewDataset:
             yield f"{task} has moved with it"
             if task not in self.compared[self.dataset]:
                 yield f"{task} could not be compared: run 'foedus ledger new-dataset {task} {self.dataset}' too"
+        reason = "" if self.task == TABULAR_TASK else "reads earlier patients, and "
         for dataset in self.compared.keys() - {self.dataset}:
-            yield from (
-                f"{task} reads earlier patients, and keeps dataset {dataset}" for task in self.compared[dataset]
-            )
+            yield from (f"{task} {reason}keeps dataset {dataset}" for task in self.compared[dataset])
 
 
 def check_new_dataset(home: SiteHome, ledger: Ledger, task: str, dataset: str) -> NewDataset:
@@ -57,22 +62,25 @@ def check_new_dataset(home: SiteHome, ledger: Ledger, task: str, dataset: str) -
     Raises:
         ConfigError: The request is invalid, or another budget has paid for some of the records.
     """
-    policy, entries, budgets = load_policy(home), ledger.chain.entries(), NewBudgets(ledger.chain.path.parent)
-    uses = [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.purpose != "sum"]
+    policy = load_policy(home)
+    current = policy.dataset_of(task)
     _require_valid(policy, ledger, task, dataset)
-    current, is_exclusive = policy.dataset_of(task), dataset not in policy.datasets or budgets.is_exclusive(dataset)
-
-    def excludes(other: str) -> bool:
-        return other != dataset and (is_exclusive or budgets.is_exclusive(other))
-
-    paid = [one for one in list_paid(budgets.folder, entries) if excludes(one.dataset)]
-    uses = [use for use in uses if excludes(use.dataset)]
-    records = _read_task(home, policy, task)
+    uses = [entry.use for entry in ledger.chain.read_stored() if isinstance(entry, Charge)]
+    uses = [
+        use for use in map(ledger.chain.composition.rename, uses) if use.purpose != "sum" and use.dataset != dataset
+    ]
+    paid = [one for one in ledger.list_paid() if one.dataset != dataset]
+    records = _read_table_keys(home, policy, ledger) if _is_tables(policy, task) else _read_task(home, policy, task)
     if records is not None:
         _require_unpaid(records, paid)
     moved, compared = [task], {dataset: {task: int(Comparison.of(records))}}
     unchecked = [*_list_gaps(task, records, paid, uses)]
-    for other in _list_sharing(policy, task) if dataset != current else ():
+    sharing = _list_sharing(policy, task) if dataset != current else []
+    if sharing and _is_tables(policy, task):  # no key shows whether they read the patients of the tables
+        needed = {other: ledger.new_budgets.find_needed(current, other) for other in sharing}
+        compared[current], sharing = {other: int(one) for other, one in needed.items() if one is not None}, []
+        unchecked.append(f"The other tasks keep dataset {current}, and must not read the new patients.")
+    for other in sharing:
         own: Records | None = None
         with suppress(FoedusError):  # it moves, and cannot be charged until it has been compared
             own = _read_task(home, policy, other)
@@ -85,7 +93,9 @@ def check_new_dataset(home: SiteHome, ledger: Ledger, task: str, dataset: str) -
             raise ConfigError(f"task {other} reads both earlier patients and the new ones of {task}", hint=hint)
         compared.setdefault(current if stays else dataset, {})[other] = int(Comparison.of(own))
         unchecked += _list_gaps(other, own, paid, uses)
-    if dataset != current and _has_tables(policy, current):
+    if _is_tables(policy, task):
+        unchecked.append("Queries give no record keys, so the tables and [records] must hold only the new patients.")
+    elif dataset != current and _has_tables(policy, current) and TABULAR_TASK not in moved:
         unchecked.append(f"Tables and queries keep dataset {current}, and must not hold the new patients.")
     excluded, num_compared = tuple(sorted({use.dataset for use in uses})), len(records.keys) if records else 0
     return NewDataset(task, dataset, num_compared, excluded, tuple(dict.fromkeys(unchecked)), tuple(moved), compared)
@@ -95,14 +105,14 @@ def start_dataset(home: SiteHome, ledger: Ledger, checked: NewDataset) -> Policy
     """Record the request with its gaps, move the tasks, and return the policy."""
     budget = NewBudget(
         dataset=checked.dataset,
-        is_new=checked.dataset not in load_policy(home).datasets,
+        is_new=checked.dataset not in (SITE_DATASET, *load_policy(home).declared_datasets),
         compared=checked.compared,
         unchecked=checked.unchecked,
         user=find_user(),
         unix_seconds=ledger.clock.now(),
     )
     with ledger.chain.held():
-        NewBudgets(ledger.chain.path.parent).append(budget)
+        ledger.new_budgets.append(budget)
     return move_tasks(home, checked.moved, checked.dataset)
 
 
@@ -115,11 +125,27 @@ def _read_task(home: SiteHome, policy: Policy, task: str) -> Records | None:
 
 def _list_sharing(policy: Policy, task: str) -> list[str]:
     sharing = (name for name in policy.tasks if policy.dataset_of(name) == policy.dataset_of(task))
-    return [name for name in sharing if name != task and not policy.trains_on_tables(name)]
+    return [name for name in sharing if name != task and not _is_tables(policy, name)]
 
 
 def _has_tables(policy: Policy, dataset: str) -> bool:
-    return policy.analytics.dataset == dataset or (bool(policy.data.tables) and policy.data.dataset == dataset)
+    return policy.dataset_of("") == dataset and bool(policy.data.tables or policy.analytics.columns)
+
+
+def _is_tables(policy: Policy, task: str) -> bool:
+    """Return whether a name stands for the registered tables and the queries, not for the site's own task."""
+    allowed = policy.tasks.get(task)
+    return task == TABULAR_TASK and (bool(policy.data.tables) or allowed is None or allowed.code_sha256 == NO_CODE)
+
+
+def _read_table_keys(home: SiteHome, policy: Policy, ledger: Ledger) -> Records | None:
+    """Return the keys that the tabular task would pay for in all tables, if there are any."""
+    entries = policy.data.tables.values()
+    if not entries:
+        return None
+    keys = np.concatenate([extensions.no_code.read_keys(entry, home.path) for entry in entries])
+    names_people = all(entry.person for entry in entries)
+    return hash_records(ledger.chain.path.parent, keys, names_people=names_people, has_twins=False)
 
 
 def _require_unpaid(records: Records, paid: Sequence[Records]) -> None:
@@ -135,7 +161,8 @@ def _require_unpaid(records: Records, paid: Sequence[Records]) -> None:
 
 def _list_gaps(task: str, records: Records | None, paid: Sequence[Records], uses: Sequence[Use]) -> Iterator[str]:
     if records is None:
-        yield f"Task {task} gives no record keys: they need two readable sets that it can show to be disjoint."
+        if task != TABULAR_TASK:
+            yield f"Task {task} gives no record keys: they need two readable sets that it can show to be disjoint."
         return
     if not records.names_people:
         yield f"Task {task} names no person, so an earlier patient with a new or edited record is not found."
@@ -146,24 +173,25 @@ def _list_gaps(task: str, records: Records | None, paid: Sequence[Records], uses
             yield f"Dataset {name} has {count:,} rows of task {task}, which may be those of different patients."
         if any((name, use.federation, use.run, use.split) not in known for use in uses if use.dataset == name):
             yield f"The site lacks the keys of some records that dataset {name} has paid for."
-        elif any(one.names_people != records.names_people for one in earlier):
+        elif task != TABULAR_TASK and any(one.names_people != records.names_people for one in earlier):
             yield f"Dataset {name} was charged in another privacy unit, so its keys may not be comparable."
 
 
 def _require_valid(policy: Policy, ledger: Ledger, task: str, dataset: str) -> None:
-    if policy.trains_on_tables(task):
-        raise ConfigError("registered tables have no record keys", hint="their budget is data.dataset in policy.toml")
-    if task not in policy.tasks:
+    is_tables = _is_tables(policy, task) and _has_tables(policy, policy.dataset_of(""))
+    if task not in policy.tasks and not is_tables:
         raise ConfigError(f"the policy has no task {task!r}", hint=f"its tasks: {', '.join(policy.tasks) or 'none'}")
-    current, entries, budgets = policy.dataset_of(task), ledger.chain.entries(), NewBudgets(ledger.chain.path.parent)
+    current, entries, budgets = policy.dataset_of(task), ledger.chain.entries(), ledger.new_budgets
     if not policy.limits_of(current).limited:
-        raise ConfigError(f"task {task} has no privacy budget", hint=f"set datasets.{current}.max_epsilon first")
-    if dataset == current and (budgets.is_exclusive(dataset) or budgets.find_needed(dataset, task) != Comparison.NONE):
+        raise ConfigError(f"task {task} has no privacy budget", hint="set one with 'foedus site policy --max-epsilon'")
+    if dataset == current and (dataset != SITE_DATASET or budgets.exist()):
         return  # the task is only compared again
-    taken = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
-    taken |= {*policy.datasets, *policy.tasks, *map(policy.dataset_of, policy.tasks)}
-    can_join = budgets.is_exclusive(dataset) and policy.limits_of(dataset).limited
-    if dataset in {*taken, policy.analytics.dataset, policy.data.dataset} and not can_join:
+    taken = {entry.use.dataset for entry in ledger.chain.stored if isinstance(entry, Charge)}
+    taken |= {SITE_DATASET, TABLES_DATASET, *policy.datasets, *policy.tasks, *policy.declared_datasets}
+    can_join = (
+        dataset in policy.declared_datasets and budgets.has_created(dataset) and policy.limits_of(dataset).limited
+    )
+    if dataset in taken and not can_join:
         raise ConfigError(f"the name {dataset} is in use", hint="choose another, such as one with the year")
     for held in ledger.list_reservations():
         if any(use.dataset == current for use in held.list_outstanding(entries)):

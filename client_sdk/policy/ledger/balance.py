@@ -26,6 +26,7 @@ from .units import convert_uses, find_unit
 
 MAX_SPLITS = 3  # each one doubles the accountant's work, so the uses of older splits count for every record
 NEXT_SPLIT = "next"  # in a forecast, a split that may differ from all earlier ones
+OTHER_SPLIT = ":"  # in the name of a split of another stored dataset; see ``composition``
 
 
 def list_uses(entries: Iterable[Entry], dataset: str) -> list[Use]:
@@ -36,7 +37,7 @@ def list_uses(entries: Iterable[Entry], dataset: str) -> list[Use]:
 def is_disjoint(uses: Iterable[Use], limits: DatasetSettings) -> bool:
     """Return whether no record was both trained and evaluated on: every use must belong to the same split."""
     if limits.split != "check":
-        return limits.split == "disjoint"
+        return limits.split == "disjoint" and not any(OTHER_SPLIT in use.split for use in uses)
     splits = {find_origin(use) for use in uses if use.purpose in ("training", "evaluation")}
     return len(splits) == 1 and "" not in splits
 
@@ -229,7 +230,7 @@ class DatasetStatement:
     activations: dict[str, int] = field(default_factory=dict, hash=False)
 
     def __str__(self) -> str:
-        budget = "no limit (max_epsilon is not set)" if self.max_epsilon is None else f"ε = {self.max_epsilon:g}"
+        budget = 'no limit (max_epsilon = "none")' if self.max_epsilon is None else f"ε = {self.max_epsilon:g}"
         left = "" if self.rounds_left is None else f", enough for {self.rounds_left} more rounds like the last"
         metrics = f"; metrics sent {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
         unbounded = "ε is unbounded, because results left the site without differential privacy"

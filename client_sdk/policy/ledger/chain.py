@@ -16,6 +16,7 @@ from pathlib import Path
 from ....core.files import is_fsync_enabled, storage_errors, sync_descriptor, write_private
 from ....errors import Corrupt
 from ...storage.hash_chain import ChainedFile
+from .composition import Composition
 from .entries import Entry, format_entry, parse_entry
 
 HINT = (
@@ -72,10 +73,12 @@ class Chain:
     Attributes:
         path: the ledger, with one JSON entry per line; its folder is created on first use.
         counter: the rollback counter's file.
+        composition: gives the entries that are read the current names of their datasets.
     """
 
     path: Path
     counter: Path
+    composition: Composition = field(default_factory=Composition)
     _file: ChainedFile[Entry] = field(init=False)
     _counter_inode: int | None = field(default=None, init=False)  # of the counter, once its folder entry is durable
 
@@ -90,18 +93,32 @@ class Chain:
         with self.held() as entries:
             return entries
 
+    def read_stored(self) -> tuple[Entry, ...]:
+        """Like ``entries``, but return them as they were written, whatever the policy says."""
+        if not self.path.exists():
+            return self.entries()
+        with self._file.lock():
+            require_not_older(self.counter, self._file.hashes)
+            return self.stored
+
+    @property
+    def stored(self) -> tuple[Entry, ...]:
+        """The entries that ``held`` has yielded, as they were written."""
+        return tuple(self._file.entries)
+
     @contextmanager
     def held(self, *, check_counter: bool = True) -> Iterator[tuple[Entry, ...]]:
         """Lock the ledger and yield all entries, oldest first.
 
         Raises:
+            ConfigError: the policy is invalid, and the ledger names other datasets than the site's.
             Corrupt: the ledger was modified or rolled back.
             StoreError: the ledger cannot be read.
         """
         with self._file.lock():
             if check_counter:
                 require_not_older(self.counter, self._file.hashes)
-            yield tuple(self._file.entries)
+            yield self.composition.compose(self._file.entries)
 
     def append(self, new: Entry) -> None:
         """Durably append an entry. Call this inside ``held``.

@@ -16,7 +16,7 @@ from ....privacy.events import NoiselessRelease
 from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_uses, name_holders
 from .entries import Entry, Use
 from .reservations import PlannedUse, Reservation, list_reserved, merge_planned
-from .settings import DatasetSettings
+from .settings import LIFT_BUDGET, NEW_BUDGET, SITE_DATASET, UNBOUNDED, DatasetSettings
 
 DEFAULT_METRICS_EPSILON = 2.0  # for a plan that states no ε of its own
 
@@ -84,7 +84,7 @@ def list_round_objections(budget: BudgetState, planned: Sequence[PlannedUse], *,
                 limits.require(use, alone=epsilon(events, limits.delta), before=0, after=0, unit=unit)
         except PolicyRefused as error:
             key = "max_epsilon" if NoiselessRelease() in use.events else "max_epsilon_per_round"
-            objections.append(_convert(error, f"budget/{key}", f"datasets.{use.dataset}.{key}"))
+            objections.append(_convert(error, f"budget/{key}", _name_key(use.dataset, key)))
     return list({one.rule: one for one in objections}.values())
 
 
@@ -110,19 +110,21 @@ def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: st
     if holders:
         state += f" or reserved for {holders}"
     if math.isinf(taken):
-        state = "a past release had no noise"
+        state = UNBOUNDED
     what = "evaluation" if use.purpose == "evaluation" else "training"
     reason = (
         f"the privacy budget of dataset {use.dataset} does not allow this: {state}, and the run's {what} costs "
         f"up to {round_up(epsilon(events, limits.delta)):g} (at δ = {limits.delta:g})"
     )
-    fixes = [f"stop {holders}"] * bool(holders) + ["for new patients, the site runs 'foedus ledger new-dataset'"]
+    fixes = [f"stop {holders}"] * bool(holders) + [NEW_BUDGET]
+    if math.isinf(taken):
+        fixes = [LIFT_BUDGET, NEW_BUDGET]
     if not taken:
         fixes = ["the site raises max_epsilon in its policy.toml"]
     room = find_remainder(before, limits.max_epsilon, limits.delta) if setting else 0.0
     if room >= MIN_EPSILON:
         fixes.insert(0, f"set {setting} = {room:g} or less in the plan")
-    key = f"datasets.{use.dataset}.max_epsilon"
+    key = _name_key(use.dataset, "max_epsilon")
     return Objection("budget/total", reason, key, ", or ".join(fixes), code=BudgetExhausted.__name__)
 
 
@@ -133,6 +135,10 @@ def object_to_share(error: BudgetExhausted, share: Share, dataset: str) -> Objec
         return Objection("budget/share", str(error), key, "lower the plan's ε", code=error.code)
     fix = "lower the plan's ε, or the site approves the study again with a larger --epsilon"
     return Objection("budget/share", str(error), fix=fix, remedy="approval", code=error.code)
+
+
+def _name_key(dataset: str, key: str) -> str:
+    return key if (dataset, key) == (SITE_DATASET, "max_epsilon") else f"datasets.{dataset}.{key}"
 
 
 def _convert(error: PolicyRefused, rule: str, key: str) -> Objection:

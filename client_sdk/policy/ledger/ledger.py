@@ -18,12 +18,18 @@ from ....privacy.events import NoiselessRelease
 from ...config import LedgerSettings
 from ...storage.home import SiteHome
 from ...storage.mounts import MountRecord
+from ..current import open_policy
+from ..schema import Policy
 from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
 from .chain import Chain
+from .composition import Composition
 from .entries import Charge, Entry, Recovered, Released, Use
+from .members import move_members
+from .new_budgets import NewBudgets
+from .paid_records import Records, keep_paid, list_paid
 from .record_key import read_record_key
 from .reservations import Reservation, list_reserved, read_reservations, write_reservations
-from .settings import DatasetSettings
+from .settings import SITE_DATASET, DatasetSettings
 from .split_change import assume_split, read_settled_key, reads_split, require_valid_split, resolve_key, store_key
 from .summary import LedgerSummary, summarise
 from .witness import Witness
@@ -57,7 +63,7 @@ class Ledger:
         if _needs_history(use, limits):
             self.witness.require_no_gap()
         self.require_split(use, limits)
-        entries = self.chain.entries()
+        entries, use = self.chain.entries(), self.chain.composition.rename(use)
         if (index := self.find_open_charge(entries, use)) is not None:
             return _require_again(entries, index, limits, share)
         use = forecast_use(entries, use)
@@ -68,7 +74,7 @@ class Ledger:
 
     def require_split(self, use: Use, limits: DatasetSettings) -> None:
         """Check that a planned use does not rely on a split that has changed. Raises like ``require``."""
-        entries = self.chain.entries()
+        entries, use = self.chain.entries(), self.chain.composition.rename(use)
         key = read_settled_key(self.chain.path.parent, entries)
         require_valid_split(key, entries, assume_split(entries, use), limits)
 
@@ -84,6 +90,7 @@ class Ledger:
         Raises:
             BudgetExhausted, ConfigError, SiteVeto, Corrupt, StoreError: see ``require``; the data must not be read.
         """
+        use = self.chain.composition.rename(use)
         uses = [use, *list_uses(self.chain.entries(), use.dataset)]
         repeat = None
         if not any(_has_noise(one) for one in uses if one.run == use.run):
@@ -100,6 +107,7 @@ class Ledger:
     def _append_charge(self, use: Use, limits: DatasetSettings, share: Share | None, *, repeatable: bool) -> int:
         """Charge a use unless an earlier charge covers it. Return the result of ``_find_start``."""
         with self.chain.held() as entries:
+            use = self.chain.composition.rename(use)  # the policy may have changed while the site waited
             start, is_unique = _find_start(entries), use.session or use.exact_method
             if is_unique and any(_get_use(entry) == use for entry in entries[start:]):
                 return start
@@ -182,9 +190,9 @@ class Ledger:
     def summarise(self) -> LedgerSummary:
         """Return what the server is to keep."""
         with self.chain.held() as entries:
-            hashes, repeats = self.chain.hashes, self._read_repeats()
+            stored, hashes, repeats = self.chain.stored, self.chain.hashes, self._read_repeats()
             key = resolve_key(read_record_key(self.chain.path.parent), entries)
-        return replace(summarise(entries, hashes, repeats), record_key=key)
+        return replace(summarise(stored, hashes, repeats), record_key=key)
 
     def release(self, federation: str, run: str, round: int, sha256: str) -> None:
         """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.
@@ -213,9 +221,31 @@ class Ledger:
             if _find_start(self.chain.entries()) != start:
                 raise unaccounted
 
+    @property
+    def new_budgets(self) -> NewBudgets:
+        """The record of ``foedus ledger new-dataset``."""
+        return NewBudgets(self.chain.path.parent, self.chain.composition.resolve)
+
+    def list_paid(self) -> list[Records]:
+        """Return the records that each run has paid for. Call this while holding the ledger, or after reading it."""
+        resolve = cache(self.chain.composition.resolve)
+        paid = list_paid(self.chain.path.parent, self.chain.stored)
+        return [replace(one, dataset=resolve(one.dataset)) for one in paid]
+
+    def keep_members(self) -> None:
+        """Keep who has been paid for before a split changes, and let the site's dataset continue composed splits."""
+        with self.chain.held():
+            keep_paid(self.chain.path.parent, self.chain.stored)
+            for origin, dataset in self.chain.composition.split_owners.items():
+                move_members(self.chain.path.parent, origin, dataset, SITE_DATASET)
+
     def list_reservations(self) -> list[Reservation]:
         """Return the reservations of all federations that share the ledger."""
-        return read_reservations(self.reservations)
+        rename = self.chain.composition.rename
+        return [
+            replace(held, planned=tuple(replace(one, use=rename(one.use)) for one in held.planned))
+            for held in read_reservations(self.reservations)
+        ]
 
     def find_reservation(self, federation: str, run: str) -> Reservation | None:
         """Return a run's reservation, if it has one."""
@@ -283,7 +313,23 @@ def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
     """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
     for path in (f"{place.folder}/records.key", place.counter):  # an empty mount point is not an unused budget
         MountRecord(home.path, path).require()
-    return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
+    folder, file = home.path / place.folder, open_policy(home)
+
+    def read_policy() -> Policy:
+        return file.read() if home.policy.exists() else Policy()
+
+    def resolve(name: str) -> str:
+        if name == SITE_DATASET or name in (policy := read_policy()).declared_datasets:
+            return name
+        has_ended = name not in policy.datasets and NewBudgets(folder).has_created(name)  # its tasks have moved on
+        return name if has_ended else SITE_DATASET
+
+    def is_covered(name: str) -> bool:
+        if name == SITE_DATASET or (policy := read_policy()).limits_of(SITE_DATASET).split != "disjoint":
+            return True
+        return any(policy.datasets[one].split == "disjoint" for one in (SITE_DATASET, name) if one in policy.datasets)
+
+    return Ledger(Chain(folder / "ledger", home.path / place.counter, Composition(resolve, is_covered)), SystemClock())
 
 
 def _require_again(entries: Sequence[Entry], index: int, limits: DatasetSettings, share: Share | None) -> PrivacyLoss:

@@ -110,6 +110,15 @@ def read_members(ledger_folder: Path, dataset: str, splits: Collection[str]) -> 
     return np.unique(np.concatenate(keys)), tuple(complete)
 
 
+def move_members(ledger_folder: Path, origin: str, source: str, dataset: str) -> None:
+    """Let ``dataset`` continue a split of the dataset ``source``, or raise ``StoreError``."""
+    old, new = (locate_members(ledger_folder, name) / f"{origin}.npz" for name in (source, dataset))
+    with storage_errors(f"moving {old}"):
+        if old.exists() and not new.exists():
+            private_folder(new.parent)
+            old.rename(new)
+
+
 def locate_members(ledger_folder: Path, dataset: str) -> Path:
     """Return the folder of a dataset's splits."""
     return ledger_folder / "members" / hashlib.sha256(dataset.encode()).hexdigest()

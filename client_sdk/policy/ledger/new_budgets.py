@@ -1,19 +1,21 @@
-"""The record of ``foedus ledger new-dataset``, and the check that its datasets share no patient with any other."""
+"""The record of ``foedus ledger new-dataset``, and the checks that no two datasets share a patient."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from enum import IntEnum
 from pathlib import Path
 
+from ....core.extensions import TABULAR_TASK
 from ....core.files import private_folder, storage_errors, write_private
 from ....errors import BudgetExhausted, Corrupt
-from .entries import Entry
+from .entries import Charge, Entry
 from .members import locate_members
-from .paid_records import Records, list_paid
+from .paid_records import Records
 from .record_key import open_record_key
+from .settings import SITE_DATASET
 
 
 class Comparison(IntEnum):
@@ -51,9 +53,14 @@ class NewBudget:
 
 @dataclass(frozen=True, slots=True)
 class NewBudgets:
-    """The new budgets in a ledger's ``folder``. Its methods raise ``Corrupt`` or ``StoreError``."""
+    """The new budgets in a ledger's ``folder``. Its methods raise ``Corrupt`` or ``StoreError``.
+
+    Args:
+        resolve: Returns the dataset that a stored name now belongs to.
+    """
 
     folder: Path
+    resolve: Callable[[str], str] = lambda dataset: dataset
 
     def read(self) -> list[NewBudget]:
         """Return all uses of the command, oldest first."""
@@ -74,7 +81,7 @@ class NewBudgets:
         """Return whether the command has ever been used."""
         return self._path.exists() or any(self.folder.glob("members/*/excluded"))
 
-    def is_exclusive(self, dataset: str) -> bool:
+    def has_created(self, dataset: str) -> bool:
         """Return whether the command has created a dataset. A stored ledger may mark that with a file instead."""
         is_marked = (locate_members(self.folder, dataset) / "excluded").exists()
         return is_marked or any(one.is_new and one.dataset == dataset for one in self.read())
@@ -82,11 +89,12 @@ class NewBudgets:
     def find_needed(self, dataset: str, task: str) -> int | None:
         """Return the least ``Comparison`` with which a task may spend a budget, or None if it needs the command."""
         budgets, members = self.read(), locate_members(self.folder, dataset)
-        for one in reversed(budgets):
-            if task in one.compared.get(dataset, {}):
-                return one.compared[dataset][task]
+        if (compared := self._find_compared(dataset, task)) is not None:
+            return compared
         for one in budgets:
-            if dataset in one.compared and (one.is_new or one.dataset != dataset):  # it is new, or was left behind
+            # A later task gets the site's dataset, also if all earlier ones have left it.
+            is_affected = dataset in one.compared or (one.is_new and dataset == SITE_DATASET)
+            if is_affected and (one.is_new or one.dataset != dataset):  # it is new, or was left behind
                 return None if one.unchecked else Comparison.PEOPLE  # a confirmation covers only its own tasks
         return Comparison.RECORDS if (members / "compared").exists() else Comparison.NONE
 
@@ -100,18 +108,36 @@ class NewBudgets:
                 f"'foedus ledger new-dataset {task} {dataset}'"
             )
 
-    def require_unshared(self, entries: Sequence[Entry], dataset: str, records: Records) -> None:
-        """Raise ``BudgetExhausted`` if another budget has paid for some records, and either budget is a new one."""
-        if not self.exist():
+    def require_confirmed_queries(self, entries: Iterable[Entry], dataset: str) -> None:
+        """Raise ``BudgetExhausted`` if queries have changed their dataset without the command. They give no keys."""
+        if dataset == SITE_DATASET and not self.exist():
             return
-        is_exclusive = self.is_exclusive(dataset)
-        for paid in list_paid(self.folder, entries):
-            if paid.dataset != dataset and (is_exclusive or self.is_exclusive(paid.dataset)) and records.overlaps(paid):
-                raise BudgetExhausted(
-                    f"dataset {dataset} has records for which the budget of dataset {paid.dataset} has already paid: "
-                    "the site must remove them from the task's data, or let the task share that dataset"
-                )
+        answered = {one.use.dataset for one in entries if isinstance(one, Charge) and one.use.purpose == "answer"}
+        if answered - {dataset} and self._find_compared(dataset, TABULAR_TASK) is None:
+            raise BudgetExhausted(
+                f"earlier queries were charged to another dataset than {dataset}: the site must return to that one, "
+                f"or confirm its patients with 'foedus ledger new-dataset {TABULAR_TASK} {dataset}'"
+            )
+
+    def _find_compared(self, dataset: str, task: str) -> int | None:
+        """Return the latest ``Comparison`` that the command has made for a task in a dataset."""
+        for one in reversed(self.read()):
+            for name, tasks in one.compared.items():
+                if task in tasks and self.resolve(name) == dataset:
+                    return tasks[task]
+        return None
 
     @property
     def _path(self) -> Path:
         return self.folder / "members" / "new-datasets.json"
+
+
+def require_unshared(paid: Iterable[Records], dataset: str, records: Records) -> None:
+    """Raise ``BudgetExhausted`` if the budget of another dataset has paid for some of the records."""
+    for other in paid:
+        if other.dataset != dataset and records.overlaps(other):
+            raise BudgetExhausted(
+                f"dataset {dataset} has records for which the budget of dataset {other.dataset} has already paid: "
+                "the site must remove them from the task's data, or let the task share that dataset",
+                hint="if equal IDs stand for different people, give those of one task a prefix",
+            )

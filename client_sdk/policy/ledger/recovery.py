@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
 from ....errors import Corrupt
 from ....privacy.events import Event, NoiselessRelease
+from ....privacy.guarantee import Coverage
 from .balance import compute_spent, find_budget_unit, list_uses
 from .chain import read_counter
 from .entries import Charge, Entry, Recovered, Use
@@ -18,24 +18,13 @@ from .ledger import Ledger, describe_software
 from .record_key import open_record_key
 from .reservations import write_reservations
 from .sealing import Sealer
-from .settings import DatasetSettings
+from .settings import SITE_DATASET, DatasetSettings
 from .split_change import recover_key, store_key
 from .summary import Gap, LedgerSummary, find_gap, list_foreign_hashes
 
 UNKNOWN_RUN = "unknown"  # of the charge that stands for a gap of unknown size
+EARLIER_QUERIES = "earlier-queries"  # the run of answers that were sent without a charge
 FIX = "restore a newer ledger at the site, or run 'foedus ledger recover' there"
-
-
-def list_recovered_answers(entries: Iterable[Entry], federation: str) -> list[Event]:
-    """Return the events of a federation's recovered queries, which the secure aggregation store may have lost too."""
-    by_dataset: defaultdict[str, Counter[tuple[str, int, Event]]] = defaultdict(Counter)
-    for use in (entry.use for entry in entries if isinstance(entry, Charge) and entry.recovered):
-        if use.purpose == "answer" and not use.exact_method and use.federation in (federation, ""):
-            by_dataset[use.dataset].update((use.run, use.round, event) for event in use.events)
-    answers: Counter[tuple[str, int, Event]] = Counter()
-    for charged in by_dataset.values():  # one answer may be charged to two datasets
-        answers |= charged
-    return [event for _, _, event in answers.elements()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +62,7 @@ class Recovery:
             is_behind = bool(sealed) and head not in {"", *hashes, *merged}
             gap = Gap((), is_complete=True)
             if is_behind and summary is not None:
-                gap = find_gap(summary, entries, hashes)
+                gap = find_gap(summary, chain.stored, hashes)
             problem = self._describe_unknown(summary, gap, hashes, is_behind=is_behind)
             key = open_record_key(chain.path.parent, self.sealer.tls_key)
             if problem and key.splits == "secret":  # the lost charges may be the only sign that it was used
@@ -84,10 +73,10 @@ class Recovery:
                 raise Corrupt(f"{problem}: {FIX}")
             if not problem and not is_behind:
                 return None
-            uses = list(gap.uses)
+            uses, rename = list(gap.uses), chain.composition.rename
             if problem and assumed == "exhausted":
                 charged = [*uses, *(entry.use for entry in entries if isinstance(entry, Charge))]
-                uses += map(self._write_off, sorted({*datasets, *(use.dataset for use in charged)}))
+                uses += map(self._write_off, sorted({*datasets, *(rename(use).dataset for use in charged)}))
             self._rewind_reservations(len(entries))
             end = Recovered(federation=self.federation, sha256=head, unix_seconds=self.ledger.clock.now())
             if summary is not None:
@@ -96,6 +85,19 @@ class Recovery:
                 end = replace(end, assumed=assumed)
             chain.extend([*self._build_charges(entries, uses), end])
             return len(gap.uses)
+
+    def add_answers(self, answers: Mapping[str, Event], unit: Coverage) -> None:
+        """Charge the site's dataset for the answers to queries, by session, that the ledger lacks."""
+        with self.ledger.chain.held() as entries:
+            known = {entry.use.session for entry in entries if isinstance(entry, Charge)}
+            answer = replace(self._write_off(SITE_DATASET), federation=self.federation, run=EARLIER_QUERIES, unit=unit)
+            uses = [
+                replace(answer, round=round, events=(event,), session=session)
+                for round, (session, event) in enumerate(answers.items(), 1)
+                if session not in known
+            ]
+            if uses:
+                self.ledger.chain.extend(self._build_charges(entries, uses))
 
     def _describe_unknown(
         self, summary: LedgerSummary | None, gap: Gap, hashes: Sequence[str], *, is_behind: bool
@@ -125,10 +127,10 @@ class Recovery:
             write_reservations(self.ledger.reservations, rewound)
 
     def _build_charges(self, entries: Sequence[Entry], uses: Sequence[Use]) -> list[Charge]:
-        totals = {}
-        for dataset in {use.dataset for use in uses}:
+        totals, renamed = {}, list(map(self.ledger.chain.composition.rename, uses))
+        for dataset in {use.dataset for use in renamed}:
             limits = self.limits_of(dataset)
-            charged = [*list_uses(entries, dataset), *(use for use in uses if use.dataset == dataset)]
+            charged = [*list_uses(entries, dataset), *(use for use in renamed if use.dataset == dataset)]
             epsilon = compute_spent(charged, limits)
             totals[dataset] = Charge(
                 use=charged[-1],
@@ -140,4 +142,4 @@ class Recovery:
                 unit=find_budget_unit(charged, limits),
                 recovered=True,
             )
-        return [replace(totals[use.dataset], use=use) for use in uses]
+        return [replace(totals[one.dataset], use=use) for use, one in zip(uses, renamed, strict=True)]

@@ -16,8 +16,10 @@ from .entries import Use
 from .units import has_unit
 
 SITE_DATASET = "site"
-DEFAULT_MAX_EPSILON = 8.0
 NO_LIMIT = "none"
+UNBOUNDED = "a past release had no noise"
+LIFT_BUDGET = """the site sets max_epsilon = "none" with 'foedus site policy --max-epsilon none --loosen'"""
+NEW_BUDGET = "for new patients, the site runs 'foedus ledger new-dataset'"
 
 Limit = Annotated[float, Field(gt=0)]
 Budget = Annotated[Limit | None, BeforeValidator(lambda value: None if value == NO_LIMIT else value)]
@@ -27,14 +29,13 @@ class DatasetSettings(Settings):
     """The privacy budget of a dataset, across all runs and federations.
 
     Attributes:
-        max_epsilon: The total ε allowed; unlimited if unset. With a limit, releases without noise are refused, except
-            the analyses in ``analytics.exact_methods``.
+        max_epsilon: The total ε allowed, or "none" for no limit. If unset, the top-level ``max_epsilon`` applies.
         max_epsilon_per_round: The ε allowed for a single round; unlimited if unset.
         max_epsilon_per_study: The ε allowed for one run or query, or for a tabular plan's queries and run together;
             unlimited if unset.
         delta: The δ at which ε is computed. Choose it well below one over the number of examples.
         metrics: With "charged", exact metrics count against the budget, so any limit forbids them. With "non-private"
-            they are exempt.
+            they are exempt, and the site adds no noise of its own to them, even in a run with DP-SGD.
         min_examples: Metrics computed on fewer examples are not sent.
         split: Whether training and held-out records have a budget each. With "check" they do if the task shows that
             they are disjoint, with "disjoint" the administrator declares it, and with "shared" they never do.
@@ -60,6 +61,10 @@ class DatasetSettings(Settings):
     def forbids_exact_metrics(self) -> bool:
         """Whether metrics may leave the site only with noise."""
         return self.limited and self.metrics == "charged"
+
+    def needs_noisy_metrics(self, *, dp_sgd: bool) -> bool:
+        """Return whether a run's metrics get noise although its plan asks for none."""
+        return self.metrics == "charged" and (self.limited or dp_sgd)
 
     def counts(self, use: Use) -> bool:
         """Return whether a use counts against the budget."""
@@ -99,7 +104,10 @@ class DatasetSettings(Settings):
         if not self.limited:
             return
         if not math.isfinite(alone):
-            raise BudgetExhausted(f"dataset {use.dataset} has a privacy budget, but {_UNNOISED[use.purpose]}")
+            raise BudgetExhausted(
+                f"dataset {use.dataset} has a privacy budget, but {_UNNOISED[use.purpose]}",
+                hint=f"to allow releases without noise, {LIFT_BUDGET}",
+            )
         per_round = self.max_epsilon_per_round
         if per_round is None:
             per_round = math.inf
@@ -112,12 +120,13 @@ class DatasetSettings(Settings):
             return
         if after <= self.max_epsilon:  # false for NaN, which is therefore refused
             return
-        costs = "a past release had no noise"
+        costs, hint = UNBOUNDED, f"{LIFT_BUDGET}, or {NEW_BUDGET}"
         if math.isfinite(before):
-            costs = f"round costs up to {round_up(after - before):g}"
+            costs, hint = f"round costs up to {round_up(after - before):g}", ""
         raise BudgetExhausted(
             f"the privacy budget of dataset {use.dataset} does not allow this: spent up to {round_up(before):g} of "
-            f"{self.max_epsilon:g}, {costs} (ε at δ = {self.delta:g} per {unit})"
+            f"{self.max_epsilon:g}, {costs} (ε at δ = {self.delta:g} per {unit})",
+            hint=hint,
         )
 
 
@@ -125,6 +134,6 @@ _UNNOISED = {  # error text for a release without noise, by ``Use.purpose``
     "training": 'the update would have no noise: the plan needs [privacy] with unit = "example"',
     "evaluation": "metrics have no noise: the plan needs [evaluation.privacy], "
     'or policy.toml needs metrics = "non-private"',
-    "answer": "the answer would be exact: the query needs [noise]",
+    "answer": "the answer would be exact: the query needs [noise] with the ε to spend, such as epsilon = 1",
     "sum": "secure aggregation would have no noise: the plan needs noise in [privacy] or [secure]",
 }

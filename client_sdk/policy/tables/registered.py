@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
@@ -13,11 +13,9 @@ from ....core.configuration import Settings, read_toml, validate
 from ....errors import SiteVeto
 from ....plan import Name
 from ...storage.home import SiteHome
+from ..datasets import pop_stored_keys
 from .layout import ColumnLayout
 from .options import ReadOptions, fold_name, list_inputs
-
-if TYPE_CHECKING:
-    pass
 
 
 class TableEntry(Settings):
@@ -26,7 +24,8 @@ class TableEntry(Settings):
     Attributes:
         path: The file, which is read again for each request. A relative path starts at the site's home.
         columns: The columns that queries and the tabular task may use. No other column is given to them.
-        person: The column with each record's person ID. If unset, each record counts as a different person.
+        person: The column with each record's person ID, or false to protect single records. If it is unset and a
+            column of IDs repeats, the site refuses private work.
         options: How to read the file.
         sha256: The digest of the file to which the row numbers in ``options.skip_rows`` refer.
         layout: The conventions of each column, from which the site refuses a noisy study that would misread them.
@@ -34,7 +33,7 @@ class TableEntry(Settings):
 
     path: str
     columns: Annotated[tuple[Column, ...], Field(min_length=1)]
-    person: str | None = None
+    person: str | Literal[False] | None = None
     options: ReadOptions = ReadOptions()
     sha256: str | None = None
     layout: dict[str, ColumnLayout] | None = None
@@ -48,7 +47,7 @@ class TableEntry(Settings):
         names = [fold_name(name) for name in self.columns]
         if len(set(names)) < len(names):
             raise ValueError("a column is listed twice")
-        if self.person is not None and fold_name(self.person) in names:
+        if self.person and fold_name(self.person) in names:
             raise ValueError("the person ID cannot also be a column that may be used")
         inputs = list_inputs(self.options.model_copy(update={"where": ()}), self.columns)
         if self.person and fold_name(self.person) in map(fold_name, inputs):
@@ -60,15 +59,12 @@ class DataSettings(Settings):
     """The registered tables, and the limits that they share.
 
     Attributes:
-        dataset: The dataset to which all use of the tables is charged. It is the same for all of them, because one
-            person may be in several, and so that registering a file again does not renew its budget.
         min_sites: The minimum number of sites in a result. Limits that are set elsewhere in the policy also apply.
         tables: The tables, by a name that is known only at the site.
         max_definitions: How many different definitions of one column, from data dictionaries, the site ever accepts.
             For exact results, each tells the server whether all cells of the column fit. 0 refuses all dictionaries.
     """
 
-    dataset: Name = "tables"
     min_sites: Annotated[int, Field(ge=3)] = 3
     tables: dict[Name, TableEntry] = Field(default_factory=dict)
     max_definitions: Annotated[int, Field(ge=0)] = 5
@@ -103,7 +99,8 @@ class DataSettings(Settings):
 def load_data_settings(home: Path) -> DataSettings:
     """Read ``[data]`` from the policy of the site in ``home``; raise ``ConfigError`` if it is invalid."""
     path = SiteHome(home).policy
-    return validate(DataSettings, read_toml(path).get("data", {}), f"[data] in {path.name}")
+    pop_stored_keys(document := read_toml(path))
+    return validate(DataSettings, document.get("data", {}), f"[data] in {path.name}")
 
 
 def find_table(home: Path, columns: Collection[str]) -> TableEntry:

@@ -1,43 +1,51 @@
-"""Account for analysis queries: check the cost of noisy ones in advance, and record exact ones outside the budget."""
+"""Account for queries: check their cost in advance, and record exact analyses outside the budget."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import replace
 
+from ....client_sdk.config import RecordsEntry
 from ....client_sdk.policy import Policy
-from ....client_sdk.policy.ledger.entries import Use
-from ....client_sdk.policy.ledger.recovery import list_recovered_answers
+from ....client_sdk.policy.ledger.balance import NEXT_SPLIT
+from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.rounds.budget import PrivacyBudgets
 from ....client_sdk.studies.description import list_query_events
-from ....privacy.events import Event, NoiselessRelease
+from ....privacy.events import NoiselessRelease
+from ....privacy.guarantee import Coverage
 from ..query import Query
+from ..sessions import build_reserve_event
 
-QUERY_DATASET = "analytics"  # in the ledger, for queries that only ``analytics.max_epsilon`` limits
-
-
-def require_query_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, events: Sequence[Event]) -> None:
-    """Check ``analytics.max_epsilon`` against the ``events`` of stored and new answers, and those recovered."""
-    if policy.analytics.max_epsilon is not None:
-        recovered = list_recovered_answers(budgets.ledger.chain.entries(), budgets.federation)
-        policy.analytics.require_budget(query, [*recovered, *events])
+Source = RecordsEntry | TableEntry
 
 
-def require_analysis_budget(
-    budgets: PrivacyBudgets, policy: Policy, query: Query, run: str, spent: Sequence[Event]
-) -> None:
-    """Check that all analyses of a noisy query fit the budgets together, so that none is answered in vain.
+def get_unit(source: Source) -> Coverage:
+    """Return the privacy unit of a query's answer."""
+    return "both" if source.person else "example"
 
-    Args:
-        spent: The events of the site's earlier answers.
+
+def require_query_budget(budgets: PrivacyBudgets, query: Query, source: Source, run: str) -> None:
+    """Check what is known of a query's cost before a record is read: that it has noise, and that its reserve fits.
+
+    Raises:
+        BudgetExhausted: the budget does not allow it.
+    """
+    use = budgets.plan_answer(run, (NoiselessRelease(),), get_unit(source))
+    if query.noise is None:
+        budgets.require(use)
+    if query.reserve is not None:  # it must fit whichever set a record was in before
+        events = (build_reserve_event(query.reserve),)
+        budgets.require(replace(use, purpose="training", events=events, split=NEXT_SPLIT))
+
+
+def require_analysis_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str) -> None:
+    """Check that all analyses of a noisy query fit the budget together, so that none is answered in vain.
 
     Raises:
         BudgetExhausted: they do not fit.
     """
     if query.noise is not None:
-        events = list_query_events(query)
-        require_query_budget(budgets, policy, query, [*spent, *events])
-        for use in _list_uses(budgets, policy, query, run, events):
-            budgets.require(use)
+        use = budgets.plan_answer(run, list_query_events(query), get_unit(policy.data.find(query.columns)))
+        budgets.require(replace(use, round=1))
 
 
 def record_exact_analyses(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str) -> None:
@@ -47,22 +55,5 @@ def record_exact_analyses(budgets: PrivacyBudgets, policy: Policy, query: Query,
         SiteVeto: the policy no longer allows the query.
     """
     policy.for_columns(query.columns).analytics.require(query)  # no budget checks this use
-    for use in _list_uses(budgets, policy, query, run, (NoiselessRelease(),)):
-        budgets.charge(use)
-
-
-def _list_uses(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str, events: tuple[Event, ...]) -> list[Use]:
-    method = query.analyses[query.step.analysis].method if query.step and query.noise is None else ""
-    return [
-        Use(
-            dataset=dataset,
-            purpose="answer",
-            federation=budgets.federation,
-            run=run,
-            round=1,
-            events=events,
-            unit="example" if policy.data.find(query.columns).person is None else "both",
-            exact_method=method,
-        )
-        for dataset in dict.fromkeys(filter(None, (policy.data.dataset, policy.analytics.dataset)))
-    ]
+    use = budgets.plan_answer(run, (NoiselessRelease(),), get_unit(policy.data.find(query.columns)))
+    budgets.charge(replace(use, round=1, exact_method=query.analyses[query.step.analysis].method if query.step else ""))

@@ -9,7 +9,6 @@ from ....client_sdk.config import SiteConfig
 from ....client_sdk.policy import Policy
 from ....client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from ....client_sdk.storage.home import SiteHome
-from ....client_sdk.storage.secagg_store import SecAggStore
 from ....client_sdk.studies.description import describe_analysis, estimate_query_epsilon
 from ....core.configuration import load
 from ....core.output import escape
@@ -35,7 +34,7 @@ def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, 
         ConfigError, InvalidUpdate: the table cannot be read, or does not fit the query.
     """
     records = read_analysis_records(policy.data.find(query.columns), home.path, query, preview=True)
-    delta, over_budget = policy.limits_of(policy.data.dataset).delta, _check_budget(home, policy, query)
+    delta, over_budget = policy.limits_of(policy.dataset_of("")).delta, _check_budget(home, policy, query)
     analyses = []
     for index, analysis in enumerate(query.analyses):
         exposure = measure_first_step(query, index, records)
@@ -95,14 +94,10 @@ def format_analyses(preview: dict[str, Any]) -> str:
 
 def _check_budget(home: SiteHome, policy: Policy, query: Query) -> str:
     """Return why the budget does not allow the query, or ""."""
-    config, spent = load(SiteConfig, home.config), []
-    if home.sums.exists():
-        store = SecAggStore.open(home.sums)
-        spent = store.spent()
-        store.close()
+    config = load(SiteConfig, home.config)
     budgets = PrivacyBudgets(home, config.federation, open_ledger(home, config.ledger))
     try:
-        require_analysis_budget(budgets, policy, query, RUN, spent)
+        require_analysis_budget(budgets, policy, query, RUN)
     except PolicyRefused as error:
         return str(error)
     return ""

@@ -31,11 +31,12 @@ from ..counters import decode, num_records
 from ..misfits import add_misfit_counts
 from ..quality import inspect_column
 from ..query import Count, Profile, Query, Top
-from ..sessions import session_fields
+from ..sessions import build_query_event, session_fields
 from ..steps import add_units_step
+from .analysis_budget import get_unit, require_query_budget
 from .preview_analyses import RUN, preview_analyses
 from .records import read_records, read_table_records
-from .responder import choose_source, require_table_budget
+from .responder import choose_source
 
 REASON = "the violated policy condition, or that the records could not be read; never a record's value"
 
@@ -53,7 +54,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
 
     Raises:
         ConfigError: the query, the site's settings or a column is invalid.
-        PolicyRefused: the site's policy forbids the query.
+        PolicyRefused: the site's policy or its privacy budget forbids the query.
         InvalidUpdate, TaskFailed: the records cannot be counted.
     """
     site_home = SiteHome(home)
@@ -68,9 +69,9 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     limits = policy.for_queries(query.columns)
     num_sites = max(limits.min_sites, limits.min_survivors, query.min_sites)
     source = choose_source(policy, config.records, query, num_sites, datetime.now().time())
+    budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
+    require_query_budget(budgets, query, source, RUN)
     if isinstance(source, TableEntry):
-        budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
-        require_table_budget(budgets, policy, query, RUN)
         num_sites = max(num_sites, limits.min_honest + (query.colluders if query.colluders is not None else 1))
         limits, records = (
             policy.for_queries(query.columns, num_sites),
@@ -89,6 +90,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     numbers = num_records(query, counters_K)
     policy.analytics.require_records(query, numbers)
     dry_run = _dry_run(counters_K, query, limits, num_sites)
+    budgets.require(budgets.plan_answer(RUN, (build_query_event(query, dry_run.session),), get_unit(source)))
     payload = dry_run.words.tobytes()  # the masked counters
     private_folder(folder)
     write_private(folder / "query.bin", payload)

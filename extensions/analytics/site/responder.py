@@ -21,8 +21,6 @@ import numpy as np
 
 from ....client_sdk.config import RecordsEntry
 from ....client_sdk.policy import Policy, is_within_hours
-from ....client_sdk.policy.ledger.balance import NEXT_SPLIT
-from ....client_sdk.policy.ledger.entries import Purpose, Use
 from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.protection.session.client import SecAggClient
 from ....client_sdk.rounds.budget import PrivacyBudgets
@@ -31,20 +29,17 @@ from ....client_sdk.rounds.isolation.pool import WorkerPool
 from ....client_sdk.rounds.isolation.site_tasks import SiteWorkers, is_imported
 from ....client_sdk.rounds.task_thread import run_task_code
 from ....client_sdk.storage.home import SiteHome
-from ....client_sdk.studies.privacy_unit import save_unit
 from ....core.configuration import validate_json
 from ....core.logs import log_event
 from ....errors import Objection, SiteVeto
-from ....privacy.events import Event, NoiselessRelease
-from ....privacy.guarantee import Coverage
 from ....privacy.secagg.client.state import Step
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....protos.messages import Question, Work
 from ..answer import Integers
 from ..counters import num_records
 from ..query import Query
-from ..sessions import build_query_event, build_reserve_event, describe_local_query
-from .analysis_budget import QUERY_DATASET, record_exact_analyses, require_analysis_budget, require_query_budget
+from ..sessions import build_query_event, describe_local_query
+from .analysis_budget import Source, get_unit, record_exact_analyses, require_analysis_budget, require_query_budget
 from .findings import record_findings
 from .records import CountRecords, CountTable, read_records, read_table_records
 from .step_records import CHANGED, AnswerStep, RecordsCache
@@ -52,7 +47,6 @@ from .step_records import CHANGED, AnswerStep, RecordsCache
 log = logging.getLogger(__name__)
 
 R = TypeVar("R")
-Source = RecordsEntry | TableEntry
 # A site with more records refuses at no cost to its budget, so a free choice would let a server bisect the exact count.
 TABLE_RECORD_LIMITS = tuple(10**power for power in range(6, 16))
 
@@ -105,9 +99,7 @@ class QueryMasker:
             self._counters = {other: kept for other, kept in self._counters.items() if other.run != work.run}
             self._counters[work] = counted = _Counted(query, source, counters_K)
             return counted
-        if isinstance(source, TableEntry):
-            await asyncio.to_thread(require_table_budget, self.accounts, policy, query, work.run)
-        await asyncio.to_thread(require_exact_allowed, self.accounts, policy, query, work.run)
+        await asyncio.to_thread(require_query_budget, self.accounts, query, source, work.run)
         counters_K = await self._compute_counters(source, question, query, policy)
         policy.analytics.require_records(query, num_records(query, counters_K))
         self._counters[work] = counted = _Counted(query, source, counters_K)
@@ -160,7 +152,7 @@ class QueryMasker:
                 "request; this site answers each step only once"
             )
         if not (records_sha256 := store.find_records(work.run)):
-            require_analysis_budget(self.accounts, policy, query, work.run, store.spent())
+            require_analysis_budget(self.accounts, policy, query, work.run)
         key = signer.private_bytes_raw() if (signer := self.home.signer()) else os.urandom(32)
         return AnswerStep(
             home=self.home.path,
@@ -186,18 +178,8 @@ class QueryMasker:
             record_exact_analyses(self.accounts, policy, query, session.run)
             store.mark_exact(session.run)
             return counted.counters_K
-        # Compose this query with the answers of all other sessions.
-        require_query_budget(self.accounts, policy, query, [*store.spent(beside=session.sid), event])
-        self.accounts.charge_answer(session, event, unit := _get_unit(counted.source))
-        use = _build_use(self.accounts, policy, "answer", session.run, event)
-        use = replace(use, round=session.round, session=session.sid.hex(), unit=unit)
-        if from_table:  # the ledger ignores a second charge of one session to the same dataset
-            self.accounts.charge(use)
-        elif policy.analytics.max_epsilon is not None and policy.analytics.dataset is None:
-            self.accounts.charge(replace(use, dataset=QUERY_DATASET))  # so that a restored site can recover it
-        elif query.noise is not None:  # the ledger may have no entry that states the unit
-            save_unit(self.home, session.run, unit)
-        store.spend(session.sid, event)
+        use = self.accounts.plan_answer(session.run, (event,), get_unit(counted.source))
+        self.accounts.charge(replace(use, round=session.round, session=session.sid.hex()))
         return counted.counters_K
 
 
@@ -238,50 +220,9 @@ def choose_source(
     return source
 
 
-def require_table_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str) -> None:
-    """Check what is known of a query's cost before the table is read: that it has noise, and that its reserve fits.
-
-    Raises:
-        BudgetExhausted: the budget of the registered tables does not allow it.
-    """
-    if query.noise is None:
-        budgets.require(_build_use(budgets, policy, "answer", run, NoiselessRelease()))
-    if query.reserve is not None:
-        use = _build_use(budgets, policy, "training", run, build_reserve_event(query.reserve))
-        unit = _get_unit(policy.data.find(query.columns))
-        budgets.require(replace(use, split=NEXT_SPLIT, unit=unit))  # it must fit whichever set a record was in before
-
-
-def require_exact_allowed(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str) -> None:
-    """Refuse an exact query under the budgets of ``[analytics]`` before a record can cause another refusal.
-
-    Raises:
-        BudgetExhausted: one of them is limited.
-    """
-    if query.noise is not None:
-        return
-    policy.analytics.require_budget(query, [NoiselessRelease()])
-    if policy.analytics.dataset is not None:
-        use = _build_use(budgets, policy, "answer", run, NoiselessRelease())
-        budgets.require(replace(use, dataset=policy.analytics.dataset))
-
-
 def prepares_exact_release(policy: Policy, query: Query) -> bool:
     """Return whether a query announces a release without noise, such as training, and no budget covers the query."""
-    datasets = filter(None, (policy.data.dataset, policy.analytics.dataset))
-    if policy.analytics.max_epsilon is not None or any(policy.limits_of(one).limited for one in datasets):
-        return False
-    return query.reserve == 0
-
-
-def _get_unit(source: Source) -> Coverage:
-    return "example" if source.person is None else "both"
-
-
-def _build_use(budgets: PrivacyBudgets, policy: Policy, purpose: Purpose, run: str, event: Event) -> Use:
-    return Use(
-        dataset=policy.data.dataset, purpose=purpose, federation=budgets.federation, run=run, round=0, events=(event,)
-    )
+    return query.reserve == 0 and not policy.limits_of(policy.dataset_of("")).limited
 
 
 def require_allowed(policy: Policy, query: Query, cohort_size: int, local_time: time) -> None:
