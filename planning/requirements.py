@@ -204,7 +204,7 @@ class Requirements:
         for objection in self._check_mode("none"):
             change = f'adds "none" to {objection.key}'
             fix = self.describe_study_consent(change) if self.small_sums else f"the site {change} in its policy.toml"
-            yield replace(objection, fix=f'set protection = "auto" in the plan; or {fix}')
+            yield replace(objection, fix=f'remove protection = "none" from the plan; or {fix}')
 
     def _check_mode(self, protection: Protection) -> Iterator[Objection]:
         start, fix = f"the run's protection is {protection}, but the site", ""

@@ -20,8 +20,9 @@ from ...errors import EXIT_FAILED, ConfigError, FoedusError
 from .adaptation import adapt, evaluate
 from .approve import approve, format_data_notes, read_data_notes
 from .cluster import cluster_agent, plan, profile
-from .options import home_option, port_option, profile_option
+from .options import approval_option, home_option, max_epsilon_option, port_option, profile_option
 from .pages import dashboard, report
+from .policy import describe_defences, edit_policy, require_trainable, set_defences
 from .results import model, predict
 from .studies import studies
 
@@ -48,7 +49,7 @@ def site() -> None:
     """Join a federation and take part in its runs.
 
     \b
-    foedus site join INVITATION --task task.py:task --profile secure --max-epsilon 8 --approve-studies
+    foedus site join INVITATION --task task.py:task
     foedus site up --dashboard
     foedus site doctor
     """
@@ -61,6 +62,7 @@ site.add_command(cluster_agent)
 site.add_command(dashboard)
 site.add_command(model)
 site.add_command(plan)
+site.add_command(edit_policy)
 site.add_command(predict)
 site.add_command(profile)
 site.add_command(report)
@@ -72,8 +74,8 @@ site.add_command(studies)
 @click.option("--task", "entries", multiple=True, help="A task to install and allow: FILE.py:NAME or MODULE:NAME.")
 @click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--split-worker", is_flag=True, help="Run the upper layers of each --task for other sites, without data.")
-@click.option("--max-epsilon", type=float, help="The privacy budget over all studies. Later tasks share it.")
-@click.option("--approve-studies", is_flag=True, help="Make each run and query wait for 'foedus site studies approve'.")
+@max_epsilon_option
+@approval_option
 @profile_option
 @home_option
 def join(
@@ -81,7 +83,7 @@ def join(
     entries: tuple[str, ...],
     parameters: tuple[str, ...],
     split_worker: bool,
-    approve_studies: bool,
+    approve_studies: bool | None,
     profile: str | None,
     home: Path,
     max_epsilon: float | None = None,
@@ -91,16 +93,16 @@ def join(
     INVITATION is the invitation text or a file that contains it. The site generates its keys locally and requests a
     certificate. The new policy.toml allows each --task, pinned to its current code. Omit --task to register
     a table with 'foedus site data add' instead, or to serve only on the committee.
+
+    By default, the site has a privacy budget of ε = 8, approves each study and requires secure aggregation.
+    'foedus site policy' changes that later.
     """
     from ...core.configuration import load, validate
     from ...protos.invitation import read_invitation
     from ..config import SiteConfig, TaskEntry
     from ..connection.enrolment import join as enrol
     from ..connection.enrolment import mark_split_worker
-    from ..policy import Policy
     from ..policy.code_approval import keep_joined_code
-    from ..policy.consent import require_approval, select_profile, set_budget
-    from ..policy.profiles import describe_profile
     from ..rounds.readiness import record_setup, require_gpu
     from ..storage.home import SiteHome
     from ..storage.source.snapshot import read_code
@@ -109,8 +111,6 @@ def join(
 
     if split_worker and not entries:
         raise click.UsageError("a split worker needs the --task whose layers it runs")
-    if max_epsilon is not None and not 0 < max_epsilon < math.inf:
-        raise click.BadParameter("expected a positive number, such as 8", param_hint="--max-epsilon")
     invited = read_invitation(invitation)
     values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
@@ -120,6 +120,8 @@ def join(
         echo(f"loading the task {escape(entry)} and its libraries", err=True)
         loaded.append(load_task(task.entry, values, home))
         tasks[loaded[-1].name] = task
+    if invited.role == "site" and not split_worker:
+        require_trainable(loaded, SiteHome(home), max_epsilon)
     codes = {name: read_code(task.entry, home) for name, task in tasks.items()}
     is_new = not SiteHome(home).policy.exists()
     echo("creating the keys and contacting the server", err=True)
@@ -142,15 +144,17 @@ def join(
     lines, start = [welcome], f"foedus site up --home {home}"
     if tasks:
         lines.append(f"allowed by {site_home.policy}: {', '.join(tasks)}")
-    if approve_studies:
-        require_approval(site_home)
-        lines.append(f"each study waits for approval, in the dashboard or with: foedus site studies --home {home}")
+    try:
+        policy = set_defences(site_home, max_epsilon, approve_studies, profile, loosen=False)
+    except ConfigError as error:
+        raise ConfigError(
+            str(error), hint="the site has joined; to weaken its policy, use 'foedus site policy'"
+        ) from error
+    has_flags = (max_epsilon, approve_studies, profile) != (None, None, None)
+    if has_flags or (tasks and not split_worker):
+        lines += describe_defences(policy, home)
+    if policy.approve_studies and not split_worker:
         start += " --dashboard"
-    if profile:
-        select_profile(site_home, profile)
-    if max_epsilon is not None:
-        for dataset, limits in set_budget(site_home, max_epsilon).items():
-            lines.append(f"privacy budget of {dataset}: ε = {max_epsilon:g} at δ = {limits.delta:g}, over all studies")
     if is_new:
         keep_joined_code(site_home, codes)
     if split_worker:
@@ -162,13 +166,6 @@ def join(
         for one in loaded:  # the service may not see the GPU that this shell does
             place_task(one, config.devices)
             require_gpu(site_home, config, one)
-    policy = load(Policy, site_home.policy)
-    if policy.default_dataset:
-        lines.append(
-            f"later tasks share the budget of {policy.default_dataset}, which never renews; tables have their own"
-        )
-    if tasks or profile:
-        lines += describe_profile(policy)
     lines.append(_describe_keys(site_home))
     echo("\n".join(lines))  # reading the data may take long
     if tasks:
@@ -312,7 +309,7 @@ def status(home: Path, as_json: bool) -> None:
 
     from ...privacy.pki.certificates import expires
     from ..policy.code_approval import list_changed_tasks
-    from ..storage.home import SiteHome
+    from ..storage.home import PIN_ROSTER_KEY, SiteHome
     from ..storage.status_file import is_running, read_status
 
     site_home = SiteHome(home)
@@ -339,8 +336,7 @@ def status(home: Path, as_json: bool) -> None:
         f"role: {data['role']}",
         f"fingerprint: {data['fingerprint']}",
         f"signing key: {signing[0] or 'none'}",
-        "roster key: "
-        f"{signing[1] or 'none pinned, so the keys of other sites are not verified (foedus site pin-roster-key)'}",
+        "roster key: " + (signing[1] or f"none pinned, so the keys of other sites are not verified; {PIN_ROSTER_KEY}"),
     ]
     if data["running"] and data.get("connection_problem"):
         lines.insert(2, f"connection problem: {data['connection_problem']}")
@@ -471,13 +467,12 @@ def _read_fingerprint(home: SiteHome) -> str:
 
 
 def _describe_keys(home: SiteHome) -> str:
+    from ..storage.home import PIN_ROSTER_KEY
+
     line = f"fingerprint: {_read_fingerprint(home)}"
     if home.pinned_roster_key():
         return line
-    return (
-        f"{line}\nThe invitation has no roster key. To verify other sites' keys in secure aggregation, analytics and "
-        "gossip, add one with 'foedus site pin-roster-key'"
-    )
+    return f"{line}\nThe invitation has no roster key, which secure aggregation and gossip need: {PIN_ROSTER_KEY}"
 
 
 def _print_pending(home: SiteHome) -> None:
@@ -504,7 +499,8 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
         if not policy.data.tables:
             return [], []
         entries = open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
-        statement = summarise_dataset(entries, policy.data.dataset, policy.limits_of(policy.data.dataset))
+        dataset = policy.dataset_of("")
+        statement = summarise_dataset(entries, dataset, policy.limits_of(dataset))
     except FoedusError as error:
         return [], [f"tables: unknown, because {error}"]
     spent, limit = statement.price.epsilon, statement.max_epsilon
@@ -519,7 +515,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
         for table, (name, entry) in zip(tables, policy.data.tables.items(), strict=True)
     ]
     total = "no limit" if limit is None else f"a budget of {limit:g}"
-    lines.append(f"spent on tables: ε = {spent:.4g} per {statement.unit}, with {total}")
+    lines.append(f"spent by the site: ε = {spent:.4g} per {statement.unit}, with {total}")
     if statement.num_exact_queries:
         lines.append(describe_exact_queries(statement.num_exact_queries))
     return tables, lines

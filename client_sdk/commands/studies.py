@@ -63,6 +63,8 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
 @json_option
 def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool) -> None:
     """Show a study and everything that has left the site for it."""
+    from ..studies.risks import list_defences_off
+
     site_home, found = _find(home, study)
     shown = found.disclosures[-MAX_STEPS_SHOWN:] if found.has_analyses and not with_all else found.disclosures
     rows = [
@@ -79,7 +81,8 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
             ", ".join(one.kind for one in found.messages), initial_indent="  ", subsequent_indent="  "
         )
     plan = [json.dumps(found.request, indent=2, ensure_ascii=False)] if with_plan else []
-    emit(found.to_json(), "\n\n".join([*_format_study(site_home, found), *plan, sent]), as_json=as_json)
+    data = found.to_json() | {"missing_defences": {one.name: one.text for one in list_defences_off(found)}}
+    emit(data, "\n\n".join([*_format_study(site_home, found), *plan, sent]), as_json=as_json)
 
 
 @studies.command()

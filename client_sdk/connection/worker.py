@@ -374,7 +374,7 @@ class SiteWorker(BaseWorker):
         return replace(result, num_examples=stored.num_examples, metrics=stored.metrics, counts=stored.counts)
 
     def _choose_default_evaluation(self, assignment: Assignment) -> EvaluationPlan | None:
-        """Return the private evaluation that replaces an exact one which the budget forbids, if there is one."""
+        """Return the private evaluation that replaces an exact one under DP-SGD or a budget, if there is one."""
         if not assignment.evaluation_every or assignment.split is not None:
             return None
         epsilon = self._budgets.find_metrics_epsilon(assignment)
@@ -402,7 +402,7 @@ class SiteWorker(BaseWorker):
             if not support.has_held_out:
                 return Measurement(num_examples=0, metrics={})
             if support.obstacle:
-                raise SiteVeto(f"the site's privacy budget forbids exact metrics, and {support.obstacle}")
+                raise SiteVeto(f"DP-SGD or the site's budget forbids exact metrics, and {support.obstacle}")
         settings = default or assignment.evaluation_settings
         is_paid = await asyncio.to_thread(self._budgets.can_repeat_evaluation, job.work)
         if own is not None and not is_paid:

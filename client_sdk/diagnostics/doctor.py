@@ -52,6 +52,7 @@ from ..task import Task
 from ..tasks.placement import find_torch_task
 from .doctor_algorithms import check_algorithms
 from .doctor_committee import examine_committee
+from .doctor_defaults import check_defaults
 from .doctor_devices import check_device, check_listed_gpus, check_rehearsal
 from .doctor_peers import examine_peers
 from .doctor_requirements import describe_requirements
@@ -89,6 +90,8 @@ async def examine(home: SiteHome, clock: Clock, *, reads_data: bool = True) -> l
         findings.append(fail_check("storage", error))
     local, needed_bytes = _examine_work(home, config, policy, reads_data=reads_data)
     findings += local
+    if isinstance(policy, Policy):
+        findings += check_defaults(home, policy)
     if config.records is not None and reads_data:
         findings.append(check_records(config.records, home.path))
     findings.append(Finding("kernel", True, f"aggregation kernel on this machine: {best_kernel().name}"))
@@ -128,17 +131,18 @@ def _examine_work(
     home: SiteHome, config: SiteConfig, policy: Policy | FoedusError, *, reads_data: bool
 ) -> tuple[list[Finding], int]:
     """Check the tasks, tables, policy and ledger. Also return the disk space that the largest task needs."""
+    changed = list_changed_tasks(home)  # their code must not run
     if not reads_data:
         limits = describe_requirements(policy) if isinstance(policy, Policy) else [fail_check("policy", policy)]
         # A site with changed code is briefly busy each time it refuses a job, so this must be checked here too.
-        if changed := list_changed_tasks(home):
+        if changed:
             limits.insert(0, _fail_changed_code(changed))
         return [*limits, check_ledger(home, config.ledger)], 0
     split = []
     if isinstance(policy, Policy):
         split = [name for name, task in policy.tasks.items() if task.split_learning != "none"]
     tasks, codes, needed_bytes = check_tasks(
-        config.tasks,
+        {name: entry for name, entry in config.tasks.items() if name not in changed},
         home.path,
         split,
         has_data=not config.split_worker,
@@ -150,7 +154,9 @@ def _examine_work(
     if isinstance(policy, FoedusError):
         return [*tasks, fail_check("policy", policy), ledger], needed_bytes
     tables = check_tables(home, policy)
-    if config.tasks:
+    if changed:
+        findings = [*(one for one in tasks if one.detail != NO_TASK), _fail_changed_code(changed)]
+    elif config.tasks:
         findings = [*tasks, check_policy(policy, codes)]
     elif tables:
         findings = [Finding("policy", True, "allows the use of registered tables; see 'foedus site data show'")]
@@ -317,7 +323,11 @@ def check_tables(home: SiteHome, policy: Policy) -> list[Finding]:
         try:
             table = extensions.table_readers.read_entry(entry, home.path)
             detail = f"{len(table):,} records; columns {', '.join(entry.columns)}"
-            findings.append(Finding(f"table {name}", True, detail))
+            _, repeats = extensions.table_readers.find_repeated_ids(entry, home.path)
+            if repeats:
+                detail = f"work with differential privacy is refused, because {repeats}"
+            hint = "add the table again with --person COLUMN, or with --person none" if repeats else ""
+            findings.append(Finding(f"table {name}", not (repeats and policy.has_budget("")), detail, hint))
         except FoedusError as error:
             findings.append(fail_check(f"table {name}", error))
     return findings

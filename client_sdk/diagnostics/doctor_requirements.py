@@ -23,7 +23,7 @@ def _describe_task(policy: Policy, task: str) -> Finding:
     if policy.approve_studies:
         limits.append(Limit("approval of each study", "required", "approve_studies"))
     limits += [Limit("consents to", one.exposure, one.key) for one in CONSENTS if one.key in required.consents]
-    detail = "default limits"
+    detail = "lenient limits"
     if required.is_strict:
         detail = f"strict limits, because of {required.strict_key}"
     return Finding(f"requirements of {task}", True, detail, limits=tuple(limits))

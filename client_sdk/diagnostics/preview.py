@@ -32,6 +32,7 @@ from ...plan import Evaluation as EvaluationPlan
 from ...planning.resolver import RunSpec, resolve
 from ...planning.scaling import add_measured_columns
 from ...privacy.accounting.accountant import compute_privacy_loss
+from ...privacy.evaluation import allot_noise
 from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.parameters.staleness import to_round_plan
 from ...protos.bounds import MAX_REASON_LENGTH
@@ -51,8 +52,10 @@ from ...protos.messages import (
 from ..config import SiteConfig
 from ..config.data_rules import use_data_rules
 from ..policy import Policy, review_plan
+from ..policy.code_approval import list_changed_tasks, require_approved
 from ..policy.ledger.balance import group_private_runs
 from ..policy.ledger.entries import Use
+from ..policy.ledger.forecast import choose_metrics_epsilon
 from ..policy.ledger.units import find_unit
 from ..protection.committee.preview import sign_member_record
 from ..protection.interface import PreviewRound, PreviewUpdate, UploadPreview
@@ -61,9 +64,10 @@ from ..protection.registry import begin_preview
 from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..rounds.code_report import describe_code
 from ..rounds.encoding import encode_upload
-from ..rounds.evaluation import evaluate_task
+from ..rounds.evaluation import evaluate_task, find_private_obstacle
 from ..rounds.isolation.site_tasks import load_site_task
 from ..rounds.loading import InstalledTask
+from ..rounds.private_metrics import add_default_privacy
 from ..rounds.validation import validate_result
 from ..storage.home import SiteHome
 from ..studies.size import read_public_terms, state_run
@@ -121,7 +125,9 @@ def _preview_round(
 ) -> dict[str, Any]:
     site_home = SiteHome(home)
     config = load(SiteConfig, site_home.config)
-    tasks = {name: load_site_task(home, config, name) for name in config.tasks}
+    require_approved(site_home, task)
+    changed = list_changed_tasks(site_home)
+    tasks = {name: load_site_task(home, config, name) for name in config.tasks if name not in changed}
     if task not in tasks:
         raise ConfigError(
             f"there is no task {task!r} at this site", hint=f"installed tasks: {', '.join(tasks) or 'none'}"
@@ -371,6 +377,16 @@ def _compute_charge(budgets: PrivacyBudgets, use: Use) -> dict[str, Any]:
     }
 
 
+def _choose_default_evaluation(policy: Policy, task: str, plan: Plan) -> EvaluationPlan | None:
+    """Return the settings of the run's last evaluation, if the site adds noise that the plan does not ask for."""
+    limits, evaluation = policy.limits_of(policy.dataset_of(task)), plan.evaluation
+    if evaluation.privacy is not None or not limits.needs_noisy_metrics(dp_sgd=plan.example_privacy is not None):
+        return None
+    epsilon = choose_metrics_epsilon(plan.example_privacy, limits)
+    default = add_default_privacy(evaluation, evaluation.every, epsilon, limits.delta)
+    return allot_noise(default, plan.last_round, plan.last_round, is_final=True)
+
+
 def _evaluate(
     policy: Policy,
     budgets: PrivacyBudgets,
@@ -382,7 +398,10 @@ def _evaluate(
     plan: Plan | None,
     num_sites: int,
 ) -> dict[str, Any] | None:
-    settings = plan.evaluation if plan else None
+    default = _choose_default_evaluation(policy, task.task.name, plan) if plan else None
+    if plan and default and find_private_obstacle(task.task, plan.evaluation):
+        return None
+    settings = default or (plan.evaluation if plan else None)
     try:
         use = budgets.plan_use(task, job, Phase.EVALUATE, "none", settings)
         result = evaluate_task(
@@ -393,6 +412,8 @@ def _evaluate(
             parameters=plan.training.parameters if plan else None,
             algorithm=job.algorithm,
             dp_sgd=job.privacy is not None,
+            is_default=default is not None,
+            is_final=True,
         )
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:

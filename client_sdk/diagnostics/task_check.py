@@ -34,6 +34,7 @@ from ..task import DpSgdParameters, Task, TrainingJob, job_seed
 from ..tasks.duration import estimate_seconds
 from ..tasks.layer_report import report_layers
 from ..tasks.placement import find_torch_task
+from ..tasks.repeats import require_person
 from ..tasks.survey import survey_task
 from ..training.algorithm.runner import dp_sgd_parameters, train_model
 from ..training.algorithm.shared_noise import compute_clipped_sum
@@ -216,6 +217,7 @@ def _check_run(
 def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
     torch_task = find_torch_task(task)
     is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
+    require_person(task, training=False, held_out=bool(plan.evaluation.every) and is_private)
     if torch_task is not None:
         for name, data in (("training", torch_task.train_data()), ("held-out", torch_task.test_data())):
             if data is not None:
@@ -242,7 +244,7 @@ def _count_records(task: TorchTask, data: Any, *, is_private: bool) -> str:
     groups = [size for size in sizes if size > 1]
     detail = f"{len(examples):,} returned, {sum(sizes):,} used, {sum(groups):,} grouped"
     if groups:
-        one, several = ("record", "records") if task.person is None else ("person", "people")
+        one, several = ("record", "records") if not task.person else ("person", "people")
         detail += f" into {len(groups):,} {one if len(groups) == 1 else several}"
     with suppress(ConfigError):  # the notes have the question
         if not TaskData(task).find_table(data) and not getattr(data, "converted_classes", None):

@@ -131,6 +131,15 @@ def list_changed_tasks(home: SiteHome) -> list[str]:
     return changed
 
 
+def require_approved(home: SiteHome, task: str) -> None:
+    """Raise ``ConfigError`` if a task's code has changed since the policy allowed it. Call this before importing it."""
+    if task in list_changed_tasks(home):
+        raise ConfigError(
+            f"the code of task {task} has changed since policy.toml allowed it",
+            hint=f"review and allow the changes with 'foedus site approve {task}'",
+        )
+
+
 def review_tasks(home: SiteHome, entries: Mapping[str, TaskEntry], task: str | None = None) -> list[Review]:
     """Compare the code of ``task``, or of each task that the policy lists, with its approved version. Runs no code.
 

@@ -6,12 +6,13 @@ from collections.abc import MutableMapping
 from typing import Any, Final
 
 from ...errors import ConfigError
-from ...plan import MIN_MASKED_SITES
+from ...plan import MIN_MASKED_SITES, PROTECTIONS
 from ...planning.consents import CONSENTS
+from ...planning.requirements import DEFAULT_MODES
 from .schema import Policy
 
 NUM_HONEST: Final = 3  # sites that the profile "competitors" assumes not to collude with the server
-_PROTECTIONS: Final = {"secure": ("masks", "committee"), "competitors": ("masks",)}
+_PROTECTIONS: Final = {"open": PROTECTIONS, "secure": DEFAULT_MODES, "competitors": ("masks",)}
 _ORDER: Final = ("open", "secure", "competitors")
 
 
@@ -25,22 +26,30 @@ def find_profile(policy: Policy) -> str:
     return "competitors" if secure.colluding_all_but == NUM_HONEST and "committee" not in modes else "secure"
 
 
-def apply_profile(document: MutableMapping[str, Any], policy: Policy, profile: str) -> None:
-    """Tighten ``document``, which holds ``policy``, to a profile.
+def apply_profile(document: MutableMapping[str, Any], policy: Policy, profile: str, *, loosen: bool = False) -> None:
+    """Write a profile's keys to ``document``, which holds ``policy``.
 
     Raises:
-        ConfigError: The policy is already stricter.
+        ConfigError: The policy states something stricter, and ``loosen`` is false.
     """
-    if _ORDER.index(profile) < _ORDER.index(present := find_profile(policy)):
+    present, modes = find_profile(policy), list(policy.protections)
+    is_weaker = _ORDER.index(profile) < _ORDER.index(present) or (profile == "open" and "none" not in modes)
+    if is_weaker and "protections" in policy.model_fields_set and not loosen:
         raise ConfigError(
-            f"the site has the profile {present!r}, which {profile!r} would weaken",
-            hint="if that is intended, edit protections and [secure] in policy.toml",
+            f"policy.toml states protections that the profile {profile!r} would weaken",
+            hint="add --loosen if that is intended",
         )
+    if is_weaker:
+        modes = list(dict.fromkeys((*_PROTECTIONS[profile], *modes)))
+    if is_weaker and present == "competitors":
+        del document["secure"]["colluding_all_but"]
     if profile != "open":
-        document["protections"] = [mode for mode in _PROTECTIONS[profile] if mode in policy.protections]
-    # A profile only tightens a policy, and only a lenient one has accepted small sums so far.
+        modes = [mode for mode in _PROTECTIONS[profile] if mode in modes]
+    if is_weaker or profile != "open":
+        document["protections"] = modes
+    # Stating the protections must not change whether the site accepts small sums.
     is_lenient = all(policy.for_task(task).relaxed for task in ("", *policy.tasks))
-    if profile == "secure" and is_lenient:
+    if profile == "secure" and (is_lenient or is_weaker or policy.small_sums):
         document.setdefault("small_sums", True)
     if profile == "competitors":
         document.pop("small_sums", None)
@@ -76,12 +85,10 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
         ]
     is_pooled = task is not None and not policy.allows_plain_metrics(task)
     metrics = "" if is_pooled or not policy.evaluate else ", and this site's evaluation metrics and their example count"
-    is_noised = bool(policy.tasks) and all(
-        policy.limits_of(policy.dataset_of(name)).forbids_exact_metrics for name in policy.tasks
-    )
+    is_noised = all(policy.limits_of(policy.dataset_of(name)).forbids_exact_metrics for name in policy.tasks or ("",))
     if metrics and is_noised:
         metrics = ", and this site's metrics with noise"
-    needs = 'Runs need protection = "auto" in the plan, a signed roster and five sites'
+    needs = "Runs need a signed roster and five sites"
     if profile == "secure":
         relies_on_noise = "committee" in own.protections or policy.small_sums
         noisy = ", or at worst this site's with DP-SGD noise" * relies_on_noise
@@ -89,6 +96,8 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
             needs += ", or three with DP-SGD"
         elif "committee" in own.protections:
             needs += ", or four with DP-SGD and a robust rule"
+        if policy.approve_studies and not policy.derive_requirements(task or "").states_hiding:
+            needs += ". A study that exposes more, such as one with two sites, needs your explicit consent"
         return [
             heading,
             f"  The server: aggregates of five or more updates{noisy}{metrics}.",

@@ -11,13 +11,15 @@ def format_policy_toml(allowed: Mapping[str, str]) -> str:
     """Return the text of a new ``policy.toml`` that pins each task to the given code digest."""
     lines = [
         "# This site's policy. Tasks that are not listed here are refused.",
-        "# approve_studies = true    # make each run and query wait for 'foedus site studies approve'",
+        "# By default, the site has a privacy budget of ε = 8, approves each study and requires secure aggregation.",
+        "# 'foedus site policy' shows and changes that. Keys like the following belong above the first [table].",
+        '# max_epsilon = "none"      # give up the budget, which forbids releases without noise; or another number',
+        "# approve_studies = false   # start studies without 'foedus site studies approve'",
+        '# protections = ["none", "masks", "committee"]   # let the server see this site\'s updates',
         '# hours = "20:00-06:00"     # refuse work outside these hours (local time)',
         "# smallest_cohort = 3       # refuse rounds with fewer sites",
         "# max_rounds = 100          # limit the training rounds per run",
         "# evaluate = false          # refuse to evaluate models",
-        '# evaluation_counts = "protected"   # send histograms of held-out scores only with masks or noise',
-        '# protections = ["masks", "committee"]   # refuse runs in which the server would see this site\'s updates',
         '# algorithms = ["*", "replay"]   # "*" allows the algorithms that need no consent; name any others',
         "",
         '# Under protection "committee", any two candidates on the roster who collude can read every update.',
@@ -33,7 +35,5 @@ def format_policy_toml(allowed: Mapping[str, str]) -> str:
             f"code_sha256 = {quote_toml(code)}",
             "# parameters = { gamma = { min = 0, max = 5 } }   # restrict the plan's [training.parameters]",
             '# split_learning = "activations"   # allow U-shaped split learning; activations can reveal the inputs',
-            f"# [datasets.{quote_toml(task)}]",
-            "# max_epsilon = 8.0         # privacy budget across all runs; forbids releases without noise",
         ]
     return "\n".join(lines) + "\n"

@@ -50,7 +50,7 @@ class JobExecutor:
         reporter: sends the ledger's figures after each charge.
         on_progress: reports progress, which keeps the round open.
         bases: fetches frozen tensors that have become unavailable since the model was downloaded.
-        default_evaluation: the private evaluation that replaces the assignment's exact one, if the budget forbids that.
+        default_evaluation: the private evaluation that replaces the assignment's exact one under DP-SGD or a budget.
         report_columns: tells the server which columns differ from the scale, and whether the administrator accepts it.
     """
 

@@ -8,7 +8,7 @@ from ...algorithms.compression.uploads import find_secagg_obstacle
 from ...algorithms.private_training.selection import select_private_training
 from ...core.protections import MODES
 from ...errors import SiteVeto
-from ...plan import Protection
+from ...plan import PROTECTIONS, Protection
 from ...planning.review import check_earlier_noise
 from ...protos.messages import Assignment, Phase
 from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read_model_uses
@@ -33,11 +33,14 @@ def check_assignment(
     *,
     trains: bool,
     studies: StudyGate | None = None,
+    has_data: bool = True,
 ) -> PolicyRefusal | None:
     """Reload the policy and return its objection, or None if allowed. ``WorkRequest`` explains the arguments."""
     policy = load_policy(home)
     if studies is not None:
         policy = studies.apply_consent(policy, assignment.work.run)
+    if not has_data:
+        policy = _allow_plain_by_default(policy)
     refusal = _check_compression(assignment)
     if refusal:
         return refusal
@@ -75,6 +78,13 @@ def check_description(home: SiteHome, task: str, code_sha256: str) -> PolicyRefu
     """Reload the policy and return its objection to running a task's code now to describe the model, or None."""
     policy = load_policy(home)
     return check_code(policy, task, code_sha256) or check_hours(policy, datetime.now().time())
+
+
+def _allow_plain_by_default(policy: Policy) -> Policy:
+    """Return the policy of a split worker, which has no records for secure aggregation to protect."""
+    if "protections" in policy.model_fields_set:
+        return policy
+    return policy.model_copy(update={"protections": PROTECTIONS})
 
 
 def _check_repeated_start(home: SiteHome, policy: Policy, assignment: Assignment) -> PolicyRefusal | None:

@@ -1,4 +1,4 @@
-"""The private evaluation that a site uses if its budget forbids exact metrics and the plan has no privacy settings.
+"""The private evaluation that a site uses under DP-SGD or a budget, if the plan has no settings for it.
 
 Its noise follows from the plan and the budget, and its metrics from the task's code. Neither depends on a record.
 """

@@ -219,15 +219,16 @@ def _check_training(work: RunWork, budget: BudgetState, training: Sequence[Plann
 
 
 def _plan_evaluation(work: RunWork, budget: BudgetState, private_obstacle: str) -> Cost:
-    evaluation = work.plan.evaluation
-    if evaluation.privacy is None and not budget.limits.forbids_exact_metrics:
+    evaluation, dp_sgd = work.plan.evaluation, work.plan.example_privacy is not None
+    if evaluation.privacy is None and not budget.limits.needs_noisy_metrics(dp_sgd=dp_sgd):
         return Cost(_plan_releases(work, evaluation), (), "exact")
     if budget.limits.forbids_exact_metrics and _keeps_exact_buffers(work.plan):
         return Cost((), (Objection("evaluation/not-private", EXACT_BUFFERS, code=BudgetExhausted.__name__),))
     if private_obstacle and evaluation.privacy is not None:
         return Cost((), (Objection("evaluation/not-private", private_obstacle, code="ConfigError"),))
     if private_obstacle:
-        reason = f"dataset {work.use.dataset} has a privacy budget, which forbids exact metrics, and {private_obstacle}"
+        cause = f"dataset {work.use.dataset} has a privacy budget" if budget.limits.limited else "the plan has DP-SGD"
+        reason = f"{cause}, which forbids exact metrics, and {private_obstacle}"
         fix = f'{NO_EVALUATION}, or the site sets metrics = "non-private"'
         key = f"datasets.{work.use.dataset}.metrics"
         return Cost((), (Objection("evaluation/not-private", reason, key, fix, code=BudgetExhausted.__name__),))

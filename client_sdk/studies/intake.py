@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from ...core import extensions
 from ...core.extensions import TABULAR_TASK
 from ...errors import ConfigError
 from ...plan import DEFAULT_MIN_SITES
@@ -124,7 +123,7 @@ def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: flo
     elif terms.tabular is not None and terms.query is not None:
         name, task, dataset = terms.tabular.name, TABULAR_TASK, policy.dataset_of(TABULAR_TASK)
     elif terms.query is not None:
-        name, task, dataset = terms.query.name, "", _find_dataset(terms.query, policy)
+        name, task, dataset = terms.query.name, "", policy.dataset_of("")
     else:
         raise ConfigError(f"the server describes study {message.run} without a plan or a query")
     return replace(proposal, name=name, task=task, dataset=dataset, code_sha256=find_code(task) if task else "")
@@ -250,7 +249,3 @@ def _keeps_tabular_plan(last: Proposal, revised: Proposal) -> bool:
         and after
         and (before.task, before.training, before.privacy) == (after.task, after.training, after.privacy)
     )
-
-
-def _find_dataset(query: extensions.analytics.Query, policy: Policy) -> str:
-    return policy.data.dataset if policy.uses_table(query.columns) else policy.analytics.dataset or ""

@@ -7,14 +7,15 @@ from collections.abc import Iterator
 
 from ...plan import Plan
 from ...planning.consents import NO_DP
+from ...planning.defences import MissingDefence, list_missing_defences
 from .earlier_studies import SHARED_BUDGET
 from .outgoing import When
 from .overview import Study
 from .server_seat import SERVER_SEAT
 
 CONSENT = "You must accept this risk: "
-NO_PRIVACY = "The training has no differential privacy, so the model can reveal our records."
-GRAVE = (CONSENT, NO_PRIVACY)  # a page highlights the risks that start with these
+NO_OWN_NOISE = "The study's differential privacy does not cover what this site sends, which can reveal our records."
+GRAVE = (CONSENT, NO_OWN_NOISE, "Differential privacy is off")  # a page highlights the risks that start with these
 _FITTING = (
     "ε does not hold if the study's code computes something from all our records before training, such as "
     "averages for scaling. foedus cannot rule that out."
@@ -30,6 +31,7 @@ def list_risks(study: Study) -> list[str]:
     consents = sorted(study.exposures, key=lambda name: name != NO_DP)
     # The details and the JSON keep the technical term.
     risks = [CONSENT + study.exposures[name].replace("The rule's result", "The merged update") for name in consents]
+    risks += (one.text for one in list_defences_off(study))
     risks += _list_exact_results(study)
     risks += (f"It can reveal: {finding}" for finding in study.findings)
     risks.append(study.new_sites)
@@ -48,14 +50,21 @@ def list_risks(study: Study) -> list[str]:
     return [risk for risk in (*risks, *study.cautions) if risk]
 
 
+def list_defences_off(study: Study) -> list[MissingDefence]:
+    """Return the defences that a study's plan has given up."""
+    plan = study.basis.terms.plan
+    return [] if plan is None else list_missing_defences(plan)
+
+
 def _list_exact_results(study: Study) -> Iterator[str]:
     plan, properties = study.basis.terms.plan, study.basis.properties
     if not study.request:
         yield "Without the plan, foedus cannot say what this study reveals."
     if When.SPLIT in properties:
         yield "The server and the split worker see activations of each record, which can reveal its inputs and label."
-    if plan is not None and plan.trains and not study.basis.has_private_updates and NO_DP not in study.exposures:
-        yield NO_PRIVACY
+    claims_privacy = plan is not None and plan.trains and (plan.privacy is not None or plan.noises_sum)
+    if claims_privacy and not study.basis.has_private_updates:
+        yield NO_OWN_NOISE
     if When.EXACT_QUERY in properties:
         yield "The results are exact, so they can reveal single records."
     if When.EXACT_METRICS in properties:
@@ -72,7 +81,8 @@ def _list_readers(study: Study) -> Iterator[str]:
         yield "ε holds only if other sites add their share of the noise, and do not collude with the server."
     if SERVER_SEAT not in study.exposures:
         yield study.server_seat
-    if not study.exposures.keys() - {SERVER_SEAT}:  # any other exposure already names the readers
+    is_named = any(one.name == "secure aggregation" for one in list_missing_defences(plan))
+    if not is_named and not study.exposures.keys() - {SERVER_SEAT}:  # any other exposure names the readers too
         has_own_noise = plan.example_privacy is not None and not plan.shares_noise and plan.split is None
         yield _describe_readers(plan) + " This would not raise ε." * has_own_noise
 
@@ -80,8 +90,6 @@ def _list_readers(study: Study) -> Iterator[str]:
 def _describe_readers(plan: Plan) -> str:
     if plan.gossip is not None:
         return "Other sites can read or approximate our update, because they exchange models directly."
-    if not plan.mode.hides_updates:
-        return "The server reads our update, because the study has no secure aggregation."
     if plan.mode.hides_model:
         return "The server can read our update with the help of one site or the researcher."
     if plan.buffer is not None:

@@ -222,16 +222,25 @@ def _describe_table(home: SiteHome, policy: Policy, study: Study) -> str:
     try:
         entry = policy.data.find(study.columns)
         status = (home.path / entry.path).stat()
-        num_records, num_people = _count_table(home.path, entry.model_dump_json(), (status.st_size, status.st_ctime_ns))
+        version = status.st_size, status.st_ctime_ns
+        num_records, num_people, repeats = _count_table(home.path, entry.model_dump_json(), version)
     except (FoedusError, OSError) as error:
         return f"A registered table, which cannot be counted: {error}."
-    return f"The table {Path(entry.path).name}, which now has {num_records:,} records{_format_people(num_people)}."
+    text = f"The table {Path(entry.path).name}, which now has {num_records:,} records{_format_people(num_people)}."
+    if repeats:
+        text += (
+            f" Work with differential privacy is refused, because {repeats}. Add the table again with --person COLUMN, "
+            "or with --person none."
+        )
+    return text
 
 
 @lru_cache(maxsize=32)
-def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tuple[int, int | None]:
-    table = extensions.table_readers.read_entry(TableEntry.model_validate_json(entry_json), home)
-    return len(table), None if table.people is None else table.count_people()
+def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tuple[int, int | None, str]:
+    entry = TableEntry.model_validate_json(entry_json)
+    table = extensions.table_readers.read_entry(entry, home)
+    _, repeats = extensions.table_readers.find_repeated_ids(entry, home)
+    return len(table), None if table.people is None else table.count_people(), repeats
 
 
 def _format_people(count: int | None) -> str:

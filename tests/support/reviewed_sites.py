@@ -13,6 +13,7 @@ from foedus.client_sdk.policy.ledger.ledger import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
+from opt_outs import OPEN_POLICY
 
 README_PLAN = {
     "rounds": 6,
@@ -47,8 +48,8 @@ def make_task(seed=0, num_people=60, *, overlaps=False, **changes):
 
 
 def write_policy(home, policy=None, **task):
-    """Replace a site's policy at once, with ``task`` as the settings of the task "risk"."""
-    keys = {**(policy or {}), "tasks": {"risk": {"code_sha256": "any", **task}}}
+    """Replace a site's policy at once. It opts out of what ``policy`` lacks, and ``task`` is for the task "risk"."""
+    keys = {**OPEN_POLICY, **(policy or {}), "tasks": {"risk": {"code_sha256": "any", **task}}}
     draft = home.policy.with_name("policy.draft")
     draft.write_text("".join(f"{key} = {format_toml_value(value)}\n" for key, value in keys.items()))
     draft.replace(home.policy)

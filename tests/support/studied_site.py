@@ -29,17 +29,18 @@ PLAN = {
     "task": "heart",
     "rounds": 10,
     "protection": "masks",
+    "aggregator": {"name": "mean"},
     "cohort": {"minimum": 6},
     "training": {"steps": 5},
     "evaluation": {"every": 0},
     "privacy": {"unit": "example", "target_epsilon": 2.0},
 }
-POLICY = 'approve_studies = true\n[tasks.heart]\ncode_sha256 = "any"\n[datasets.heart]\nmax_epsilon = 8\n'
+POLICY = 'approve_studies = true\nmax_epsilon = 8\n[tasks.heart]\ncode_sha256 = "any"\n'
 NOISY, EXACT = Gaussian(noise_multiplier=5.0), NoiselessRelease()
 
 
 class StudiedSite:
-    """A site that needs approval, with a budget of ε = 8 for the dataset "heart"."""
+    """A site that has the default policy, with the task "heart"."""
 
     def __init__(self, folder):
         self.home, self.clock = SiteHome(folder), ManualClock()
@@ -59,7 +60,7 @@ class StudiedSite:
     def propose(self, id, plan=(), **fields):
         self.clock.advance(86_400)
         fitted = resolve(validate(Plan, PLAN | dict(plan), "a test"), 6).plan
-        values = {"name": f"trial-{id}", "task": "heart", "dataset": "heart", "submitter": "ada", "is_verified": True}
+        values = {"name": f"trial-{id}", "task": "heart", "dataset": "site", "submitter": "ada", "is_verified": True}
         values |= {"request_json": fitted.model_dump_json(), "num_sites": 6, "code_sha256": "ab" * 32}
         self.append(Proposal(study=id, run=id, kind="training", unix_seconds=self.clock.now(), **values | fields))
 

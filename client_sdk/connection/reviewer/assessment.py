@@ -33,28 +33,32 @@ from ...policy.history import read_model_uses
 from ...policy.ledger.entries import Charge, Entry, Use
 from ...policy.ledger.forecast import BudgetState, read_budget
 from ...policy.ledger.reservations import Reservation
+from ...policy.ledger.settings import DatasetSettings
 from ...policy.review import review_plan
 from ...rounds.budget import PrivacyBudgets
 from ...rounds.code_report import describe_code
 from ...rounds.columns import prepare_review
 from ...rounds.isolation.call import Control, Interrupted
 from ...rounds.isolation.failures import redact_error
-from ...rounds.isolation.site_tasks import SiteTask, read_ported, refresh_task
+from ...rounds.isolation.site_tasks import SiteTask, call_task, read_ported, refresh_task
 from ...storage.columns import ColumnStore
 from ...storage.outbox import Outbox
 from ...storage.run_labels import LabelStore
 from ...studies.cost import Cost, RunWork
 from ...studies.intake import check_proposal
+from ...studies.opt_out import await_opt_out
 from ...studies.privacy_unit import save_unit
 from ...studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ...studies.review_notes import ReviewNotes, read_notes, save_notes
 from ...studies.secret_runs import review_initial_model
 from ...studies.size import PublicTerms, round_use
 from ...studies.surveys import SurveyStore, needs_survey
+from ...tasks.repeats import refuse_repeats
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
 from .task_facts import (
+    RequireHeldOutPerson,
     observe_model,
     plan_noised_sums,
     plan_training,
@@ -102,6 +106,7 @@ class Assessor:
         request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
         objections += review_initial_model(self.budgets.home, message.model_sha256, message.id)
+        objections += self._check_repeats(task, plan)
         if message.queries_json:
             objections += extensions.analytics.review_statistics(self.budgets, policy, message)
         traits = self._read_traits(task, policy, plan, control)
@@ -123,6 +128,7 @@ class Assessor:
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
         objections += review_initial_model(self.budgets.home, message.model_sha256, run)
+        objections += self._check_repeats(task, plan)
         traits = self._read_traits(task, policy, plan, control)
         if traits.unit is not None:
             save_unit(self.budgets.home, run, traits.unit, task.code_sha256)
@@ -150,6 +156,7 @@ class Assessor:
         else:
             request, approved = self._hold_to_approval(request)
             review = self._accept(task, policy, request, approved, objections, traits, control)
+        review = self._await_opt_out(policy, request, review)
         failure = "; ".join(one.reason for one in review.objections if one.rule == TASK_CRASHED)
         save_notes(self.budgets.home, run, replace(read_notes(self.budgets.home, run), failure=failure))
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
@@ -169,6 +176,12 @@ class Assessor:
         use = Use(dataset=dataset, purpose="training", federation=self.budgets.federation, run=run, round=0, events=())
         share = self.budgets.studies.find_share(use)
         return consent, share.epsilon if share else None, ColumnStore(self.budgets.home, run).read().decision
+
+    def _await_opt_out(self, policy: Policy, request: RunRequest, review: Review) -> Review:
+        if review.accepts or not request.rounds_trained:
+            return review
+        budget = self._read_budget(policy, request, self.budgets.ledger.chain.entries())
+        return replace(review, objections=await_opt_out(policy, request.plan, budget, review.objections))
 
     def _hold_to_approval(self, request: RunRequest) -> tuple[RunRequest, RunRequest]:
         """Return the request with a noise that its jobs may have, and the request as the administrator approved it.
@@ -219,8 +232,7 @@ class Assessor:
         held = ledger.find_reservation(request.federation, request.run)
         if held is not None and held.terms_sha256 == terms_sha256:
             return conclude(plan, objections, Cost(held.planned, held.objections, held.metrics, held.metrics_epsilon))
-        has_private_metrics = plan.evaluation.privacy is not None or budget.limits.forbids_exact_metrics
-        if has_private_metrics and plan.evaluation.every and not request.rounds_trained:
+        if _has_private_metrics(plan, budget.limits) and plan.evaluation.every and not request.rounds_trained:
             traits = self._probe_metrics(task, plan, traits, control)
         work = outline_work(policy, request, budget, traits)
         if budget.is_limited or not request.rounds_trained:
@@ -240,7 +252,7 @@ class Assessor:
                     return self._estimate(policy, request, [*objections, crash], traits)
         if (total := _compute_total(policy, work, budget)) is not None:
             objections = check_policy(policy, request, total)
-        if not budget.limits.limited:
+        if not budget.is_limited:
             return review_run(policy, objections, work, budget, traits)
         reviews: list[Review] = []
 
@@ -291,12 +303,13 @@ class Assessor:
             ConfigError: The task or its data do not suit the plan.
         """
         plan = request.plan
-        is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
-        if budget.is_limited and (is_private or budget.limits.forbids_exact_metrics):
+        if budget.is_limited and (plan.example_privacy is not None or _has_private_metrics(plan, budget.limits)):
             use = self.budgets.attach_split(replace(work.use, split=""), task, control, plan.training, pays=False)
             work = replace(work, use=use)
         else:
             self.budgets.check_records(work.use, task, control, plan.training, pays=False)
+        if plan.evaluation.every and self.budgets.policy.evaluate and _has_private_metrics(plan, budget.limits):
+            call_task(task, RequireHeldOutPerson(plan.training), control)
         if plan.example_privacy is not None:
             return plan_training(task, work, self.site, control)
         if budget.is_limited and plan.trains:
@@ -329,7 +342,7 @@ class Assessor:
 
     def _read_traits(self, task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TaskTraits:
         limits = policy.limits_of(policy.dataset_of(plan.task))
-        affects_review = limits.limited or limits.unit == "person" or plan.evaluation.privacy is not None
+        affects_review = limits.limited or limits.unit == "person" or _has_private_metrics(plan, limits)
         if not affects_review and plan.example_privacy is None:
             return TaskTraits()
         if check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()):
@@ -386,6 +399,13 @@ class Assessor:
             survey_now(self.budgets.home, policy, task, control, plan.training)
         return replace(task, rules=store.read_rules(policy, plan.task))
 
+    def _check_repeats(self, task: SiteTask, plan: Plan) -> list[Objection]:
+        """Object to DP-SGD if the survey has found repeated people. A plan's parameters may select other records."""
+        survey = SurveyStore(self.budgets.home).read(plan.task, task.code_sha256)
+        if survey is None or not survey.repeats or plan.example_privacy is None or plan.training.parameters:
+            return []
+        return [Objection("task/person", str(refuse_repeats(plan.task)), code=ConfigError.__name__)]
+
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         self.budgets.studies.request_consent(run)
         proposal, consent = self.budgets.studies.find_latest(run)
@@ -432,6 +452,10 @@ def _read_changes(task: SiteTask, policy: Policy, plan: Plan, control: Control) 
     except Exception as error:  # noqa: BLE001  (its message may quote data, so only the log has it)
         log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
         return TrainingChanges()
+
+
+def _has_private_metrics(plan: Plan, limits: DatasetSettings) -> bool:
+    return plan.evaluation.privacy is not None or limits.needs_noisy_metrics(dp_sgd=plan.example_privacy is not None)
 
 
 def _is_charge_of(entry: Entry, request: RunRequest) -> bool:

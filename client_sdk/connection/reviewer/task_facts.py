@@ -1,4 +1,4 @@
-"""Calls into task code for the review of a run. Only a probe and those that plan DP-SGD read records."""
+"""Calls into task code for the review of a run. Only a probe and those for private work read records."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 
 from ....algorithms.personalised import find_personal
 from ....algorithms.private_training.selection import select_private_training
+from ....core.parameters import use_parameters
 from ....errors import ConfigError
-from ....plan import Plan
+from ....plan import LocalTraining, Plan
 from ....planning.outline import outline_round
 from ....privacy.events import Event, event_from_json
 from ....privacy.guarantee import Coverage
@@ -29,6 +30,7 @@ from ...studies.review import RunRequest, TaskTraits
 from ...task import Task, job_seed
 from ...tasks.duration import estimate_seconds
 from ...tasks.layer_report import report_layers
+from ...tasks.repeats import require_person
 from ...training.algorithm.structure import read_structure
 
 _FEWEST_DOUBLINGS, _MOST_DOUBLINGS = 4, 31  # of the seconds that a review states
@@ -40,6 +42,17 @@ class ChecksSplit(Call[bool]):
 
     def perform(self, task: Task, _control: Control) -> bool:
         return isinstance(task, SplitTask)
+
+
+@dataclass(frozen=True, slots=True)
+class RequireHeldOutPerson(Call[None]):
+    """Raise ``ConfigError`` if the held-out set has repeated people, and the task names no ``person``."""
+
+    training: LocalTraining
+
+    def perform(self, task: Task, _control: Control) -> None:
+        with use_parameters(self.training.parameters):
+            require_person(task, training=False)
 
 
 @dataclass(frozen=True, slots=True)

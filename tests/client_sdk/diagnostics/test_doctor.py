@@ -1,4 +1,5 @@
 import json
+import tomllib
 
 import pytest
 from click.testing import CliRunner
@@ -8,10 +9,14 @@ from foedus.client_sdk.config import SiteConfig, TaskEntry
 from foedus.client_sdk.connection.enrolment import join
 from foedus.client_sdk.diagnostics import doctor
 from foedus.client_sdk.diagnostics.doctor import examine
+from foedus.client_sdk.diagnostics.doctor_defaults import check_defaults
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.storage.home import Credentials, SiteHome
 from foedus.core.clock import ManualClock, SystemClock
+from foedus.core.configuration import load
 from foedus.privacy.secagg.crypto.signing import site_id
+from opt_outs import OPEN_POLICY
+from studied_site import EXACT, NOISY, StudiedSite
 
 DAY = 86_400.0
 TASK = """
@@ -48,8 +53,13 @@ def home(tmp_path):
     return home
 
 
-async def enrolled(fed, home, address):
-    await join(fed.invitation(address), home, clock=SystemClock(), tasks={"heart": TaskEntry(entry="heart.py:Heart")})
+async def enrolled(fed, home, address, roster_key=bytes(32)):
+    await join(
+        fed.invitation(address, roster_key=roster_key),
+        home,
+        clock=SystemClock(),
+        tasks={"heart": TaskEntry(entry="heart.py:Heart")},
+    )
 
 
 def by_name(findings):
@@ -60,13 +70,14 @@ def bad(findings):
     return {finding.name for finding in findings if not finding.ok}
 
 
-async def test_a_working_site_reports_changed_code_without_running_it(federation, home):
+@pytest.mark.parametrize("reads_data", [False, True])
+async def test_a_site_reports_changed_code_without_running_it(federation, home, reads_data):
     fed = federation()
     async with fed.running() as address:
         await enrolled(fed, home, address)
         assert bad(await examine(home, SystemClock(), reads_data=False)) == set()
         (home.path / "heart.py").write_text(f"{TASK}\nopen({str(home.path / 'ran')!r}, 'w').close()")
-        findings = await examine(home, SystemClock(), reads_data=False)
+        findings = await examine(home, SystemClock(), reads_data=reads_data)
     assert [(one.detail, one.hint) for one in findings if not one.ok] == [
         (
             "the code of heart has changed since policy.toml allowed it",
@@ -98,6 +109,8 @@ def test_each_requirement_is_printed_with_the_key_that_causes_it(home):
     home.config.write_text('name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n')
     home.policy.write_text("""
         max_rounds = 7
+        max_epsilon = "none"
+        protections = ["none", "masks", "committee"]
         secure = { strict = false, min_sites = 4, error_feedback = true }
         datasets.lungs = { max_epsilon = 3 }
         tasks.heart = { code_sha256 = "any" }
@@ -105,7 +118,7 @@ def test_each_requirement_is_printed_with_the_key_that_causes_it(home):
     """)
     shown = CliRunner().invoke(root, ["site", "doctor", "--home", str(home.path)]).stdout
     heart, scans = shown.split("ok   requirements of ")[1:]
-    assert heart.startswith("heart: default limits")
+    assert heart.startswith("heart: lenient limits")
     assert scans.startswith("scans: strict limits, because of tasks.scans.protections")
     for line in ("masked sum: 4 (secure.min_sites)", "colluders: 0% (default)", "budget: none", "run: 7 (max_rounds)"):
         assert line in heart
@@ -116,6 +129,26 @@ def test_each_requirement_is_printed_with_the_key_that_causes_it(home):
     data = json.loads(CliRunner().invoke(root, ["site", "doctor", "--json", "--home", str(home.path)]).stdout)["data"]
     limits = next(one["limits"] for one in data if one["name"] == "requirements of heart")
     assert {"name": "rounds per run", "value": "7", "key": "max_rounds"} in limits
+
+
+@pytest.mark.parametrize(
+    ("event", "policy", "expected"),
+    [
+        (NOISY, "", []),
+        (EXACT, "", ["max_epsilon", "approve_studies", "protections"]),
+        (EXACT, "approve_studies = true", ["max_epsilon", "protections"]),
+        (EXACT, 'max_epsilon = "none"', []),
+    ],
+)
+def test_the_opt_outs_are_printed_only_if_earlier_work_needed_one(tmp_path, event, policy, expected):
+    site = StudiedSite(tmp_path)
+    site.propose("r1")
+    site.train("r1", 1, event)
+    site.home.policy.write_text(policy)
+    lines = [
+        one.value for finding in check_defaults(site.home, load(Policy, site.home.policy)) for one in finding.limits
+    ]
+    assert tomllib.loads("\n".join(lines)) == {key: OPEN_POLICY[key] for key in expected}
 
 
 async def test_an_empty_home_says_what_to_do_first(tmp_path):
@@ -250,9 +283,9 @@ async def test_secure_sums(federation, home):
 async def test_a_policy_that_wants_every_update_protected_needs_a_roster_key(federation, home):
     fed = federation()
     async with fed.running() as address:
-        await enrolled(fed, home, address)
-        home.policy.write_text('protections = ["masks"]\n' + home.policy.read_text())
-        assert bad(await examine(home, SystemClock())) == {"secure sums"}
+        await enrolled(fed, home, address, roster_key=b"")
+        (failed,) = (one for one in await examine(home, SystemClock()) if not one.ok)
+        assert (failed.name, "foedus site pin-roster-key" in failed.hint) == ("secure sums", True)
         await join(fed.invitation(address, roster_key=bytes(32)), home, clock=SystemClock())
         assert bad(await examine(home, SystemClock())) == set()
 

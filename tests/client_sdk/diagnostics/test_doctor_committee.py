@@ -6,12 +6,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.diagnostics.doctor import examine
 from foedus.core.clock import SystemClock
 from foedus.privacy.committee.limits import TRUST_MODEL
+from opt_outs import format_open_policy
 from secure_trial import SecureTrial
 
 
 async def check(home, policy=None):
     if policy is not None:
-        home.policy.write_text(policy)
+        home.policy.write_text(format_open_policy(policy))
     return next((finding for finding in await examine(home, SystemClock()) if finding.name == "committee"), None)
 
 

@@ -8,6 +8,7 @@ from foedus.client_sdk.diagnostics.doctor import examine
 from foedus.client_sdk.diagnostics.doctor_peers import check_listener, check_peers
 from foedus.client_sdk.policy import Policy
 from foedus.core.clock import SystemClock
+from opt_outs import OPEN_POLICY
 from peer_sites import EVERYBODY, connected, peer_trial
 
 ANYBODY = {"*": "any"}
@@ -61,7 +62,7 @@ async def test_a_site_that_exchanges_nothing_is_not_asked(tmp_path):
     ],
 )
 def test_a_policy_that_keeps_a_site_out_of_gossip_is_said(policy, told):
-    finding = check_peers(Policy.model_validate(policy))
+    finding = check_peers(Policy.model_validate(OPEN_POLICY | policy))
     assert not finding.ok
     assert told in finding.detail
     assert finding.hint

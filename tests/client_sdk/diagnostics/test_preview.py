@@ -4,6 +4,7 @@ from dataclasses import fields
 
 import numpy as np
 import pytest
+import tomlkit
 from click.testing import CliRunner
 from dp_accounting import GaussianDpEvent
 from dp_accounting.rdp import RdpAccountant
@@ -38,6 +39,7 @@ from foedus.protos.messages import (
     Work,
 )
 from foedus.protos.wire import site_message_from_pb, site_message_to_pb, upload_header_from_pb, upload_header_to_pb
+from opt_outs import OPEN_TOML, PLAIN_TOML, format_open_policy, merge_policy
 
 TASK = """
 import numpy as np
@@ -51,13 +53,15 @@ def evaluate(arrays):
 
 toy = ArrayTask(name="toy", initial=lambda seed: {"w": np.zeros(4, np.float32)}, train=train, evaluate=evaluate)
 """
-PLAN = 'name = "toy"\ntask = "toy"\nrounds = 1\n[training]\nsteps = 1\n[cohort]\ncount = 1\n[evaluation]\nevery = 0\n'
+PLAN = PLAIN_TOML + (
+    'name = "toy"\ntask = "toy"\nrounds = 1\n[training]\nsteps = 1\n[cohort]\ncount = 1\n[evaluation]\nevery = 0\n'
+)
 
 
 @pytest.fixture
 def home(tmp_path):
     (tmp_path / "toy.py").write_text(TASK)
-    (tmp_path / "policy.toml").write_text("")
+    (tmp_path / "policy.toml").write_text(OPEN_TOML)
     (tmp_path / "site.toml").write_text(
         'name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n[tasks.toy]\nentry = "toy.py:toy"\n'
     )
@@ -139,7 +143,7 @@ def test_a_task_that_is_not_here(home, tmp_path):
         preview(home, "heart", tmp_path / "out", model=None, plan=None)
 
 
-MASKED = PLAN.replace("count = 1", "count = 5").replace("rounds = 1", 'rounds = 1\nprotection = "masks"')
+MASKED = PLAN.replace("count = 1", "count = 5").replace('protection = "none"', 'protection = "masks"')
 
 
 def test_under_masks_what_is_shown_is_a_real_sum(home, tmp_path):
@@ -161,10 +165,10 @@ def test_under_masks_what_is_shown_is_a_real_sum(home, tmp_path):
 def test_a_protection_that_the_policy_forbids_is_refused_here_too(home, tmp_path):
     plan = tmp_path / "plan.toml"
     plan.write_text(MASKED)
-    (home / "policy.toml").write_text('protections = ["none"]\n')
+    (home / "policy.toml").write_text(format_open_policy('protections = ["none"]\n'))
     with pytest.raises(PolicyRefused, match="masks"):
         preview(home, "toy", tmp_path / "out", model=None, plan=plan)
-    (home / "policy.toml").write_text("[secure]\nlargest_clip_norm = 1.0\n")
+    (home / "policy.toml").write_text(format_open_policy("[secure]\nlargest_clip_norm = 1.0\n"))
     with pytest.raises(PolicyRefused, match="clip norm 10"):
         preview(home, "toy", tmp_path / "out", model=None, plan=plan)
 
@@ -173,7 +177,7 @@ def test_a_protection_that_the_policy_forbids_is_refused_here_too(home, tmp_path
 def test_what_is_not_measured_is_not_shown(home, tmp_path, every):
     plan = tmp_path / "plan.toml"
     plan.write_text(PLAN.replace("every = 0", f"every = {every}"))
-    (home / "policy.toml").write_text("evaluate = false\n")
+    (home / "policy.toml").write_text(format_open_policy("evaluate = false\n"))
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan if every else None)
     assert shown["evaluation"] is None
 
@@ -199,10 +203,10 @@ def train(""",
     plan = tmp_path / "plan.toml"
     plan.write_text(PLAN.replace("every = 0", "every = 1"))
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan)
-    assert (shown["charge"]["dataset"], shown["charge"]["epsilon"]) == ("toy", None)
-    plan.write_text(PLAN.replace("every = 0", "every = 1") + "[privacy]\nunit = 'example'\nnoise_multiplier = 1.0\n")
-    policy = '[tasks.toy]\ncode_sha256 = "any"\n[datasets.toy]\nmax_epsilon = '
-    (home / "policy.toml").write_text(policy + "0.8\n")
+    assert (shown["charge"]["dataset"], shown["charge"]["epsilon"]) == ("site", None)
+    plan.write_text(plan.read_text().replace('privacy = "none"', "privacy.noise_multiplier = 1.0"))
+    policy = '[tasks.toy]\ncode_sha256 = "any"\n[datasets.site]\nmax_epsilon = '
+    (home / "policy.toml").write_text(format_open_policy(policy + "0.8\n"))
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan)
     charge = shown["charge"]
     assert charge["epsilon"] == charge["epsilon_after"] == pytest.approx(0.7945, abs=1e-4)
@@ -211,7 +215,7 @@ def train(""",
     assert shown["privacy_report"]["training_epsilon"] == charge["epsilon"]
     assert "neighbours: zero out one" in charge["says"]
     assert shown["upload"]["metrics"] == {}
-    assert shown["evaluation"] is None  # its metrics have no noise
+    assert shown["evaluation"] is None  # the task cannot add noise to its metrics
     assert not (home / "ledger").exists()
 
     plan.write_text(plan.read_text().replace("rounds = 1", "rounds = 20"))
@@ -221,9 +225,9 @@ def train(""",
     printed = CliRunner().invoke(cli.root, arguments)
     total = json.loads(printed.stdout)["charge"]["run_epsilon"]
     assert total == pytest.approx(reference.get_epsilon(1e-5), rel=0.01)
-    assert f"the dataset toy ε = {total:.3g} at δ = 1e-05 per example" in printed.stderr
+    assert f"the dataset site ε = {total:.3g} at δ = 1e-05 per example" in printed.stderr
 
-    (home / "policy.toml").write_text(policy + "0.7\n")
+    (home / "policy.toml").write_text(format_open_policy(policy + "0.7\n"))
     with pytest.raises(PolicyRefused, match=r"spent up to 0 of 0\.7, round costs up to 0\.8"):
         preview(home, "toy", tmp_path / "out", model=None, plan=plan)
 
@@ -234,7 +238,9 @@ def test_preview_uses_the_plans_parameters_within_the_policy(home, tmp_path):
     path = tmp_path / "plan.toml"
     path.write_text(f"{PLAN}[training.parameters]\ngamma = 2.5\n")
     assert preview(home, "toy", tmp_path / "out", model=None, plan=path)["upload"]["metrics"] == {"train/γ": 2.5}
-    (home / "policy.toml").write_text('[tasks.toy]\ncode_sha256 = "any"\nparameters.gamma.max = 2\n')
+    (home / "policy.toml").write_text(
+        format_open_policy('[tasks.toy]\ncode_sha256 = "any"\nparameters.gamma.max = 2\n')
+    )
     with pytest.raises(PolicyRefused, match="at most 2"):
         preview(home, "toy", tmp_path / "out", model=None, plan=path)
 
@@ -245,8 +251,8 @@ COMMITTEE = 'rounds = 2\nprotection = "committee"\naggregator = { name = "trimme
 
 
 def preview_plan(home, policy, plan, num_sites):
-    (home / "policy.toml").write_text(policy)
-    (home / "plan.toml").write_text(f'name = "toy"\ntask = "toy"\n{plan}\n')
+    (home / "policy.toml").write_text(format_open_policy(policy))
+    (home / "plan.toml").write_text(tomlkit.dumps(merge_policy(PLAIN_TOML, 'name = "toy"\ntask = "toy"', plan)))
     return preview(home, "toy", home / "out", model=None, plan=home / "plan.toml", num_sites=num_sites)
 
 
@@ -273,3 +279,22 @@ def test_preview_refuses_what_the_run_would_with_all_objections(home, policy, pl
 def test_preview_of_a_plan_without_rounds_has_only_metrics(home):
     shown = preview_plan(home, STRICT, "rounds = 0", 1)
     assert (shown["upload"], shown["evaluation"]["metrics"]) == (None, {"auc": 0.0})
+
+
+def test_changed_code_is_not_run(home):
+    (home / "policy.toml").write_text(f'tasks.toy.code_sha256 = "{code_sha256("toy.py:toy", home)}"')
+    (home / "toy.py").write_text(f"{TASK}\nopen({str(home / 'ran')!r}, 'w').close()")
+    with pytest.raises(ConfigError, match="has changed"):
+        preview(home, "toy", home / "out", model=None, plan=None)
+    assert not (home / "ran").exists()
+
+
+@pytest.mark.parametrize("policy", ["", 'max_epsilon = "none"'])
+def test_the_metrics_of_a_private_plan_have_noise(home, policy):
+    (home / "toy.py").write_text("from reviewed_sites import make_task\ntoy = make_task(name='toy', num_people=600)")
+    (home / "policy.toml").write_text(policy)
+    (home / "plan.toml").write_text(
+        'name = "toy"\ntask = "toy"\nrounds = 2\ntraining.steps = 1\nprivacy.target_epsilon = 8'
+    )
+    first, second = (preview(home, "toy", home / "out", model=None, plan=home / "plan.toml", num_sites=2) for _ in "ab")
+    assert first["evaluation"]["metrics"]["loss"] != second["evaluation"]["metrics"]["loss"]

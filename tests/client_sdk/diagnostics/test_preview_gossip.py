@@ -14,6 +14,7 @@ from foedus.privacy.peers.records import PeerRecord
 from foedus.privacy.pki.signing_keys import new_signing_key_pem
 from foedus.protos.messages import Delivery, Evaluation, ParcelTaken, Phase, Work
 from foedus.protos.wire import site_message_from_pb, site_message_to_pb
+from opt_outs import OPEN_TOML, PLAIN_TOML
 
 TASK = """
 import numpy as np
@@ -27,14 +28,14 @@ def evaluate(arrays):
 
 toy = ArrayTask(name="toy", initial=lambda seed: {"w": np.zeros(9, np.float32)}, train=train, evaluate=evaluate)
 """
-PLAN = 'name = "toy"\ntask = "toy"\nrounds = 1\ncoordinator = "gossip"\n[training]\nsteps = 1\n[gossip]\n'
+PLAN = PLAIN_TOML + 'name = "toy"\ntask = "toy"\nrounds = 1\ncoordinator = "gossip"\n[training]\nsteps = 1\n[gossip]\n'
 
 
 @pytest.fixture
 def home(tmp_path):
     home = SiteHome(tmp_path)
     (tmp_path / "toy.py").write_text(TASK)
-    home.policy.write_text('[peers]\n"*" = "any"\n')
+    home.policy.write_text(OPEN_TOML + '[peers]\n"*" = "any"\n')
     home.config.write_text(
         'name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n'
         '[tasks.toy]\nentry = "toy.py:toy"\n[peers]\nlisten = "127.0.0.1:8445"\n'
@@ -100,6 +101,6 @@ def test_a_site_that_exchanges_nothing_shows_nothing(home):
     home.signing_key.unlink()
     with pytest.raises(ConfigError, match="has no signing key"):
         shown(home)
-    home.policy.write_text("")
+    home.policy.write_text(OPEN_TOML)
     with pytest.raises(PolicyRefused, match="allows no peers"):
         shown(home)

@@ -46,14 +46,16 @@ def make(fault=""):
 
 arrays = foedus.ArrayTask(name="risk", initial=lambda seed: {"w": np.zeros(2)}, train=lambda w, job: (w, 5, {}))
 """
-PLAN = 'name = "p"\ntask = "risk"\nrounds = 3\n[training]\nepochs = 1\nbatch_size = 10\n'
+PLAN = 'name = "p"\ntask = "risk"\nprotection = "none"\naggregator = "mean"\nrounds = 3\n'
+PLAN += "[training]\nepochs = 1\nbatch_size = 10\n"
+PLAIN = 'privacy = "none"\n' + PLAN
 PRIVACY = '[privacy]\nunit = "example"\nnoise_multiplier = 1.5\n'
 
 
 @pytest.fixture(autouse=True)
 def _project(tmp_path, monkeypatch):
     (tmp_path / "risk.py").write_text(TASK)
-    (tmp_path / "plain.toml").write_text(PLAN)
+    (tmp_path / "plain.toml").write_text(PLAIN)
     (tmp_path / "private.toml").write_text(PLAN + PRIVACY)
     monkeypatch.chdir(tmp_path)
 
@@ -114,7 +116,7 @@ def test_the_settings_of_a_tuned_plan_are_shown(tmp_path):
 
 
 def test_a_plan_with_shared_noise_is_tried_without_other_sites(tmp_path):
-    plan = 'protection = "masks"\n' + PLAN.replace("epochs", "steps") + PRIVACY + 'noise = "shared"\n'
+    plan = PLAN.replace('"none"', '"masks"').replace("epochs", "steps") + PRIVACY + 'noise = "shared"\n'
     (tmp_path / "private.toml").write_text(plan)
     assert not report("--sites", "5")[1]
 
@@ -157,7 +159,7 @@ def test_a_task_without_torch_is_checked_too():
 
 
 def test_a_plan_for_another_task_fails(tmp_path):
-    (tmp_path / "plain.toml").write_text(PLAN.replace('"risk"', '"heart"'))
+    (tmp_path / "plain.toml").write_text(PLAIN.replace('"risk"', '"heart"'))
     assert set(report(plan="plain.toml")[1]) == {"plan"}
 
 

@@ -1,3 +1,4 @@
+import re
 from dataclasses import replace
 from datetime import time
 
@@ -9,13 +10,14 @@ from foedus.plan import Evaluation
 from foedus.protos.bounds import printable
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from opt_outs import OPEN_POLICY
 
 CODE = "ab" * 32
 REQUEST = WorkRequest(task="heart", code_sha256=CODE, cohort_size=5, rounds_done=3, rounds=10, local_time=time(12, 30))
 
 
 def policy(**changes):
-    return Policy.model_validate({"tasks": {"heart": {"code_sha256": CODE}}, **changes})
+    return Policy.model_validate(OPEN_POLICY | {"tasks": {"heart": {"code_sha256": CODE}}, **changes})
 
 
 def test_nothing_is_allowed_unless_named():
@@ -74,7 +76,7 @@ def test_a_site_can_train_and_refuse_to_evaluate():
 
 
 def test_any_code_is_allowed_only_when_said():
-    anything = Policy.model_validate({"tasks": {"heart": {"code_sha256": "any"}}})
+    anything = policy(tasks={"heart": {"code_sha256": "any"}})
     assert check(anything, replace(REQUEST, code_sha256="cd" * 32)) is None
 
 
@@ -119,8 +121,8 @@ def test_tasks_on_the_same_data_share_what_these_may_cost():
     shared = Policy.model_validate({"tasks": tasks, "datasets": {"patients": {"max_epsilon": 8}}})
     assert {shared.dataset_of(name) for name in tasks} == {"patients"}
     assert shared.limits_of("patients").max_epsilon == 8
-    assert policy().dataset_of("heart") == "heart"
-    assert not policy().limits_of("heart").limited
+    assert policy().dataset_of("heart") == "site"
+    assert not policy().limits_of("site").limited
 
 
 def test_a_budget_that_no_task_would_ever_be_held_against_is_refused():
@@ -139,8 +141,9 @@ def test_the_written_policy_reads_back_as_default_deny(tmp_path):
     text = path.read_text().replace("# hours", "hours").replace("# smallest", "smallest").replace("# max_r", "max_r")
     path.write_text(text)
     assert load(Policy, path).max_rounds == 100
-    path.write_text(text.replace("# [data", "[data").replace("# max_e", "max_e"))
-    assert load(Policy, path).limits_of("lung.v2").max_epsilon == 8
+    path.write_text(re.sub("# (max_epsilon|approve_studies|protections) =", r"\1 =", text))
+    opened = load(Policy, path)
+    assert (opened.has_budget("lung.v2"), opened.approve_studies, opened.relaxed) == (False, False, True)
     path.write_text("hour = 3\n")
     with pytest.raises(ConfigError) as caught:
         load(Policy, path)
@@ -157,7 +160,7 @@ def test_the_written_policy_reads_back_as_default_deny(tmp_path):
 )
 def test_a_dataset_with_a_budget_sends_exact_counts_only_by_consent(evaluation, allowed):
     settings = Evaluation.model_validate({"metric": "auc"} | evaluation)
-    datasets = {"heart": {"max_epsilon": 8, "metrics": "non-private"}}
+    datasets = {"site": {"max_epsilon": 8, "metrics": "non-private"}}
     assert policy(datasets=datasets).allows_counts("heart", settings) == allowed
     assert policy(datasets=datasets, evaluation_counts="any").allows_counts("heart", settings)
     assert policy().allows_counts("heart", settings)

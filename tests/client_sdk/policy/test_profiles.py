@@ -1,10 +1,11 @@
 """Named profiles write the limits that their description claims."""
 
 import pytest
-from foedus.client_sdk.policy import format_policy_toml
+from foedus.client_sdk.policy import Policy, format_policy_toml
 from foedus.client_sdk.policy.consent import select_profile
 from foedus.client_sdk.policy.profiles import describe_profile
 from foedus.client_sdk.storage.home import SiteHome
+from foedus.core.configuration import load
 from foedus.errors import ConfigError
 
 
@@ -14,7 +15,7 @@ def home(tmp_path):
     return home
 
 
-def test_profile_tightens_a_new_policy_and_is_never_weakened(home):
+def test_a_profile_weakens_the_default_but_a_stated_one_only_on_request(home):
     assert select_profile(home, "open").relaxed
     secure = select_profile(home, "secure")
     assert (secure.protections, secure.relaxed) == (("masks", "committee"), False)
@@ -24,6 +25,15 @@ def test_profile_tightens_a_new_policy_and_is_never_weakened(home):
     assert "all sites but three" in describe_profile(competitors)[2]
     with pytest.raises(ConfigError, match="would weaken"):
         select_profile(home, "secure")
+    assert select_profile(home, "secure", loosen=True).derive_requirements() == secure.derive_requirements()
+    with pytest.raises(ConfigError, match="would weaken"):
+        select_profile(home, "open")
+    assert select_profile(home, "open", loosen=True).relaxed
+
+
+def test_the_secure_profile_is_the_default(home):
+    before = load(Policy, home.policy).derive_requirements("toy")
+    assert select_profile(home, "secure").derive_requirements("toy") == before
 
 
 def test_profile_is_refused_if_other_keys_contradict_its_claims(home):

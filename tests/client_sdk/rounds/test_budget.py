@@ -14,6 +14,7 @@ from foedus.errors import BudgetExhausted, SiteVeto
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, PoissonSampledGaussian
 from foedus.protos.messages import Phase, UploadHeader
+from opt_outs import format_open_policy
 
 ROUND = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)
 TASK = InstalledTask(
@@ -23,12 +24,12 @@ TASK = InstalledTask(
     "ab" * 32,
 )
 PRIVATE = ExamplePrivacy(noise_multiplier=1.0)
-BUDGET = 'tasks.heart.code_sha256 = "any"\ndatasets.heart.max_epsilon = 1.0\n'
+BUDGET = 'tasks.heart.code_sha256 = "any"\nmax_epsilon = 1.0\n'
 
 
 def accounts(folder, policy, federation="hearts"):
     folder.mkdir(exist_ok=True)
-    (folder / "policy.toml").write_text(policy)
+    (folder / "policy.toml").write_text(format_open_policy(policy))
     place = LedgerSettings(folder="../shared", counter="../counter")
     return PrivacyBudgets(SiteHome(folder), federation, open_ledger(SiteHome(folder), place))
 
@@ -50,7 +51,7 @@ def job(privacy=None, round=1):
 )
 def test_what_an_order_does_to_the_data(tmp_path, privacy, protection, events):
     use = accounts(tmp_path / "a", "").plan_use(TASK, job(privacy), Phase.TRAIN, protection)
-    assert (use.events, use.dataset, use.code_sha256) == (events, "heart", "ab" * 32)
+    assert (use.events, use.dataset, use.code_sha256) == (events, "site", "ab" * 32)
 
 
 def test_where_there_is_a_budget_the_policy_itself_must_demand_noise_of_secure_sums(tmp_path):

@@ -13,7 +13,7 @@ from foedus.client_sdk.rounds.gossip.private_evaluation import has_evaluation_le
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.task import JobOrigin
 from foedus.core.counts.layout import CountLayout
-from foedus.plan import EvaluationPrivacy, Plan
+from foedus.plan import EvaluationPrivacy
 from foedus.planning.resolver import resolve
 from foedus.privacy.evaluation import allot_noise
 from foedus.privacy.mechanisms import gaussian
@@ -21,6 +21,7 @@ from foedus.server.rounds.comparison import Score
 from foedus.server.rounds.divergence import check_divergence, read_reports
 from foedus.server.rounds.model_selection import Attendance, Selection, update_selection
 from foedus.server.rounds.pooling.private import combine_private
+from plain_runs import plain_plan
 
 KEYS = {"name": "p", "task": "t", "rounds": 6, "privacy": {"target_epsilon": 8.0}}
 FIXED = {"training": {"steps": 1}, "privacy": {"unit": "example", "noise_multiplier": 1.0}}
@@ -33,7 +34,7 @@ def seeded_noise(monkeypatch):
 
 
 def fit(keys=()):
-    return resolve(Plan.model_validate(KEYS | dict(keys)), 4).plan
+    return resolve(plain_plan(**KEYS | dict(keys)), 4).plan
 
 
 def evaluate(plan, round, examples, epsilon=8.0, **options):

@@ -17,12 +17,13 @@ from foedus.plan import Evaluation, EvaluationPrivacy, Plan
 from foedus.privacy.evaluation_regression import release_regression
 from foedus.privacy.mechanisms import gaussian
 from foedus.server.rounds.pooling.private import combine_private
+from opt_outs import PLAIN
 from sklearn import metrics as reference
 from sklearn.linear_model import SGDRegressor
 from torch.nn import functional as F  # noqa: N812
 
 REGRESSION = PooledMetrics("regression")
-PLAN = Plan.model_validate({"name": "toy", "task": "toy", "rounds": 1, "training": {"steps": 1}})
+PLAN = Plan.model_validate(PLAIN | {"name": "toy", "task": "toy", "rounds": 1, "training": {"steps": 1}})
 PLANNED = {"metric": "mae", "privacy": {"bounds": {"mae": [0, 4], "clipped_r2": [-1, 1]}, "noise_multiplier": 0.6}}
 SIGNAL, NOISE = np.random.default_rng(0).normal(size=(2, 300))
 

@@ -25,11 +25,12 @@ from foedus.errors import BudgetExhausted, TaskFailed
 from foedus.plan import LocalTraining
 from foedus.privacy.events import Gaussian
 from foedus.protos.messages import Phase, Question, Work
+from opt_outs import format_open_policy
 from reviewed_sites import list_charges
 
 CODE, TRAINING, WORK = "ab" * 32, LocalTraining(steps=1), Work("r1", 1, Phase.EVALUATE)
 EVENTS = (Gaussian(noise_multiplier=50.0),)
-USE = Use(dataset="risk", purpose="evaluation", federation="f", run="r1", round=1, events=EVENTS, code_sha256=CODE)
+USE = Use(dataset="site", purpose="evaluation", federation="f", run="r1", round=1, events=EVENTS, code_sha256=CODE)
 
 
 class Site:
@@ -42,7 +43,7 @@ class Site:
             f'entry = "{faulty_study_task.__file__}:make"\n'
             f'parameters = {{home = "{self.home.path}", person = "{person}"}}\n'
         )
-        self.home.policy.write_text('[tasks.risk]\ncode_sha256 = "any"\n[datasets.risk]\nmax_epsilon = 8.0\n')
+        self.home.policy.write_text(format_open_policy('max_epsilon = 8.0\ntasks.risk.code_sha256 = "any"'))
         write_patients(self.home.path, range(150))
         self.task = InstalledTask(faulty_study_task.make(self.home.path, person), CODE)
         self.budgets = PrivacyBudgets(self.home, "f", open_ledger(self.home, LedgerSettings()))
@@ -163,15 +164,15 @@ def test_only_new_people_get_a_new_budget(tmp_path):
     write_patients(site.home.path, range(148, 300))
     result = site.renew("second", "--yes")
     assert "already paid for 2 of the task's 152 people" in result.output + str(result.exception)
-    assert site.budgets.policy.dataset_of("risk") == "risk"
+    assert site.budgets.policy.dataset_of("risk") == "site"
     write_patients(site.home.path, range(150, 300))
     shown = json.loads(site.renew("second", "--json").stdout)["data"]
     assert (shown["unchecked"], shown["max_epsilon"]) == ([], 8)
     site.charge(dataset=site.budgets.policy.dataset_of("risk"), run="r2")
     write_patients(site.home.path, range(149, 300))
-    with pytest.raises(BudgetExhausted, match="dataset risk has already paid"):
+    with pytest.raises(BudgetExhausted, match="dataset site has already paid"):
         site.charge(dataset="second", run="r2")
-    assert site.renew("risk", "--yes").exit_code
+    assert site.renew("site", "--yes").exit_code
 
 
 def test_a_new_dataset_that_cannot_be_checked_needs_a_confirmation(tmp_path):
@@ -181,7 +182,7 @@ def test_a_new_dataset_that_cannot_be_checked_needs_a_confirmation(tmp_path):
     result = site.renew("second")
     assert "names no person" in result.stderr
     assert "lacks the keys" in result.stderr
-    assert site.budgets.policy.dataset_of("risk") == "risk"
+    assert site.budgets.policy.dataset_of("risk") == "site"
     assert site.renew("second", "--yes").exit_code == 0
     assert site.budgets.policy.dataset_of("risk") == "second"
 

@@ -78,15 +78,15 @@ def test_sklearn_rows_are_evaluated_separately():
 @pytest.mark.parametrize(("protection", "fleet"), [("none", None), ("masks", None), ("none", INSTANT_FLEET)])
 def test_simulated_metrics_are_clipped_and_noisy(protection, fleet):
     privacy = {"bounds": {"value": [0, 0.8]}, "target_epsilon": 8}
-    evaluation = {"metric": "value", "protection": protection, "privacy": privacy}
-    first, second = simulate(TASK, sites=3, rounds=2, evaluation=evaluation, fleet=fleet).rounds
+    evaluation = {"metric": "value", "goal": "max", "protection": protection, "privacy": privacy}
+    first, second = simulate(TASK, sites=3, rounds=2, training={"epochs": 1}, evaluation=evaluation, fleet=fleet).rounds
     assert first.metrics != second.metrics
     assert first.metrics == pytest.approx({"value": DATA[100:].clamp(max=0.8).mean().item()}, abs=0.015)
 
 
 def simulate_privately(task, **bounds):
-    evaluation = {"metric": next(iter(bounds)), "privacy": {"bounds": bounds, "noise_multiplier": 0.001}}
-    history = simulate(task, sites=1, rounds=1, evaluation=evaluation)
+    evaluation = {"metric": next(iter(bounds)), "goal": "max", "privacy": {"bounds": bounds, "noise_multiplier": 0.001}}
+    history = simulate(task, sites=1, rounds=1, training={"epochs": 1}, evaluation=evaluation)
     return {notice.code for notice in history.notices}
 
 

@@ -23,8 +23,9 @@ from foedus.server.monitoring.notice_sources.private_metrics import adapt_to_def
 from foedus.server.rounds.pooling.private import combine_private
 from hypothesis import given
 from hypothesis import strategies as st
+from opt_outs import PLAIN
 
-PLAN = {"name": "toy", "task": "toy", "rounds": 6, "training": {"steps": 1}}
+PLAN = PLAIN | {"name": "toy", "task": "toy", "rounds": 6, "training": {"steps": 1}}
 
 
 def read_nothing():
@@ -113,7 +114,7 @@ def test_a_run_names_the_metrics_that_are_no_means_instead_of_reporting_them():
         train_data=lambda: torch.zeros(10, 1),
         test_data=lambda: torch.ones(10, 1),
     )
-    history = simulate(dict.fromkeys("ab", task), rounds=1, evaluation=evaluation)
+    history = simulate(dict.fromkeys("ab", task), rounds=1, training={"epochs": 1}, evaluation=evaluation)
     assert history.rounds[0].metrics == pytest.approx({"loss": 0.5, "per_example_f1": 0.5}, abs=0.01)
     assert "'auc', 'rmse'" in next(one.text for one in history.notices if one.code == "private_metric_not_a_mean")
 

@@ -18,6 +18,7 @@ from foedus.errors import TaskFailed
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
 from foedus.privacy.events import PoissonSampledGaussian
 from foedus.protos.messages import Assignment, Phase, Work
+from opt_outs import format_open_policy
 
 ROWS = torch.arange(200.0).view(200, 1) / 200
 USE = SimpleNamespace(run="a" * 12, split="")
@@ -42,7 +43,7 @@ def make_task(trained):
 def make_executor(task, folder, phase, evaluation=None, policy=""):
     """Return an executor whose ledger accepts every charge, and finds the two sets disjoint."""
     (home := SiteHome(folder)).create()
-    home.policy.write_text(policy)
+    home.policy.write_text(format_open_policy(policy))
     sizes = {"model_bytes": 8, "cohort_size": 3, "rounds": 2, "deadline_seconds": 60.0, "seed": 7}
     names = {"run_name": "toy", "task": "toy", "model_sha256": "0" * 64, "layout_sha256": task.layout().digest}
     training = LocalTraining(epochs=1)
@@ -85,6 +86,6 @@ def test_replay_under_dp_sgd_draws_from_the_checked_set(tmp_path):
 async def test_a_dataset_with_a_budget_is_always_evaluated_as_under_dp_sgd(limit, tmp_path):
     """Otherwise a cluster tries its layout on training records, and a failure would reveal one without a charge."""
     task = make_task(set())
-    policy = f'[tasks.toy]\ncode_sha256 = "{"0" * 64}"\n[datasets.toy]\n{limit}\n'
+    policy = f'[tasks.toy]\ncode_sha256 = "{"0" * 64}"\n[datasets.site]\n{limit}\n'
     executor = make_executor(task, tmp_path, Phase.EVALUATE, policy=policy)
     assert (await executor.evaluate(USE, task.initial(0))).metrics["as_under_dp_sgd"] == bool(limit)

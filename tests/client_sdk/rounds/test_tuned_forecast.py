@@ -6,8 +6,9 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.plan import ExamplePrivacy, Plan
+from foedus.plan import ExamplePrivacy
 from foedus.privacy.events import PoissonSampledGaussian
+from plain_runs import plain_plan
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.slow
 def forecast(home, noise_multiplier, delta=1e-5, plan=None):
     (home := SiteHome(home)).policy.write_text("")
     event = PoissonSampledGaussian(noise_multiplier=noise_multiplier, sampling_probability=1.0, steps=1)
-    use = Use(dataset="toy", purpose="training", federation="f", run="r", round=1, events=(event,))
+    use = Use(dataset="site", purpose="training", federation="f", run="r", round=1, events=(event,))
     privacy = ExamplePrivacy(target_epsilon=4.0, delta=delta, tune="auto")
     return PrivacyBudgets(home, "f", open_ledger(home, LedgerSettings())).forecast_run_epsilon(
         "toy", "r", 60, use, plan or privacy
@@ -31,5 +32,5 @@ def test_forecast_is_the_target_at_the_sites_delta_or_what_was_spent(tmp_path):
 
 def test_histograms_of_the_columns_are_not_forecast_for_every_round(tmp_path):
     keys = {"training": {"steps": 1, "measured_columns": 30}, "privacy": {"unit": "example", "target_epsilon": 4.0}}
-    plan = Plan.model_validate({"name": "toy", "task": "toy", "rounds": 60} | keys)
+    plan = plain_plan(**{"name": "toy", "task": "toy", "rounds": 60} | keys)
     assert 3.9 < forecast(tmp_path, 4.0, plan=plan) <= 4.0

@@ -12,7 +12,7 @@ import pytest
 from foedus.client_sdk.studies import server_values
 from foedus.client_sdk.studies.sessions import find_pooling_excess, find_session_excess
 from foedus.client_sdk.studies.terms import find_committee_excess, find_excess
-from foedus.core.configuration import Settings, validate
+from foedus.core.configuration import Settings
 from foedus.errors import FoedusError
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.plan import Compression, HeadSchedule, Plan
@@ -28,6 +28,7 @@ from foedus.privacy.secagg.planning.session import choose_masking_parameters
 from foedus.protos.messages import Assignment, CommitteeOffer, CountedUpdate, ModelPatch, Peers, Phase, Work
 from foedus.server.protection.session.descriptor import build_descriptor, build_integer_descriptor
 from local_committee import LocalCommittee
+from plain_runs import plain_plan
 from pydantic import TypeAdapter, ValidationError
 
 MODEL = "cd" * 32
@@ -43,7 +44,7 @@ BUFFER = {"coordinator": "asynchronous", "buffer": {"size": 6}}
 
 def make_plan(num_sites=8, **keys):
     values = {"name": "trial", "task": "toy", "rounds": 10, "training": {"steps": 5}, "protection": "masks"}
-    plan = resolve(validate(Plan, values | {"cohort": {"minimum": num_sites}} | keys, "a test"), num_sites).plan
+    plan = resolve(plain_plan(**values | {"cohort": {"minimum": num_sites}} | keys), num_sites).plan
     return Plan.model_validate_json(plan.model_dump_json())
 
 

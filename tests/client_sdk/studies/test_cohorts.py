@@ -13,6 +13,7 @@ from foedus.client_sdk.studies.scopes import list_scopes, select_cohorts
 from foedus.errors import ConfigError
 from foedus.privacy.queries.differencing import find_scoped_risk
 from foedus.protos.messages import StudyProposal
+from opt_outs import set_policy
 
 FOUR, FIVE, OTHER_FIVE = (frozenset(bytes([n]) * 16 for n in ids) for ids in (range(4), range(5), range(1, 6)))
 TRIAL = {"path": "trial.csv", "columns": ["body_mass", "arm", "died"]}
@@ -127,7 +128,7 @@ def test_a_late_site_is_asked_although_it_has_no_earlier_result(site):
 
 
 def test_an_announced_change_allows_one_cohort_of_the_announced_size(site):
-    site.home.policy.write_text("approve_studies = true\n" + site.home.policy.read_text())
+    set_policy(site.home, {"approve_studies": True})
     for run in "q1", "q2":
         propose(site, run, adds_site=True)
         approve(site, run)

@@ -23,6 +23,7 @@ from foedus.privacy.events import PoissonSampledGaussian
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.messages import Evaluation, Heartbeat, Phase, Refusal, StudyProposal, TaskSchema, Work
+from opt_outs import PLAIN, format_open_policy
 from studied_site import StudiedSite
 
 WORK = Work("r1", 1, Phase.TRAIN)
@@ -31,7 +32,7 @@ TASK = '[tasks.toy]\ncode_sha256 = "any"\n'
 
 def make_plan(protection="masks", **privacy):
     settings = {"training": {"steps": 4}, "privacy": {"unit": "example"} | (privacy or {"noise_multiplier": 0.5})}
-    plan = Plan.model_validate({"name": "a", "task": "toy", "rounds": 3, "protection": protection} | settings)
+    plan = Plan.model_validate(PLAIN | {"name": "a", "task": "toy", "rounds": 3, "protection": protection} | settings)
     return resolve(plan, 6, calibrate=False).plan
 
 
@@ -41,7 +42,7 @@ def propose(budgets, plan):
 
 def make_site(folder, plan=None, policy=TASK):
     home = StudiedSite(folder).home
-    home.policy.write_text(policy)
+    home.policy.write_text(format_open_policy(policy))
     key, authority = certificates.new_authority("f", time.time(), 7200)
     request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
     home.key.write_bytes(key)
@@ -54,7 +55,7 @@ def make_site(folder, plan=None, policy=TASK):
 
 def make_use(size, noise_multiplier=0.5):
     event = PoissonSampledGaussian(noise_multiplier=noise_multiplier, sampling_probability=64 / size, steps=4)
-    return Use(dataset="toy", purpose="training", federation="f", run="r1", round=1, events=(event,))
+    return Use(dataset="site", purpose="training", federation="f", run="r1", round=1, events=(event,))
 
 
 def count_entries(budgets):
@@ -69,7 +70,7 @@ def test_heartbeats_show_progress_but_no_steps(tmp_path):
 
 @pytest.mark.parametrize("limit", ["max_epsilon", "max_epsilon_per_round", "max_epsilon_per_study"])
 def test_sites_of_similar_sizes_send_the_same_refusal(tmp_path, limit):
-    budgets, session = make_site(tmp_path, make_plan(), TASK + f"[datasets.toy]\n{limit} = 1\n")
+    budgets, session = make_site(tmp_path, make_plan(), TASK + f"[datasets.site]\n{limit} = 1\n")
     sent = set()
     for size in (430, 437):
         with pytest.raises(BudgetExhausted) as caught:

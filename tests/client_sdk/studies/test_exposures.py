@@ -1,6 +1,7 @@
 """The exposures that a site's own noise makes acceptable: by default, or by the approval of one study."""
 
 import math
+import re
 import tomllib
 from contextlib import closing
 from dataclasses import replace
@@ -28,10 +29,12 @@ from studied_site import PLAN, POLICY, StudiedSite
 
 SECURE = 'protections = ["masks", "committee"]\nsmall_sums = true\n' + POLICY
 UPGRADED = SECURE.replace("small_sums = true", "")
-NO_BUDGET = SECURE.replace("max_epsilon = 8", "")
+NO_BUDGET = SECURE.replace("max_epsilon = 8", 'max_epsilon = "none"')
+LENIENT = 'protections = ["none", "masks", "committee"]\n' + POLICY
 GOSSIP = {"coordinator": "gossip", "protection": "none", "gossip": {"topology": "full"}}
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 6}}
-modes = pytest.mark.parametrize("mode", [GOSSIP, ASYNCHRONOUS], ids=["gossip", "asynchronous"])
+PLAIN = {"protection": "none"}
+modes = pytest.mark.parametrize("mode", [GOSSIP, ASYNCHRONOUS, PLAIN], ids=["gossip", "asynchronous", "plain"])
 
 
 def parse(policy):
@@ -52,6 +55,8 @@ def site(tmp_path):
 
 def assign(mode, run):
     plan = make_plan(mode)
+    if plan.coordinator == "synchronous":
+        return replace(plan_assignment(plan, Work(run, 1, Phase.TRAIN)), cohort_size=6)
     if plan.gossip is None:
         return replace(plan_assignment(plan, Work(run, 1, Phase.PREPARE)), cohort_size=6)
     return replace(plan_assignment(plan, Work(run, 1, Phase.TRAIN)), cohort_size=6, peers=Peers(plan.gossip))
@@ -115,7 +120,7 @@ def test_consent_is_explicit_and_covers_one_study(site, mode):
     lines = CliRunner().invoke(root, command, input="y\n").output.splitlines()
     worst = lines[lines.index("What could go wrong?") + 1]
     assert worst.startswith("  - You must accept this risk:")
-    assert "can read this site's noisy" in worst
+    assert re.search("(can read|sees) this site's noisy", worst)
     assert allows(site, assign(mode, "r1"))
     assert not allows(site, assign(mode, "r2"))
     assert site.home.policy.read_text() == SECURE
@@ -131,6 +136,27 @@ def test_consent_to_gossip_gives_the_server_no_update_and_a_peer_none_without_no
     for changes in ({"peers": None}, {"privacy": None}):
         with pytest.raises(SiteVeto, match="not part of study"):
             gate.admit(replace(assignment, **changes))
+
+
+def test_consent_to_a_plain_update_covers_none_without_noise_and_no_gossip(site):
+    accept(site, PLAIN)
+    assignment, gate = assign(PLAIN, "r1"), StudyGate(site.home)
+    gate.admit(assignment)
+    assert not allows(site, assign(GOSSIP, "r1"))
+    with pytest.raises(SiteVeto, match="not part of study"):
+        gate.admit(replace(assignment, privacy=None))
+
+
+@pytest.mark.parametrize("num_sites", [1, 2])
+def test_a_default_site_asks_about_the_default_plan_of_a_small_federation(num_sites):
+    plan = resolve(Plan(name="heart", task="heart"), num_sites, calibrate=False).plan
+    policy = parse('tasks.heart.code_sha256 = "any"')
+    for claimed in (0, num_sites, 50):
+        assert list(policy.list_exposures(plan, claimed)) == ["plain"]
+    assert not review_plan(policy, plan, num_sites, has_roster_key=False)
+    assert not parse(LENIENT).list_exposures(plan)
+    [objection] = review_plan(parse(UPGRADED), plan, num_sites)
+    assert 'adds "none" to protections' in objection.fix
 
 
 def test_peers_belong_to_the_study_unless_the_policy_lists_them(site):
@@ -149,7 +175,7 @@ def test_peers_belong_to_the_study_unless_the_policy_lists_them(site):
 @pytest.mark.parametrize(
     "policy",
     [
-        SECURE.replace("approve_studies = true", ""),
+        SECURE.replace("approve_studies = true", "approve_studies = false"),
         SECURE + "[secure]\ncolluding_all_but = 3",
         SECURE + "[secure]\nmin_sites = 5",
         SECURE + "[secure]\nexample_weights = false",
@@ -172,7 +198,7 @@ def test_a_policy_can_rule_out_either_mode():
 
 
 def test_only_a_lenient_site_gets_small_sums_from_the_profile(site):
-    for before, expected in ((UPGRADED, False), (POLICY, True)):
+    for before, expected in ((UPGRADED, False), (POLICY, True), (LENIENT, True)):
         site.home.policy.write_text(before)
         assert select_profile(site.home, "secure").small_sums == expected
     assert not select_profile(site.home, "competitors").small_sums
@@ -227,7 +253,7 @@ def test_the_approval_page_states_the_cost_of_krum(site):
     assert "krum discards 5 of the 6 updates" in shown.output
 
 
-WITHOUT_DP = {"name": "heart", "task": "heart", "protection": "auto"}
+WITHOUT_DP = {"name": "heart", "task": "heart", "privacy": "none"}
 ROBUST = {"aggregator": {"name": "robust"}}
 
 
@@ -241,7 +267,7 @@ def make_plan_without_dp(keys, num_sites):
     [
         (NO_BUDGET, True),
         (SECURE, False),
-        (NO_BUDGET.replace("approve_studies = true", ""), False),
+        (NO_BUDGET.replace("approve_studies = true", "approve_studies = false"), False),
         (NO_BUDGET.replace("small_sums = true", "small_sums = false"), False),
         (NO_BUDGET + "[secure]\nmin_sites = 5", False),
         (NO_BUDGET + "[secure]\ndp_sgd_epsilon = 1", False),

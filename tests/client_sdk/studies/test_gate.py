@@ -36,16 +36,18 @@ from foedus.privacy.pki.identity import Identity
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.messages import Assignment, Peers, Phase, Question, StudyProposal, Work
 from foedus.server.rounds.objections import is_permanent
+from opt_outs import format_open_policy
 
 CODE, MODEL = "ab" * 32, "cd" * 32
 APPROVAL = "approve_studies = true\n"
 TASK = '[tasks.toy]\ncode_sha256 = "any"\n'
-BUDGET = "[datasets.toy]\nmax_epsilon = 8\n"
+BUDGET = "[datasets.site]\nmax_epsilon = 8\n"
 PLAN = {
     "name": "trial",
     "task": "toy",
     "rounds": 10,
     "protection": "masks",
+    "aggregator": {"name": "mean"},
     "cohort": {"minimum": 6},
     "training": {"steps": 5},
     "evaluation": {"every": 0},
@@ -61,7 +63,7 @@ def make_plan(**changes):
 def make_site(folder, policy=APPROVAL + TASK + BUDGET):
     home = SiteHome(folder)
     home.config.write_text('name = "anna"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
-    home.policy.write_text(policy)
+    home.policy.write_text(format_open_policy(policy))
     key, authority = certificates.new_authority("f", time.time(), 7200)
     request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
     home.key.write_bytes(key)
@@ -96,7 +98,7 @@ def assign(plan, **changes):
 
 
 def use(round, run="r1", event=Gaussian(noise_multiplier=5.0)):  # noqa: B008
-    return Use(dataset="toy", purpose="training", federation="f", run=run, round=round, events=(event,))
+    return Use(dataset="site", purpose="training", federation="f", run=run, round=round, events=(event,))
 
 
 def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
@@ -607,7 +609,7 @@ def test_stamp_changes_only_with_a_decision_or_the_policy(tmp_path):
     assert site.gate.stamp_files() == approved
     CliRunner().invoke(root, ["site", "studies", "withdraw", "trial", "--home", str(tmp_path)])
     withdrawn = site.gate.stamp_files()
-    site.home.policy.write_text(TASK)
+    site.home.policy.write_text(format_open_policy(TASK))
     assert len({None, approved, withdrawn, site.gate.stamp_files()}) == 4
 
 

@@ -12,7 +12,6 @@ from foedus.extensions.analytics.misfits import add_misfit_counts
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.split_learning.messages import Header
 from foedus.models.interchange.schema import ModelSchema, TensorRule
-from foedus.plan import Plan
 from foedus.planning.resolver import resolve
 from foedus.privacy.committee.protocol.header import ContributionHeader
 from foedus.privacy.committee.protocol.report import MemberReport
@@ -31,6 +30,7 @@ from foedus.protos.v1 import (
     transfer_pb2,
 )
 from foedus.server.services.permissions import ALLOWED
+from plain_runs import plain_plan
 
 MODULES = (committee_pb2, enrolment_pb2, operations_pb2, peers_pb2, session_pb2, split_pb2, transfer_pb2)
 SERVED_BY_SITES = ("/foedus.v1.PeerExchange/Deliver", "/foedus.v1.Committee/Link")
@@ -84,7 +84,7 @@ def test_every_declaration_has_one_field():
 
 
 def describe(metrics="", **settings):
-    plan = Plan.model_validate({"name": "study", "task": "toy", "rounds": 6, "training": {"steps": 4}} | settings)
+    plan = plain_plan(**{"name": "study", "task": "toy", "rounds": 6, "training": {"steps": 4}} | settings)
     return list_outputs(Terms(resolve(plan, 6, calibrate=False).plan), 1e-5, metrics)
 
 

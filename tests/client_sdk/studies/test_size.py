@@ -11,15 +11,16 @@ from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.studies.size import PublicTerms, read_public_terms, state_run
 from foedus.core.rounding import round_down, round_up
-from foedus.plan import Plan
 from foedus.privacy.events import PoissonSampledGaussian
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_plan
 
 STRICT = Policy(protections=("masks", "committee"))
 
 
 def make_plan(training, protection="masks", rounds=3, **privacy):
     settings = {"training": {"batch_size": 64} | training, "privacy": {"unit": "example"} | privacy}
-    return Plan.model_validate({"name": "a", "task": "toy", "rounds": rounds, "protection": protection} | settings)
+    return plain_plan(**{"name": "a", "task": "toy", "rounds": rounds, "protection": protection} | settings)
 
 
 def report_rounds(plan, size, policy=STRICT):
@@ -94,7 +95,7 @@ def test_a_report_at_its_ceiling_still_shows_each_charge():
 
 def test_only_a_site_that_sends_plain_updates_reports_the_exact_epsilon():
     plan = make_plan({"steps": 4}, "none", rounds=1, noise_multiplier=4.2)
-    assert report_rounds(plan, 437, Policy())[0] != report_rounds(plan, 438, Policy())[0]
+    assert report_rounds(plan, 437, Policy(**OPEN_POLICY))[0] != report_rounds(plan, 438, Policy(**OPEN_POLICY))[0]
     assert report_rounds(plan, 437)[0] == report_rounds(plan, 438)[0]
 
 

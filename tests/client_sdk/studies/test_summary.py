@@ -20,13 +20,14 @@ from foedus.client_sdk.studies.surveys import SurveyStore
 from foedus.client_sdk.tasks.survey import survey_task
 from foedus.core.extensions import TABULAR_TASK
 from foedus.extensions.analytics.query import Query
+from opt_outs import format_open_policy
 from scipy.stats import norm
 from studied_site import POLICY, StudiedSite
 from torch.utils.data import TensorDataset
 
 SECURE = 'protections = ["masks", "committee"]\nsmall_sums = true\n' + POLICY
-OPEN = POLICY.replace("max_epsilon = 8", "")
-STRICT = SECURE.replace("max_epsilon = 8", "")
+OPEN = format_open_policy(POLICY, {"max_epsilon": "none"})
+STRICT = SECURE.replace("max_epsilon = 8", 'max_epsilon = "none"')
 ROBUST = {"protection": "auto", "aggregator": {"name": "robust"}}
 EXACT = {"privacy": None, "protection": "none", "evaluation": {"every": 1}}
 GOSSIP = {"coordinator": "gossip", "protection": "none", "gossip": {"topology": "full"}}
@@ -53,14 +54,14 @@ STUDIES = {
             "ε does not hold",
             "would not raise ε",
         ],
-        ["accuracy figures", "committee", "made up", "must accept", "no differential privacy"],
+        ["accuracy figures", "committee", "made up", "must accept", "privacy is off", "Secure aggregation is off"],
     ),
     "committee": (
         SECURE,
         ROBUST | {"evaluation": {"every": 5}},
         {"server_seat": "initial"},
         ["changes), accuracy figures.", "The server is on the committee", "Any two committee members"],
-        ["exact"],
+        ["exact", "is off"],
     ),
     "added seat": (SECURE, ROBUST, {"server_seat": "added"}, ["accept this risk: The server is on the committee"], []),
     "exact": (
@@ -71,13 +72,35 @@ STUDIES = {
             "Without differential privacy: updates",
             "These results can reveal",
             "No limit",
-            "reveal our records",
-            "reads our update",
+            "Secure aggregation is off: the server sees each site's update.",
+            "Differential privacy is off",
+            "Robust aggregation is off",
         ],
         ["With differential privacy (added noise)", "ε protects", "ε does not hold", "hidden", "approximate"],
     ),
-    "exact metrics": (
+    "noisy metrics without a budget": (
         OPEN,
+        {"evaluation": {"every": 1}},
+        {},
+        ["changes), accuracy figures."],
+        ["exact"],
+    ),
+    "central noise": (
+        OPEN,
+        {"protection": "none", "privacy": {"unit": "site", "noise_multiplier": 1.0, "clip_norm": 1.0}},
+        {},
+        ["does not cover what this site sends"],
+        ["privacy is off"],
+    ),
+    "two sites": (
+        POLICY,
+        {"protection": "none"},
+        {},
+        ["accept this risk: The server sees this site's noisy update", "Secure aggregation is off"],
+        ["privacy is off"],
+    ),
+    "exact metrics": (
+        format_open_policy(OPEN, 'datasets.site.metrics = "non-private"'),
         {"evaluation": {"every": 1}},
         {},
         [
@@ -86,7 +109,7 @@ STUDIES = {
             "does not cover the exact accuracy figures",
             "are exact",
         ],
-        ["training has no"],
+        ["privacy is off"],
     ),
     "consent": (
         STRICT,
@@ -240,7 +263,7 @@ def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tab
     site = StudiedSite(tmp_path)
     site.home.policy.write_text(POLICY + '[data.tables.t]\npath = "t.csv"\ncolumns = ["age", "ill"]\nperson = "id"\n')
     query = Query(name="q", question={"kind": "count", "column": "age"}, min_sites=5)
-    fields = {"request_json": query.model_dump_json(), "dataset": "tables"}
+    fields = {"request_json": query.model_dump_json(), "dataset": "site"}
     if is_tabular:
         tabular = {"name": "q", "tabular": {"target": "ill", "model": "linear", "features": ["age"]}}
         fields |= {"tabular_json": json.dumps(tabular), "task": TABULAR_TASK}
@@ -250,5 +273,5 @@ def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tab
     text = summarise(site)
     assert f"t.csv, which now has 3 records, of 2 patients. Columns: {'ill, ' * is_tabular}age." in text
     assert ("predicts ill" if is_tabular else "all its users get the results") in text
-    assert ("model can reveal our records" if is_tabular else "can reveal single records") in text
+    assert "can reveal single records" in text
     assert "With differential privacy (added noise)" not in text

@@ -48,7 +48,6 @@ from foedus.client_sdk.training.loading import CPU
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters
 from foedus.errors import BudgetExhausted, CannotLearn, ConfigError, Corrupt, SiteVeto
-from foedus.plan import Plan
 from foedus.planning.assignments import plan_assignment
 from foedus.planning.resolver import resolve
 from foedus.privacy.accounting.accountant import epsilon
@@ -56,7 +55,10 @@ from foedus.privacy.events import Gaussian, NoiselessRelease, PoissonSampledGaus
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.messages import LayerReport, Phase, ReviewRequest, StudyDecision, StudyProposal, Work
+from foedus.protos.objections import list_lasting
 from foedus.stored_plans import read_stored_plan
+from opt_outs import OPEN_POLICY, format_open_policy, set_policy
+from plain_runs import plain_plan
 from reviewed_sites import list_charges, list_reserving, make_rows, make_task, write_policy
 from scipy.optimize import brentq
 from scipy.stats import laplace, norm
@@ -68,7 +70,7 @@ FULL_BATCH = {"steps": 1, "batch_size": 1000}
 def make_plan(epsilon=6.0, **keys):
     privacy = {"unit": "example", "target_epsilon": epsilon}
     keys = {"name": "p", "task": "risk", "rounds": 4, "training": FULL_BATCH, "privacy": privacy} | keys
-    return resolve(Plan.model_validate(keys), 4).plan
+    return resolve(plain_plan(**keys), 4).plan
 
 
 def with_noise(multiplier, **keys):
@@ -92,7 +94,7 @@ class Site:
 
     def configure(self, task=None, approves=False, **limits):
         self.task = InstalledTask(task or make_task(), CODE)
-        write_policy(self.home, {"approve_studies": approves, "datasets": {"risk": limits or {"max_epsilon": 8.0}}})
+        write_policy(self.home, {"approve_studies": approves, "datasets": {"site": limits or {"max_epsilon": 8.0}}})
         self.assessor = Assessor("anna", {"risk": self.task}, self.budgets, self.outbox)
 
     def review(self, plan, run="r1", num_sites=4, **fields):
@@ -113,7 +115,7 @@ class Site:
             self.budgets.charge(self.budgets.attach_split(use, self.task, NO_CONTROL, plan.training))
 
     def charge(self, purpose, event, run="other"):
-        use = Use(dataset="risk", purpose=purpose, federation="f", run=run, round=1, events=(event,), unit="person")
+        use = Use(dataset="site", purpose=purpose, federation="f", run=run, round=1, events=(event,), unit="person")
         self.budgets.charge(use)
 
 
@@ -502,7 +504,7 @@ def test_an_extension_pays_for_the_evaluation_at_the_earlier_end(site):
 
 
 def test_an_approval_limits_the_training_although_metrics_are_exact(site):
-    site.configure(approves=True, delta=1e-5)
+    site.configure(approves=True, metrics="non-private")
     plan = make_plan(2.0)
     site.review(plan)
     assert approve_study(site.home, "r1", list_studies(site.home)[0].sha256).epsilon == 2
@@ -510,6 +512,63 @@ def test_an_approval_limits_the_training_although_metrics_are_exact(site):
     site.train(plan, [1, 2, 3, 4])
     with pytest.raises(BudgetExhausted, match="its approval allows 2"):
         site.train(plan, [5])
+
+
+@pytest.mark.parametrize(
+    ("limits", "keys", "metrics"),
+    [
+        ({"delta": 1e-5}, {}, "private"),
+        ({"delta": 1e-5}, {"privacy": None}, "exact"),
+        ({"metrics": "non-private"}, {}, "exact"),
+    ],
+)
+def test_dp_sgd_brings_noisy_metrics_without_a_budget(site, limits, keys, metrics):
+    site.configure(**limits)
+    plan = make_plan(**keys)
+    assert site.review(plan).metrics == metrics
+    chosen = site.budgets.find_metrics_epsilon(plan_assignment(plan, Work("r1", 1, Phase.EVALUATE)))
+    assert chosen == (6 if metrics == "private" else None)
+
+
+def test_without_a_budget_the_metrics_keep_within_the_approval(site):
+    site.configure(make_task(overlaps=True), approves=True, delta=1e-5)
+    plan = make_plan()
+    approve(site, plan, 8.0)
+    assert site.review(plan).metrics == "private"
+    assert site.budgets.find_metrics_epsilon(plan_assignment(plan, Work("r1", 1, Phase.EVALUATE))) == 3
+
+
+def test_a_run_in_progress_waits_for_each_opt_out_of_a_silent_policy(site):
+    site.configure(delta=1e-5)
+    plan = make_plan(privacy=None)
+    site.review(plan)
+    site.train(plan, [1])
+    site.outbox.count_round("r1", 1, MODEL, 0)
+    site.home.policy.write_text('[tasks.risk]\ncode_sha256 = "any"\n')
+    assert list_lasting(site.review(plan, "new").objections)
+    steps = [
+        ({}, "--max-epsilon none --profile open"),
+        ({"approve_studies": False}, "--max-epsilon none --profile open"),
+    ]
+    for keys, flags in (*steps, ({"max_epsilon": "none"}, "--profile open")):
+        set_policy(site.home, keys)
+        objections = site.review(plan, rounds_done=1).objections
+        assert not list_lasting(objections)
+        assert any(f"foedus site policy {flags}'" in one.fix for one in objections)
+    set_policy(site.home, {"protections": ["masks"]})
+    assert list_lasting(site.review(plan, rounds_done=1).objections)
+    set_policy(site.home, OPEN_POLICY)
+    assert not site.review(plan, rounds_done=1).objections
+
+
+def test_the_default_budget_refuses_an_extension_and_does_not_wait(site):
+    site.home.policy.write_text(
+        format_open_policy('tasks.risk.code_sha256 = "any"').replace('max_epsilon = "none"', "")
+    )
+    site.review(make_plan(8.0))
+    site.train(make_plan(8.0), [1, 2, 3, 4])
+    site.outbox.count_round("r1", 4, MODEL, 0)
+    assert list_lasting(site.review(make_plan(8.0, rounds=6), rounds_done=4, calibrated_rounds=4).objections)
 
 
 def test_damaged_reservations_name_the_fix(site):
@@ -716,13 +775,13 @@ def test_metrics_are_tried_on_the_shapes_of_a_typical_record(site):
         return {"level": float(series.mean())}
 
     site.configure(make_task(model=Stays, test_data=lambda: stays, metrics=measure))
-    task_facts.read_traits(site.task, make_plan(evaluation={"metric": "level"}), NO_CONTROL, probe=True)
+    task_facts.read_traits(site.task, make_plan(evaluation={"metric": "level", "goal": "max"}), NO_CONTROL, probe=True)
     assert lengths == {10}
 
 
 def make_tuned_plan(task):
     keys = {"name": "p", "task": "risk", "privacy": {"target_epsilon": 8.0}, "evaluation": {"every": 0}}
-    return resolve(Plan.model_validate(keys), 4, task.layout()).plan
+    return resolve(plain_plan(**keys), 4, task.layout()).plan
 
 
 def test_an_approved_run_is_described_for_its_approved_arguments_alone(site, monkeypatch):

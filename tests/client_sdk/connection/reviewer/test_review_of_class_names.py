@@ -11,8 +11,9 @@ from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.run_labels import LabelStore
 from foedus.core.class_names import get_run_labels, use_labels
 from foedus.plan import Plan
+from opt_outs import PLAIN
 
-PLAN = Plan.model_validate({"name": "p", "task": "toy", "rounds": 2, "training": {"epochs": 1}})
+PLAN = Plan.model_validate(PLAIN | {"name": "p", "task": "toy", "rounds": 2, "training": {"epochs": 1}})
 
 
 def review(folder, own, labels, run="r", best="", rounds_trained=0):
