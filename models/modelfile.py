@@ -399,7 +399,7 @@ def _mark_scale(layout: Layout, scale_S: npt.NDArray[np.float32]) -> Layout:
 
 
 def write_model(path: Path, model: Model, *, durable: bool = True, omit: Collection[str] = ()) -> ModelFile:
-    """Write ``model`` to ``path`` atomically, and sync it if ``durable``.
+    """Write ``model`` to ``path`` atomically, and sync it if ``durable``. Only its owner can read the file.
 
     The frozen tensors in ``omit`` are only named by digest, and so are those of a named base that are not at hand.
 
@@ -409,8 +409,6 @@ def write_model(path: Path, model: Model, *, durable: bool = True, omit: Collect
     """
     head, omitted = _plan_file(model, omit)
     with atomic_write(path, durable=durable) as file:
-        if model.layout.is_adapted:
-            os.fchmod(file.fileno(), 0o600)
         file.writelines(_blocks(head, model, omitted))
     return ModelFile.open(path) if omitted else ModelFile(path, model.layout, len(head))
 
