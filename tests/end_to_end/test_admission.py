@@ -96,7 +96,7 @@ async def test_all_invitations_carry_the_key_that_signs_the_roster(local, tmp_pa
     assert not (tmp_path / "roster.key").exists()
     await run("roster key --file roster.key")
     assert "already has a roster key" in await run("server invite d e", succeeds=False)
-    assert not Invitation.decode((await run("server invite d")).split()[0]).roster_key
+    assert "already has a roster key" in await run("server invite d", succeeds=False)
     await run("server invite d e --roster-key kept.key")
     assert read_invitation(local, "e").roster_key == home.pinned_roster_key()
 

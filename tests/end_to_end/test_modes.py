@@ -36,7 +36,9 @@ async def test_strict_sites_train_a_good_model(tmp_path, name):
     assert outcome.accuracy > np.mean(features.argmax(1) == labels) - MARGINS.get(name, 0.07)
     assert outcome.run.verdict.usable
     assert all(0 < epsilon <= 8 for epsilon in outcome.epsilons)
-    assert bool(outcome.exposures) == (name == "site-lost" or bool({ASYNCHRONOUS, GOSSIP} & {*cell.lines}))
+    assert bool(outcome.exposures) == (
+        name in ("two-sites", "site-lost") or bool({ASYNCHRONOUS, GOSSIP} & {*cell.lines})
+    )
     if name not in MARGINS:
         assert len(outcome.run.verdict.sites) == cell.sites
     if cell.site_line:
@@ -84,9 +86,12 @@ async def test_a_cluster_follows_the_automatic_schedule_like_one_process(tmp_pat
 
 def is_accepted(cell, num_sites):
     try:
-        outline = resolve(Plan.model_validate(cell.plan), num_sites).require_round()
+        resolved = resolve(Plan.model_validate(cell.plan), num_sites)
+        outline = resolved.require_round()
     except ConfigError:
         return False
+    if "too_few_to_hide" in {notice.code for notice in resolved.notices}:
+        return cell.sites <= 2
     if "no-dp" in list_strict_exposures(outline.plan, num_sites):
         return True
     return not review_as_strict_site(outline.plan, num_sites)
@@ -96,6 +101,7 @@ def test_the_manual_gives_the_lines_and_the_fewest_sites():
     table = PAGE.read_text().split("\n## ")[0]
     rows = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")][1:]
     for cell, (_, lines, fewest, sites, *_) in zip(CELLS.values(), rows, strict=True):
-        assert re.findall("`(.*?)`", lines) == list(filter(None, (*cell.lines, cell.site_line)))
+        opt_out = "" if cell.is_private else 'privacy = "none"'
+        assert re.findall("`(.*?)`", lines) == list(filter(None, (opt_out, *cell.lines, cell.site_line)))
         assert int(sites) == cell.sites
         assert int(fewest) == cell.loses_site + next(size for size in range(1, 9) if is_accepted(cell, size))

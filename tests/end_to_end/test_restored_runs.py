@@ -432,6 +432,6 @@ async def test_members_and_rosters_from_after_the_backup_are_added_again(trial, 
     await shell.run("run", "resume", run)
     np.testing.assert_allclose(await trial.finished_model(run), [1.5] * 3, atol=1e-5)
 
-    invitation = await shell.json("server", "invite", "late", "--approved")
+    invitation = await shell.json("server", "invite", "late", "--approved", "--roster-key", key)
     await join(trial.local.invitation(invitation["invitation"]), late, clock=SystemClock(), tasks={})
     assert trial.fed.registry.signing_keys()["late"] == late.signer().public_key().public_bytes_raw()

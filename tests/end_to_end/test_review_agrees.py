@@ -73,7 +73,7 @@ def test_review_and_run_agree(federation, policy, caplog):
         dataset, seed = f"{policy} {name}".replace(" ", "-"), 100 * list(POLICIES).index(policy) + number
         COHORT.seed = seed
         for home in homes.values():
-            write_policy(home, OPEN_POLICY | keys | {"datasets": {dataset: limits or {}}}, dataset=dataset, **task)
+            write_policy(home, keys | {"datasets": {dataset: limits or {}}}, dataset=dataset, **task)
         caplog.clear()
         if (name, len(homes)) == ("krum", 4):  # the run would wait for a fifth site
             continue

@@ -37,7 +37,7 @@ def federation(tmp_path):
 
 def test_one_objection_costs_nobody_anything_and_the_run_resumes_after_the_fix(federation):
     client, homes = federation.client, list_homes(federation)
-    write_policy(homes["cleo"], OPEN_POLICY | {"max_rounds": 1, "max_epsilon": 3.0})
+    write_policy(homes["cleo"], {"max_rounds": 1, "max_epsilon": 3.0})
     run = settle(client, client.submit(PLAN | ALL, TASKS["anna"]))
     assert (run.state, run.rounds) == ("failed", ())
     assert "max_rounds" in run.reason
@@ -54,7 +54,7 @@ def test_one_objection_costs_nobody_anything_and_the_run_resumes_after_the_fix(f
 def test_budgets_are_not_spent_on_a_run_without_metrics(federation):
     homes = list_homes(federation)
     for home in homes.values():
-        write_policy(home, OPEN_POLICY | {"max_epsilon": 7.0, "datasets": {"site": {"split": "shared"}}})
+        write_policy(home, {"max_epsilon": 7.0, "datasets": {"site": {"split": "shared"}}})
     run = settle(federation.client, federation.client.submit(PLAN, TASKS["anna"]))
     assert run.state == "failed"
     assert "no ε is left for metrics" in run.reason
@@ -89,7 +89,7 @@ def test_a_waiting_study_keeps_its_budget_until_the_site_withdraws(federation):
 
 def test_a_latecomer_and_an_extension_are_reviewed_too(federation):
     client, homes = federation.client, list_homes(federation)
-    write_policy(homes["cleo"], OPEN_POLICY | {"max_rounds": 1})
+    write_policy(homes["cleo"], {"max_rounds": 1})
     run = client.submit(PLAN | {"cohort": {"sites": ["anna", "bert"]}}, TASKS["anna"])
     assert settle(client, run).state == "finished"
     before = [len(list_charges(home)) for home in homes.values()]
@@ -101,7 +101,7 @@ def test_a_latecomer_and_an_extension_are_reviewed_too(federation):
     assert [len(list_charges(home)) for home in homes.values()] == before
 
     for site in ("anna", "bert"):
-        write_policy(homes[site], OPEN_POLICY | {"max_epsilon": 20.0})
+        write_policy(homes[site], {"max_epsilon": 20.0})
     client.amend(run, add_sites=["cleo"])
     client.resume(run)
     ended = settle(client, run)
@@ -125,7 +125,7 @@ def test_the_administrator_and_the_operator_see_a_conflict_before_any_approval(f
 
 def test_a_quorum_does_without_a_refusing_site_that_the_minimum_counts(federation):
     homes = list_homes(federation)
-    write_policy(homes["cleo"], OPEN_POLICY | {"max_epsilon": 6.0})  # enough for round 1
+    write_policy(homes["cleo"], {"max_epsilon": 6.0})  # enough for round 1
     run = federation.client.submit(PLAN | {"cohort": {"minimum": 3, "quorum": 2}}, TASKS["anna"])
     run = settle(federation.client, run)
     assert (run.state, [round.num_sites for round in run.rounds]) == ("finished", [2, 2])
@@ -150,7 +150,7 @@ def test_a_run_stops_early_if_its_held_out_sets_give_no_metrics(tmp_path, monkey
 
 def test_sites_that_refuse_are_not_told_that_they_are_too_few(federation):
     for home in list_homes(federation).values():
-        write_policy(home, OPEN_POLICY | {"max_rounds": 1, "smallest_cohort": 3})
+        write_policy(home, {"max_rounds": 1, "smallest_cohort": 3})
     draft = federation.client.review(PLAN, TASKS["anna"])
     run = settle(federation.client, federation.client.submit(PLAN, TASKS["anna"]))
     for reason in (draft.reason, run.reason):
@@ -159,7 +159,7 @@ def test_sites_that_refuse_are_not_told_that_they_are_too_few(federation):
 
 def test_the_remaining_sites_review_the_plan_for_their_number(federation):
     homes = list_homes(federation)
-    write_policy(homes["anna"], OPEN_POLICY | {"max_rounds": 1})
+    write_policy(homes["anna"], {"max_rounds": 1})
     write_policy(homes["bert"], BUDGET | {"smallest_cohort": 3})
     plan = PLAN | {"cohort": {"minimum": 2}}
     draft = federation.client.review(plan, TASKS["anna"])

@@ -54,8 +54,10 @@ async def test_roster_key_sign_and_show(tmp_path):
         assert "--on-server-anyway" in refused["hint"]
         assert "create one with" in (await shell.refused(2, "ConfigError", "roster", "sign", "--yes"))["hint"]
         await shell.refused(2, "NotFound", "roster", "show")
-        early, told, said = await joined(local, shell, "early")
-        assert "there is no roster key, so early cannot verify rosters" in told
+        request = operations_pb2.InviteRequest(name="early", role="site", lifetime_seconds=3600, approved=True)
+        without_key = local.invitation((await local.operator().Invite(request)).invitation)
+        said, _ = await shell.run("site", "join", without_key.encode(), "--home", "early")
+        early = SiteHome(tmp_path / "early")
         assert "pin-roster-key" in said
         assert early.pinned_roster_key() is None
 
@@ -67,7 +69,7 @@ async def test_roster_key_sign_and_show(tmp_path):
         assert (await shell.run("roster", "key"))[0] == f"{made['public_key']}\n"
 
         a, told, said = await joined(local, shell, "a")
-        assert "no roster key" not in told
+        assert "using the roster key roster.key" in told
         assert id_of(a) in said
         assert a.pinned_roster_key().hex() == made["public_key"]
         b, *_ = await joined(local, shell, "b", "--roster-key", "roster.key")
@@ -158,7 +160,7 @@ async def test_an_operators_invitation_carries_no_roster_key(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
         await shell.run("roster", "key", "--on-server-anyway")
-        out, err = await shell.run("server", "invite", "ada", "--role", "admin")
+        out, err = await shell.run("server", "invite", "ada", "--role", "administrator")
         assert Invitation.decode(out).roster_key == b""
         assert "roster key" not in err
         out, _ = await shell.run("server", "invite", "a", "--json")

@@ -3,7 +3,6 @@
 import asyncio
 
 import foedus
-import mode_matrix
 import mode_site
 import numpy as np
 import pytest
@@ -13,6 +12,7 @@ from foedus.client_sdk.policy.ledger.balance import list_uses
 from foedus.client_sdk.policy.ledger.ledger import open_ledger
 from foedus.client_sdk.studies.review_notes import read_notes
 from mode_matrix import ASYNCHRONOUS, GOSSIP, Cell, attend, enrol, write_shares
+from opt_outs import set_policy
 
 pytestmark = pytest.mark.slow
 
@@ -20,19 +20,20 @@ SIGMA = 0.6002  # of one Gaussian release with ε = 8 at δ = 1e-5
 
 
 def list_shares(home):
-    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), "toy")
+    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), "site")
     return [(SIGMA / use.events[0].noise_multiplier) ** 2 for use in uses if use.purpose == "evaluation"]
 
 
 @pytest.mark.parametrize("line", ["", 'evaluation.protection = "masks"', ASYNCHRONOUS, GOSSIP])
-async def test_each_last_model_is_measured_well(tmp_path, monkeypatch, line):
-    monkeypatch.setattr(mode_matrix, "BUDGET", "[datasets.site]\nmax_epsilon = 13.0\n")
+async def test_each_last_model_is_measured_well(tmp_path, line):
     features = np.random.default_rng(0).normal(size=(7000, 10)).astype(np.float32)
     write_shares(tmp_path, features, features.argmax(1), 0)
-    cell = Cell((line, "rounds = 4", "training.steps = 8"))
+    cell = Cell((line, "rounds = 4", "training.steps = 8", "privacy.target_epsilon = 8"))
     shares = [0.1, 0.05, 0.05, 0.8]
     async with Consortium(tmp_path) as world:
         await enrol(world, cell, 10)
+        for home in world.homes.values():
+            set_policy(home, {"max_epsilon": 13.0})
         client = await asyncio.to_thread(foedus.connect, world.local.home.operator)
         id = (await asyncio.to_thread(client.submit, cell.plan, mode_site.make(10))).id
         await attend(world, id, cell)
