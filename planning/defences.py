@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
 from ..errors import ConfigError
 from ..plan import MIN_MASKED_SITES, Plan, SecureAggregation
+from .ported_training import describe_ported
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,18 @@ def list_missing_defences(plan: Plan) -> list[MissingDefence]:
         text = "Robust aggregation is off: one malicious site can ruin the model."
         missing.append(MissingDefence("robust aggregation", text))
     return missing
+
+
+def describe_non_private(task: Any) -> str:
+    """Return what a task is if it cannot use DP-SGD, such as "a Flower client", or "". No record is read."""
+    if (ported := describe_ported(task)) is not None and ported.has_own_loop:
+        return "a Flower client"
+    if not hasattr(task, "train_privately"):
+        return "a task with its own training code"
+    inner = task
+    while getattr(inner, "task", inner) is not inner:
+        inner = inner.task
+    return "a task with its own train_function" if getattr(inner, "train_function", None) else ""
 
 
 def refuse_without_dp_sgd(what: str) -> ConfigError:
