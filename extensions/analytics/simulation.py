@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 
@@ -38,7 +39,11 @@ from .submission import check_submission
 
 
 def simulate_analysis(
-    query: QuerySource, files: SiteFiles, *, person: str | None = None, options: ReadOptions | None = None
+    query: QuerySource,
+    files: SiteFiles,
+    *,
+    person: str | Literal[False] | None = None,
+    options: ReadOptions | None = None,
 ) -> Results:
     """Run a query's statistical analyses on this machine, with one site per file.
 
@@ -50,7 +55,8 @@ def simulate_analysis(
         files: Three or more CSV, Excel, Parquet, SPSS, Stata or SAS files, as a list or by site name. A site that needs
             its own settings has a dictionary with ``path``, ``person`` and keys of ``ReadOptions``, such as
             ``{"north": {"path": "north.csv", "rename": {"age": "Alter"}}, …}``. This mapping may also be a TOML file.
-        person: The column of person IDs. The query's dictionary combines a person's rows.
+        person: The column of person IDs, or False to protect single rows although IDs repeat. The query's dictionary
+            combines a person's rows.
         options: How to read the files, where they are ambiguous.
 
     Raises:
@@ -117,11 +123,14 @@ def describe_session(step: Query, num_sites: int, *, is_first: bool) -> SessionD
 
 def _read_records(query: Query, file: SiteFile) -> Records:
     with explain_imports():
+        from ..table_readers.repeats import require_table_person
         from .site.analysis_records import prepare_records
 
     try:
         table = file.read(query.columns)
-        if query.noise:  # the files are at hand, so a misfit is reported exactly
+        if query.noise:
+            require_table_person(file.make_entry(query.columns), Path())
+            # The files are at hand, so a misfit is reported exactly.
             prepare_records(table, query.model_copy(update={"noise": None}))
         return prepare_records(table, query)
     except FoedusError as error:
@@ -130,9 +139,9 @@ def _read_records(query: Query, file: SiteFile) -> Records:
 
 def _list_warnings(query: Query, file: SiteFile, records: Records) -> Iterator[str]:
     """Yield the problems that a real site would notice in its file."""
-    from ..table_readers.summary import describe_repeated_ids
+    from ..table_readers.repeats import find_repeated_ids
 
-    if repeated := describe_repeated_ids(file.make_entry(query.columns), Path()):
+    if repeated := find_repeated_ids(file.make_entry(query.columns), Path())[1]:
         yield f"{repeated}; if it identifies people, set it as the site's person column"
     least = QuerySettings().min_records
     for index, analysis in enumerate(query.analyses):

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 import time
+import tomllib
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -15,6 +16,7 @@ from foedus.server.storage.database import open_store
 from foedus.simulations import local
 from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, Release
 
+UNDECLARED = ("toy", "tables")  # the recorded datasets that are now the site's
 FIGURE = r"[εδ] = [\d.e-]+"
 DECIMAL = r"\d+\.\d+"
 REWORDED_NOTICES = ("algorithm", "dp_sgd_tuning", "secagg_not_protected")  # not stored: they follow from the plan
@@ -80,6 +82,16 @@ def set_clock_after_kill(federation, monkeypatch):
     monkeypatch.setattr(local, "FOEDUS", [sys.executable, release_clock.__file__])
 
 
+def opt_out(federation):
+    """Take the upgrade step for sites that are to go on without the budget, approvals or secure aggregation."""
+    for index in federation.sites:
+        stated = tomllib.loads((federation.home(index) / "policy.toml").read_text())
+        flags = ["--max-epsilon", "none", "--loosen"]
+        flags += [] if "protections" in stated else ["--profile", "open"]
+        flags += [] if "approve_studies" in stated else ["--no-approve-studies"]
+        federation.invoke("site", "policy", *flags, "--home", federation.home(index))
+
+
 def open_database(federation, **options):
     home = ServerHome(federation.folder / "server")
     return closing(open_store(home, home.read_config(), **options))
@@ -101,7 +113,9 @@ def assert_includes(current, released, path="$"):
                 continue
             if key == "text" and released.get("code") in REWORDED_NOTICES:
                 continue
-            if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
+            if key == "dataset" and value in UNDECLARED and not path.endswith(".use"):  # entries keep their names
+                assert current[key] == "site", path
+            elif key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
                 figures = re.findall(FIGURE, value)
                 assert re.findall(FIGURE, current[key])[: len(figures)] == figures, path
             elif key == "result" and path.endswith(".verdict"):  # likewise

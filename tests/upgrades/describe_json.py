@@ -12,14 +12,16 @@ from pathlib import Path
 
 import click
 from foedus.cli import root
-from release_federation import COMMITTEE, GOSSIP, INTERRUPTED, MASKS, TASK
+from foedus.client_sdk.storage.home import SiteHome
+from opt_outs import OPEN_POLICY, set_policy
+from release_federation import COMMITTEE, GOSSIP, INTERRUPTED, MASKS, TASK, format_plan
 from release_studies import ANALYSIS, StudyFederation
 from scraping import wait_for
 from services import Postgres
 from software_tpm import SoftwareTpm, Vendor
 
 HEART = "foedus.examples.heart.task:task_for"
-DP_SGD = 'privacy = { unit = "example", noise_multiplier = 2.0 }'
+DP_SGD = 'privacy = { unit = "example", noise_multiplier = 2.0 }\nprotection = "none"\naggregator = "mean"'
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
 UNSPLITTABLE = """import foedus
 import torch
@@ -109,7 +111,7 @@ def write_fixed_models():
 
 
 def run_torch_commands(federation):
-    federation.add_site("site-5", HEART, {"hospital": "cleveland"})
+    federation.add_site("site-5", HEART, {"hospital": "cleveland"}, policy=OPEN_POLICY)
     federation.start(5)
     federation.json("task", "init", HEART, "heart", "--with", "hospital=cleveland")
     training = "steps = 1, learning_rate = 0.00001"  # so that the noise changes no prediction
@@ -129,7 +131,7 @@ def run_torch_commands(federation):
 def run_maintenance_commands(federation):
     federation.json("new", "project")
     for settings in ("", MASKS, COMMITTEE):
-        Path("check.toml").write_text(f'name = "c"\ntask = "c"\nrounds = 1\ntraining = {{ steps = 1 }}\n{settings}')
+        Path("check.toml").write_text(format_plan(f"rounds = 1\ntraining.steps = 1\n{settings}", 6))
         federation.json("plan", "check", "check.toml", "--sites", 6, "--values", 1000)
     for plan in INTERRUPTED.values():
         run = federation.finish(federation.submit_plan(**plan, sites=5, rounds=1)).id
@@ -186,7 +188,7 @@ def run_study_commands(federation):
     policy = Path("site-0/policy.toml")
     original = policy.read_text()
     federation.terminate("site-0")
-    policy.write_text(f"approve_studies = true\n{original}")
+    set_policy(SiteHome(policy.parent), {"approve_studies": True})
     federation.start(0)
     run = federation.submit_study("rounds = 1000\ntraining.steps = 1", TASK, seed=7)
     federation.approve(0)
@@ -234,8 +236,7 @@ def start_new_dataset(federation):
     config = Path("site-5/site.toml")
     config.write_text(config.read_text().replace("cleveland", "hungary"))
     federation.json("site", "approve", "heart", "--equal-rows", "patients", "--yes", "--home", "site-5")
-    with Path("site-5/policy.toml").open("a") as policy:
-        policy.write("\n[datasets.heart]\nmax_epsilon = 8.0\n")
+    set_policy(SiteHome(config.parent), {"max_epsilon": 8.0})
     federation.json("ledger", "new-dataset", "heart", "heart-2", "--yes", "--home", "site-5")
 
 

@@ -3,11 +3,22 @@
 See ``write_homes.py`` and ``write_modes.py`` for the recordings.
 """
 
+import shutil
+
 import numpy as np
 import pytest
+from foedus.errors import FoedusError
 from release import V0_2
 from release_federation import INTERRUPTED, reference_committee, reference_model, reference_scaffold
-from release_state import each_recording, finish_study, open_database, read_reported, set_clock_after_kill
+from release_state import (
+    each_recording,
+    finish_study,
+    list_uses,
+    open_database,
+    opt_out,
+    read_reported,
+    set_clock_after_kill,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -25,9 +36,21 @@ def resume(federation, sites=SITES):
     return run
 
 
-def check_finishes(federation, name):
-    ledgers = [federation.json("ledger", "export", "--home", federation.home(index)) for index in SITES]
-    shown = federation.finish(run := resume(federation))
+def read_ledgers(federation):
+    return [federation.json("ledger", "export", "--home", federation.home(index)) for index in federation.sites]
+
+
+def wait_for_reason(federation, run, text):
+    """Wait until a run that has not ended says this."""
+    shown = federation.wait(run, lambda shown: shown.ended or text in shown.reason, seconds=200)
+    assert shown.state == "running", shown.reason
+
+
+def check_finishes(federation, name, run=None):
+    """Opt out, and finish the run. Without ``run``, the processes are yet to start."""
+    ledgers = read_ledgers(federation)
+    opt_out(federation)
+    shown = federation.finish(run := run or resume(federation))
     models = [REFERENCES[name](rounds=number, seed=INTERRUPTED[name]["seed"]) for number in range(1, 5)]
     np.testing.assert_allclose(federation.last_model(run), models[-1], atol=1e-4)
     federation.json("server", "audit", federation.folder / "server")
@@ -44,9 +67,44 @@ def check_finishes(federation, name):
 
 @each_recording("homes", retired=False)
 @pytest.mark.sample("0.7.0-committee-sqlite")
-def test_interrupted_run_finishes(federation, recording, monkeypatch):
+def test_interrupted_run_waits_for_the_opt_outs_and_then_finishes(federation, recording, monkeypatch):
+    """The sites' tables have a budget, which now also covers the task, whose earlier runs had no noise."""
     set_clock_after_kill(federation, monkeypatch)
-    check_finishes(federation, recording.folder.partition("-")[0])
+    ledgers, run = read_ledgers(federation), resume(federation)
+    wait_for_reason(federation, run, "foedus site policy --max-epsilon none")
+    assert read_ledgers(federation) == ledgers
+    check_finishes(federation, recording.folder.partition("-")[0], run)
+
+
+@each_recording("plain", retired=False)
+def test_approved_plain_run_waits_for_the_command_that_it_names(federation):
+    ledgers, run = read_ledgers(federation), resume(federation, federation.sites)
+    command = "site policy --max-epsilon none --profile open"
+    wait_for_reason(federation, run, f"'foedus {command}'")
+    assert read_ledgers(federation) == ledgers
+    for index in federation.sites:
+        findings = federation.invoke("site", "doctor", "--home", federation.home(index))
+        assert all(flag in findings for flag in ("--max-epsilon none", "--profile open"))
+        federation.invoke(*command.split(), "--home", federation.home(index))
+    federation.finish(run)
+    for entries in read_ledgers(federation):
+        assert [use["round"] for use in list_uses(entries, "training")] == [1, 2, 3, 4, 5, 6]
+
+
+@each_recording("masks", retired=False)
+def test_private_run_waits_for_an_approval_that_it_did_not_need_before(federation, monkeypatch):
+    set_clock_after_kill(federation, monkeypatch)
+    home = federation.home(0)
+    (home / "policy.toml").write_text((home / "policy.toml").read_text().replace("approve_studies = true\n", ""))
+    shutil.rmtree(home / "studies")  # with the recorded approvals
+    ledgers, run = read_ledgers(federation), resume(federation)
+    wait_for_reason(federation, run, "approval")
+    assert read_ledgers(federation)[0] == ledgers[0]
+    federation.approve(0)
+    shown = federation.finish(run)
+    assert all(len(one.participations) == len(SITES) for one in shown.rounds)
+    for entries in read_ledgers(federation):
+        assert [use["round"] for use in list_uses(entries, "training") if use["run"] == run] == [1, 2, 3]
 
 
 @each_recording("committee-sqlite", "scaffold-sqlite", retired=False)
@@ -77,6 +135,7 @@ def test_private_study_finishes_within_its_reservation(federation, monkeypatch):
 def test_runs_can_be_amended_and_extended(federation, monkeypatch):
     set_clock_after_kill(federation, monkeypatch)
     (earlier,) = read_reported(federation)["runs"]
+    opt_out(federation)
     run = resume(federation, range(4))
     federation.json("run", "amend", run, "--remove-site", "site-4")
     shown = federation.finish(run)
@@ -90,7 +149,7 @@ def test_runs_can_be_amended_and_extended(federation, monkeypatch):
 
 
 @each_recording("committee-sqlite")
-def test_tabular_model_predicts_and_a_new_run_adds_to_the_budget(federation, recording):
+def test_unbounded_ledger_refuses_a_private_run_until_the_budget_is_lifted(federation, recording):
     reported = read_reported(federation)
     _, tabular = reported["runs"]
     federation.start_server()
@@ -100,7 +159,13 @@ def test_tabular_model_predicts_and_a_new_run_adds_to_the_budget(federation, rec
     if recording.release is V0_2:
         federation.json("server", "sites", "revoke", "site-5", "--yes")  # or submission would wait for it
     federation.wait_for_sites(len(SITES))
+    ledgers = read_ledgers(federation)
+    with pytest.raises(FoedusError, match="a past release had no noise") as refusal:
+        federation.submit_tabular()
+    assert all(fix in f"{refusal.value} {refusal.value.hint}" for fix in ("--max-epsilon none", "ledger new-dataset"))
+    assert read_ledgers(federation) == ledgers
+
+    opt_out(federation)
     federation.finish(federation.submit_tabular())
-    before, after = reported["ledgers"][0][0], federation.json("ledger", "show", "--home", federation.home(0))[0]
-    assert (after["dataset"], len(after["runs"])) == ("tables", 2)
-    assert before["price"]["epsilon"] < after["price"]["epsilon"] <= 2 * before["price"]["epsilon"]
+    (after,) = federation.json("ledger", "show", "--home", federation.home(0))
+    assert (after["dataset"], len(after["runs"]), after["price"]["epsilon"]) == ("site", 2, None)

@@ -12,7 +12,16 @@ from foedus.errors import ConfigError
 from foedus.models.layout import Role, names
 from foedus.models.modelfile import ModelFile
 from release import V0_6
-from release_state import Recording, assert_includes, each_recording, finish_study, list_uses, read_reported, since
+from release_state import (
+    Recording,
+    assert_includes,
+    each_recording,
+    finish_study,
+    list_uses,
+    opt_out,
+    read_reported,
+    since,
+)
 from release_studies import StudyFederation
 
 RUNS = {"measuring": (3, 1), "head": (4, 3), "plain": (6, 5)}  # the rounds, and the one in which the run was killed
@@ -65,7 +74,7 @@ def test_head_only_model_keeps_the_body_and_the_scale_of_its_start(unpack, relea
 def test_renewed_ledger_knows_the_earlier_patients(renewed):
     command = ("ledger", "new-dataset", "toy", "toy-3", "--home", renewed.home(0))
     (renewed.home(0) / "first-patient").write_text("593")
-    with pytest.raises(ConfigError, match=r"dataset toy .* 7 of the task's 600 people"):
+    with pytest.raises(ConfigError, match=r"dataset site .* 7 of the task's 600 people"):
         renewed.json(*command)
     (renewed.home(0) / "first-patient").write_text("1200")
     assert_includes(renewed.json(*command), {"num_compared": 600, "unchecked": [], "max_epsilon": 20.0})
@@ -79,7 +88,7 @@ def test_new_dataset_refuses_an_earlier_patient_who_returns(federation):
     federation.start_server()
     for index in federation.sites:
         federation.start(index)
-    federation.wait(reported["run"], lambda _: "dataset toy has already paid" in federation.log("site-0"))
+    federation.wait(reported["run"], lambda _: "dataset site has already paid" in federation.log("site-0"))
     charged = list_uses(federation.describe_site(0)["ledger export"], "training")
     assert len(charged) == len(list_uses(reported["sites"][0]["ledger export"], "training"))
 
@@ -88,10 +97,13 @@ def test_new_dataset_refuses_an_earlier_patient_who_returns(federation):
 @pytest.mark.slow
 def test_run_finishes_as_under_the_release(federation, recording):
     rounds, killed_in = RUNS[recording.folder]
+    if recording.folder == "plain":
+        opt_out(federation)
     shown = finish_study(federation, rounds=rounds, killed_in=killed_in)
     current, resumed = federation.describe_round(shown, killed_in), read_resumed(federation)
     np.testing.assert_allclose(current["weights"], resumed["weights"], atol=1e-4)
-    assert_includes(current["epsilons"], resumed["epsilons"])
+    renamed = [{"site" if name == "toy" else name: one for name, one in site.items()} for site in resumed["epsilons"]]
+    assert_includes(current["epsilons"], renamed)
 
     federation.fetch(shown.id, "last", federation.folder / "last.safetensors")
     model, released = read_model(federation, "last.safetensors"), read_model(federation)

@@ -83,7 +83,7 @@ def test_ledger_covers_every_record_after_a_new_study(federation, lost):
         charges = [entry for entry in current["ledger export"] if entry.get("use", {}).get("run") == run]
         earlier = list_releases(site["ledger export"], old)
         before, after = compute_epsilons(earlier), compute_epsilons(earlier + list_releases(charges, new))
-        (balance,) = (row for row in current["ledger show"] if row["dataset"] == "toy")
+        (balance,) = (row for row in current["ledger show"] if row["dataset"] == "site")
         assert balance["price"]["epsilon"] >= site["ledger show"][0]["price"]["epsilon"]
         assert balance["price"]["epsilon"] >= max(after.values()) - 1e-6
         assert max(after.values()) > max(before.values())

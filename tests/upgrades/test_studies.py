@@ -3,6 +3,7 @@
 See ``write_studies.py`` for the recording.
 """
 
+import itertools
 import json
 
 import numpy as np
@@ -18,6 +19,7 @@ from release_state import (
     finish_study,
     list_uses,
     open_database,
+    opt_out,
     read_reported,
     set_clock_after_kill,
 )
@@ -28,6 +30,8 @@ FORECAST = (
     *("state", "outcome", "objection", "records"),
     *("remainder", "budget_share", "earlier_studies", "epsilon_meaning"),
 )
+# What it says about the budget, which changes if the site had several, or none.
+BUDGET = ("max_epsilon", "remainder", "budget_share")
 each_delay = pytest.mark.parametrize("delay", ["minutes", "years"])
 
 
@@ -61,6 +65,10 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
                 assert "no longer supports" in now["retired"]
                 for key in FORECAST:
                     study.pop(key, None)
+        if [(row["dataset"], bool(row["max_epsilon"])) for row in released["ledger show"]] != [("toy", True)]:
+            del released["ledger show"]  # test_ledgers.py checks the composed balance
+            for study, key in itertools.product(released["site studies"], BUDGET):
+                study.pop(key, None)
         assert_includes(current, released)
         assert record.read_bytes() == stored
 
@@ -77,6 +85,19 @@ def test_signed_plans_still_verify(federation):
         assert found.label == "researcher (verified)"
         altered = read_stored_plan(json.dumps(json.loads(text) | {"task": "other"}))
         assert not identify_submitter(home, run, bundles[run], altered).verified
+
+
+@each_recording("", "committee-sqlite", "scaffold-sqlite", "studies", "splits", "automatic", "scaled", "modes")
+def test_stored_plans_get_no_default_defence(federation):
+    with open_database(federation, read_only=True) as store:
+        texts = [text for (text,) in store.query("SELECT plan_json FROM runs")]
+    for text in texts:
+        stored, plan = json.loads(text), read_stored_plan(text)
+        assert (plan.protection, plan.aggregator.name) == (stored["protection"], stored["aggregator"]["name"])
+        assert (plan.privacy is None, plan.algorithm is None) == (stored["privacy"] is None, "algorithm" not in stored)
+        assert plan.rounds == stored["rounds"]
+        assert not plan.leaves_protection_open
+        assert not plan.leaves_rule_open
 
 
 @each_recording("tuned")
@@ -112,6 +133,7 @@ def test_exact_analysis_keeps_its_results_and_dictionary(federation):
 def test_homomorphic_run_finishes(federation, monkeypatch, delay):
     if delay == "minutes":
         set_clock_after_kill(federation, monkeypatch)
+    opt_out(federation)
     check_decrypted_model(federation, finish_study(federation).id)
     federation.json("server", "audit", federation.folder / "server")
 

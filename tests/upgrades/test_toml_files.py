@@ -3,6 +3,7 @@
 import json
 import runpy
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from foedus.core.configuration import load
 from foedus.core.protections import RETIRED_MODES
 from foedus.errors import ConfigError
 from foedus.server.config import ServerConfig
+from opt_outs import format_open_policy
 from release import V0_7
 from release_federation import invoke
 
@@ -52,10 +54,16 @@ def open_file(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in FOLDER.glob("policy-*.toml")))
-def test_policy_requires_what_it_did_under_the_release(open_file, name):
+def test_policy_requires_what_it_did_under_the_release_once_it_opts_out(open_file, name, tmp_path):
     expected = json.loads(V0_7.read_snapshot("policies")[name])
     expected["protections"] = [mode for mode in expected["protections"] if mode not in RETIRED_MODES]
-    assert describe_policy(open_file(Policy, name)) == expected
+    text = (FOLDER / name).read_text()
+    if "protections" not in tomllib.loads(text):
+        assert open_file(Policy, name).protections == ("masks", "committee")
+    else:
+        assert describe_policy(open_file(Policy, name)) == expected
+    (path := tmp_path / "open.toml").write_text(format_open_policy(text))
+    assert describe_policy(load(Policy, path)) == expected
 
 
 def test_site_keeps_its_other_settings(open_file):

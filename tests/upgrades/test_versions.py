@@ -8,7 +8,7 @@ from foedus.cli import root
 from foedus.protos.versions import is_compatible
 from release import LATEST
 from release_federation import reference_scaffold
-from release_state import Recording
+from release_state import Recording, opt_out
 from scraping import wait_for
 
 pytestmark = [
@@ -57,6 +57,7 @@ def test_released_site_waits_for_its_upgrade(federation):
     assert read_work(federation, 0) == work
 
     assert federation.terminate("site-0") == 0
+    opt_out(federation)
     federation.start(0)
     finish(federation, run)
 
@@ -79,5 +80,6 @@ def test_sites_wait_for_the_upgrade_of_a_released_server(federation):
     assert [read_work(federation, index) for index in federation.sites] == work
 
     assert federation.terminate("server") == 0
+    opt_out(federation)
     federation.start_server()
     finish(federation, run)

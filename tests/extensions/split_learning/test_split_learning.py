@@ -33,9 +33,8 @@ def federation(tmp_path_factory):
             policy = federation.add_site(site, ENTRY, {"part": part, "trap": str(folder / f"{site}.trap")}).policy
             policy.write_text(policy.read_text() + 'split_learning = "activations-and-labels"\n')
             federation.start_site(site)
-        invitation = json.loads(
-            run_command("server", "invite", WORKER, "--approved", "--operator", federation.operator, "--json")
-        )["data"]["invitation"]
+        options = ("--approved", "--operator", federation.operator, "--roster-key", federation.roster_key, "--json")
+        invitation = json.loads(run_command("server", "invite", WORKER, *options))["data"]["invitation"]
         run_command("site", "join", invitation, "--task", ENTRY, "--split-worker", "--home", folder / WORKER)
         federation.start_site(WORKER)
         yield federation

@@ -16,7 +16,7 @@ class Network(nn.Module):
 
 sign, task = 1, lab.task(Network)
 initial = task.initial(0)
-with foedus.local_federation({"north": task}) as federation:
+with foedus.local_federation({"north": task}, policy={"max_epsilon": "none", "protections": ["none"]}) as federation:
     for value in (1, -1):
         sign = value
         run = federation.client.wait(federation.client.submit({"name": "study", "task": "study", **lab.PLAN}, initial))
