@@ -27,6 +27,7 @@ from ..config import SiteConfig
 from ..config.data_rules import use_data_rules
 from ..connection.results import _add_labels
 from ..data.held_out.overlap import has_same_held_out, keep_history
+from ..policy.code_approval import require_approved
 from ..policy.history import read_secret_runs
 from ..policy.ledger.split_change import MOVED
 from ..policy.schema import Policy
@@ -194,6 +195,7 @@ def _open_subject(
     entries = {TABULAR_TASK: make_tabular_entry(home.path), **config.tasks}
     if name not in entries:
         raise ConfigError("the model's task is unknown here", hint=f"pass --task, one of {', '.join(entries)}")
+    require_approved(home, name)
     with ExitStack() as stack:
         stack.enter_context(use_data_rules(SurveyStore(home).read_rules(load(Policy, home.policy), name)))
         task = load_tasks({name: entries[name]}, home.path, config.cluster, config.devices)[name].task

@@ -27,8 +27,8 @@ from .terms import Terms
 StudyUnit: TypeAlias = Literal[Unit, "unknown"]
 
 
-def save_unit(home: SiteHome, run: str, coverage: Coverage, code_sha256: str = "") -> None:
-    """Store the unit of a run's code, or of a query's answer, beyond the study's end. Raises ``StoreError``."""
+def save_unit(home: SiteHome, run: str, coverage: Coverage, code_sha256: str) -> None:
+    """Store the unit of a run's code beyond the study's end. Raises ``StoreError``."""
     unit = "example" if coverage == "example" else "person"
     if unit != _read_unit(home, run, code_sha256):
         private_folder(_get_path(home, run).parent)
@@ -65,7 +65,7 @@ def find_study_unit(
     if not properties & {When.ACCOUNTED, When.NOISY_QUERY}:
         return _find_distributed_unit(terms, properties)
     saved = _read_unit(files.home, proposal.run, proposal.code_sha256)
-    if terms.query is not None and saved != "unknown":  # it has been answered
+    if terms.query is not None and saved != "unknown":  # an earlier release answered it outside the ledger
         return saved
     reads_table = terms.query is not None or proposal.task == TABULAR_TASK
     if reads_table and state != "done":

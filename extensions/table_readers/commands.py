@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from ...client_sdk.commands.data_options import parse_person, read_options
-from ...client_sdk.commands.options import home_option, profile_option
+from ...client_sdk.commands.options import home_option, max_epsilon_option, profile_option
 from ...core.output import emit, escape, json_option, print_warning
 from ...core.output import table as format_table
 from ...errors import ConfigError
@@ -36,17 +36,6 @@ def data() -> None:
     """
 
 
-def _parse_epsilon(_context: click.Context, _parameter: click.Parameter, text: str | None) -> float | None:
-    if text is None or text.lower() == "none":
-        return None if text is None else math.inf
-    try:
-        if 0 < float(text) < math.inf:
-            return float(text)
-    except ValueError:
-        pass
-    raise click.BadParameter("expected a positive number, or 'none'")
-
-
 @data.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--columns", "listed", multiple=True, help="The columns that may be used, separated by commas.")
@@ -58,9 +47,7 @@ def _parse_epsilon(_context: click.Context, _parameter: click.Parameter, text: s
 )
 @click.option("--name", help="The table's name at this site. Defaults to the file's name.")
 @click.option("--replaces", multiple=True, metavar="NAME", help="A registered table that this one replaces.")
-@click.option(
-    "--max-epsilon", callback=_parse_epsilon, help="The privacy budget of the whole site, or 'none'. At first 8."
-)
+@max_epsilon_option
 @click.option("--min-sites", type=click.IntRange(min=3), help="The fewest sites in a result. At first 3.")
 @click.option("--training/--no-training", default=None, help="Allow the built-in tabular task. At first allowed.")
 @click.option(

@@ -3,32 +3,39 @@
 import pytest
 from foedus.client_sdk.policy import Policy, check_task_round
 from foedus.privacy.secagg.parameters.descriptor import Mode
+from opt_outs import OPEN_POLICY
 
 MASKS = {"code_sha256": "any", "protections": ["masks"]}
-TWO_TASKS = Policy(tasks={"notes": MASKS, "heart": {"code_sha256": "any"}})
+
+
+def open_policy(**settings):
+    return Policy(**OPEN_POLICY | settings)
+
+
+TWO_TASKS = open_policy(tasks={"notes": MASKS, "heart": {"code_sha256": "any"}})
 
 
 def register_table(max_epsilon, **settings):
-    return Policy(
+    return open_policy(
         tasks={"tabular": MASKS},
         data={"tables": {"t": {"path": "t.csv", "columns": ["age"]}}},
-        datasets={"tables": {"max_epsilon": max_epsilon}},
+        max_epsilon=max_epsilon or "none",
         **settings,
     )
 
 
 def test_strictness_is_decided_per_task():
-    strict = Policy(protections=["masks"]).for_updates()
+    strict = open_policy(protections=["masks"]).for_updates()
     assert TWO_TASKS.for_training("notes") == strict
     assert TWO_TASKS.limit_task(TWO_TASKS.for_updates(), "notes") == strict
-    assert TWO_TASKS.for_training("heart") == Policy().for_updates()
+    assert TWO_TASKS.for_training("heart") == open_policy().for_updates()
     assert [TWO_TASKS.for_task(task).needs_roster_key for task in ("notes", "heart")] == [True, False]
     assert "mixed_models" in check_task_round(TWO_TASKS, "notes", 5, "masks", prepares=True).reason
     assert check_task_round(TWO_TASKS, "heart", 5, "masks", prepares=True) is None
 
 
 def test_metrics_of_a_committee_task_are_masked_under_strict_limits():
-    limits = Policy(tasks={"notes": MASKS | {"protections": ["committee"]}}).for_metrics("notes")
+    limits = open_policy(tasks={"notes": MASKS | {"protections": ["committee"]}}).for_metrics("notes")
     assert Mode.MASKS in limits.modes
     assert (limits.min_survivors, limits.min_honest) == (5, 3)
 

@@ -23,7 +23,7 @@ Indices = npt.NDArray[np.int64]
 
 UNREADABLE = object()  # in place of the ID of an example that cannot be loaded
 
-MISSING = frozenset({"", "nan", "nat", "none", "null", "na", "n/a", "#n/a", "<na>"})
+_MISSING = frozenset({"", "nan", "nat", "none", "null", "na", "n/a", "#n/a", "<na>"})
 _INTEGER = re.compile(r"\+?0*(\d+)(?:[.,]0{1,2})?")
 _ROUNDED = re.compile(r"\d[.,]\d+e\+\d+")
 _EXACT_BITS = {"bfloat16": 8, "float16": 11, "float32": 24}  # larger integers are rounded; float64 has 53 bits
@@ -72,6 +72,14 @@ def list_members(person_N: Indices, num_people: int) -> list[Indices]:
     return np.split(order, np.searchsorted(person_N[order], np.arange(num_people)))[1:]
 
 
+def spell_id(cell: Any) -> str:
+    """Return a text that is equal for the usual spellings of one ID, or "" for a missing one. It never raises."""
+    text = str(cell.tolist() if hasattr(cell, "tolist") else cell).strip().casefold()
+    if text in _MISSING:
+        return ""
+    return match[1] if (match := _INTEGER.fullmatch(text)) else text
+
+
 def hash_ids(ids: Sequence[Hashable]) -> npt.NDArray[np.uint64]:
     """Return a 64-bit hash of each normalised ID."""
     return np.frombuffer(b"".join([hashlib.sha256(repr(one).encode()).digest()[:8] for one in ids]), "<u8")
@@ -88,7 +96,7 @@ def _normalise(value: Any) -> Hashable:
     if isinstance(value, tuple | list) and value:
         return _normalise(value[0]) if len(value) == 1 else tuple(map(_normalise, value))
     text = "" if isinstance(value, tuple | list) else normalise(value).casefold()
-    if text in MISSING:
+    if text in _MISSING:
         raise _InvalidIdError("is missing", "give every example the ID of its person, or leave the example out")
     has_text = any("__str__" in vars(kind) for kind in type(value).__mro__[:-1])  # a repr may be an address
     if not has_text and not isinstance(value, numbers.Number):

@@ -14,7 +14,7 @@ import numpy as np
 from ..held_out.keyed_splits import KeyedSplit, list_splits_of
 from ..held_out.records import has_class
 from .contents import locate_examples
-from .identifiers import MISSING, People
+from .identifiers import People, spell_id
 
 _PERSON = r"pat|patient|patienten|person|subj|subject|participant"
 _CERTAIN_NAME = re.compile(rf"mrn|usubjid|({_PERSON})id|(pat|patient|patienten)(no|nr|nbr|num|number)")
@@ -30,17 +30,13 @@ def is_id_name(name: str, *, certain: bool = False) -> bool:
 
 def describe_repeated_ids(name: str, cells: Iterable[Any]) -> str:
     """Say how often the IDs in a column repeat. Return "" if they do not, or if the cells look like categories."""
-    ids = [one for one in map(_spell_id, cells) if one not in MISSING]
+    ids = list(filter(None, map(spell_id, cells)))
     num_ids = len(set(ids))
     if not 1 < num_ids < len(ids):
         return ""
     if not is_id_name(name, certain=True) and num_ids <= _MAX_CATEGORIES and 2 * num_ids < len(ids):
         return ""
     return f"the column {name!r} has only {num_ids:,} different values in {len(ids):,} rows"
-
-
-def _spell_id(cell: Any) -> str:
-    return str(cell.tolist() if hasattr(cell, "tolist") else cell).strip().casefold()
 
 
 def describe_stored_ids(examples: Any, find_copies: Callable[[], People | None]) -> str:

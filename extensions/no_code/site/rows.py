@@ -12,6 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+import numpy as np
+
+from ....client_sdk.data.held_out.keys import Keys, SplitDigest
 from ....client_sdk.policy.current import open_policy
 from ....client_sdk.policy.tables.options import ReadOptions
 from ....client_sdk.policy.tables.registered import TableEntry, find_table
@@ -41,7 +44,7 @@ class Rows:
 
     columns: Columns
     held_out_R: Mask
-    split: str
+    split: SplitDigest
     names_people: bool
     prepare: Callable[[Mapping[str, Variable], str | None, bool], Table]
     require_person: Callable[[], None] = no_check
@@ -107,6 +110,12 @@ def read_file(path: Path, columns: Sequence[str], person: str | Literal[False] |
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}", hint=error.hint) from None
     return replace(rows, require_person=partial(require_table_person, entry, Path()))
+
+
+def read_keys(entry: TableEntry, home: Path) -> Keys:
+    """Return the key of each person or row of a registered table, as the tabular task pays for them."""
+    split = _select_rows(read_entry(entry, home), entry.columns, home).split
+    return np.concatenate([split.training, split.held_out])
 
 
 def _has_budget(home: Path | None) -> bool:

@@ -24,7 +24,7 @@ Mask = npt.NDArray[np.bool_]
 _BUCKETS = 1 << 48
 
 
-def split_rows(keys: Sequence[npt.NDArray[Any]]) -> tuple[Mask, str]:
+def split_rows(keys: Sequence[npt.NDArray[Any]]) -> tuple[Mask, SplitDigest]:
     """Mark about a fifth of the rows as held out by a hash of their ``keys``, and return a digest of those rows.
 
     Equal rows are numbered, so that they do not all end in the same set.

@@ -22,12 +22,13 @@ from foedus.errors import ConfigError, NotFound
 from foedus.models.modelfile import ADAPTED_KEY, NOT_PRIVATE, ModelFile, write_model
 from foedus.server.api.operator import submit
 from loopback import plan
+from opt_outs import PLAIN
 from safetensors.torch import load_file
 from starlette.testclient import TestClient
 from tabular_data import make_patients, make_plan
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "guides" / "adapting.md").read_text()
-PLAN = {"name": "study", "task": "toy", "rounds": 2, "training": {"steps": 5}, "cohort": {"minimum": 1}}
+PLAN = PLAIN | {"name": "study", "task": "toy", "rounds": 2, "training": {"steps": 5}, "cohort": {"minimum": 1}}
 FROZEN_TASK = """
 import torch
 from foedus import TorchTask, current_parameters
@@ -86,7 +87,7 @@ async def test_adapting_sends_and_charges_nothing(tmp_path, monkeypatch):
     entry = TaskEntry(entry=mode_site.ENTRY, parameters={"width": 10, "prefix": str(tmp_path / "s")})
     private = PLAN | {"privacy": {"unit": "example", "noise_multiplier": 1.5, "clip_norm": 1.0}}
     async with Consortium(tmp_path) as world:
-        home = await world.add_site("s0", tasks={"toy": entry}, policy_tables="[datasets.toy]\nmax_epsilon = 8.0\n")
+        home = await world.add_site("s0", tasks={"toy": entry}, policy_tables="[datasets.site]\nmax_epsilon = 8.0\n")
         run = await train(world, [home], private, mode_site.make(10))
         final = await world.finished(run)
         [before] = list_studies(home)
@@ -179,7 +180,7 @@ async def test_a_tabular_model_is_adapted(tmp_path, target, model):
     async with Consortium(tmp_path) as world:
         homes = [await world.add_site(f"s{index}", tasks={}) for index in range(3)]
         for home, file in zip(homes, ("patients.csv", "others.csv", "others.csv"), strict=True):
-            enter("site", "data", "add", file, "--columns", ",".join(frame), "--home", home.path)
+            enter("site", "data", "add", file, "--columns", ",".join(frame), "--max-epsilon", 8, "--home", home.path)
         world.sign()
         await train(world, homes, make_plan(target, model, 8.0, keys, rounds=2))
     result = foedus.adapt_site_model(home.path)

@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 import json
+import re
+import tomllib
+from contextlib import nullcontext
 from datetime import time
 
 import pandas as pd
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.config import LedgerSettings, RecordsEntry, format_site_toml
+from foedus.client_sdk.config import LedgerSettings, RecordsEntry, format_records_toml, format_site_toml
 from foedus.client_sdk.diagnostics.doctor import check_tables
 from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_toml
 from foedus.client_sdk.policy.code_approval import load_policy
 from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.tasks.repeats import require_person
 from foedus.core.configuration import load
+from foedus.core.parameters import use_parameters
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.sessions import build_reserve_event
 from foedus.extensions.analytics.site.preview_query import preview_query
-from foedus.extensions.analytics.site.records import read_table_records
+from foedus.extensions.analytics.site.records import read_records, read_table_records
 from foedus.extensions.analytics.site.responder import choose_source
 from foedus.extensions.no_code.site.rows import RegisteredRows
+from foedus.extensions.no_code.site.task import build_task
+from opt_outs import OPEN_POLICY, OPEN_TOML
 
 TABLE = "Export\n\nID;Name;Age;Sex\n" + "".join(f"0{row};Miller;{50 + row},5;{'FM'[row % 2]}\n" for row in range(8))
 COLUMNS = ("--columns", "age,sex")
@@ -73,11 +80,68 @@ def count(column="age", **fields):
     return Query.model_validate({"name": "q", "question": {"kind": "count", "column": column}} | fields)
 
 
-def test_adding_points_out_repeated_person_ids(site):
-    assert "different values" not in site.add()
-    site.file.write_text(TABLE + "7;Miller;58,5;M\n")
-    assert "the column 'ID' has only 8 different values in 9 rows" in site.add()
-    assert "different values" not in site.add("--person", "id")
+RETURNS = TABLE + "7;Miller;58,5;M\n"
+NOISY = {"noise": {"multiplier": 2}}
+
+
+def test_repeated_person_ids_are_registered_only_with_a_choice(site):
+    site.file.write_text(RETURNS)
+    with pytest.raises(ConfigError, match=r"--person COLUMN, or --person none") as refused:
+        site.add()
+    assert "the column 'ID' has only 8 different values in 9 rows; use --person ID" in refused.value.hint
+    assert not site.policy.data.tables
+    assert "ε = 8 per row" in site.add("--person", "none")
+    assert site.read_rows(["age"])["age"].size == 9
+    assert not RegisteredRows(site.home.path).names_people(["age"])
+    assert "ε = 8 per person" in site.add("--person", "id")
+    with pytest.raises(ConfigError, match="per row"):
+        site.add("--person", "none")
+
+
+def test_ids_that_repeat_after_the_registration_refuse_only_private_work(site):
+    site.add()
+    site.count(count(**NOISY))
+    site.file.write_text(RETURNS)
+    assert "private work is refused" in site.run("show")
+    assert site.count(count()) == [9]
+    task = build_task(str(site.home.path))
+    with use_parameters({"target": "age", "features": ["sex"]}):
+        for work in (lambda: site.count(count(**NOISY)), lambda: require_person(task, training=False)):
+            with pytest.raises(ConfigError, match="--person none") as refused:
+                work()
+            assert not re.search(r"\d|'ID'", str(refused.value)), "the server sees the message"
+
+
+def test_a_site_without_a_budget_registers_repeated_ids(site):
+    site.file.write_text(RETURNS)
+    assert "private work is refused" in site.add("--max-epsilon", "none")
+
+
+@pytest.mark.parametrize(
+    ("header", "cells", "options"),
+    [
+        ("subject", ["maths", "art"] * 20, ()),
+        ("STUDYID", ["trial-1"] * 40, ()),
+        ("ward_id", [*range(20)] * 2, ()),
+        ("patient_id", [*range(38), "", ""], ()),
+        ("patient_id", [*range(20)] * 2, ("--where", "age < 20")),
+    ],
+)
+def test_a_table_with_one_row_for_each_patient_needs_no_person(site, header, cells, options):
+    site.file.write_text(f"{header},age,sex\n" + "".join(f"{cell},{age},F\n" for age, cell in enumerate(cells)))
+    assert "private work is refused" not in site.add(*options)
+
+
+@pytest.mark.parametrize("person", [None, False, "patient_id"])
+def test_a_noisy_query_on_records_needs_the_person_of_repeated_ids(tmp_path, person):
+    (tmp_path / "visits.py").write_text("def read():\n    return {'patient_id': [1, 1, 2], 'age': [50, 51, 60]}\n")
+    entry = RecordsEntry(
+        **tomllib.loads(format_records_toml(RecordsEntry(entry="visits.py:read", person=person)))["records"]
+    )
+    records = read_records(entry, tmp_path)
+    assert records.compute_counters(count()).tolist() == [2 if person else 3]
+    with pytest.raises(ConfigError, match="person = false") if person is None else nullcontext():
+        records.compute_counters(count(**NOISY))
 
 
 def test_adding_reports_and_allows_exactly_the_listed_columns(site):
@@ -133,16 +197,16 @@ def test_limits_of_the_owner_hold(site):
 
 
 def test_only_three_sites_need_not_tolerate_a_colluder(site):
-    site.add()
+    site.add("--profile", "open")
     assert [site.policy.for_queries(["age"], n).colluders(n) for n in (3, 4, 10)] == [0, 1, 2]
 
 
 def test_records_keep_their_own_limits(site):
-    site.set_policy('[analytics]\ncolumns = "any"')
+    site.set_policy(OPEN_TOML + '[analytics]\ncolumns = "any"')
     site.add()
     records = RecordsEntry(entry="records.py:read")
     assert site.choose(count("weight"), records) == records
-    assert site.policy.for_queries(["weight"], 3) == Policy().for_queries()
+    assert site.policy.for_queries(["weight"], 3) == Policy(**OPEN_POLICY).for_queries()
     with pytest.raises(SiteVeto, match="at least 5"):
         site.choose(count("weight", min_sites=3), records)
 

@@ -22,7 +22,8 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.training.conversion import module_to_model
-from foedus.plan import ExamplePrivacy, LocalTraining, Plan
+from foedus.plan import ExamplePrivacy, LocalTraining
+from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
@@ -513,7 +514,9 @@ def test_task_check_shows_the_cost_of_augmentation(noise):
 
     task = make_task(collate=augment, batched=False)
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
-    plan = Plan(name="t", task="t", rounds=5, training=LocalTraining(steps=4, batch_size=NUM // 2), privacy=privacy)
+    plan = plain_plan(
+        name="t", task="t", rounds=5, training=LocalTraining(steps=4, batch_size=NUM // 2), privacy=privacy
+    )
     report = check_task(task, plan, task.initial(0), num_sites=4, seconds=1)
     details = [finding.detail for finding in report.findings if finding.name == "augmentation"]
     assert ["about 10 times" in detail for detail in details] == [True] * noise

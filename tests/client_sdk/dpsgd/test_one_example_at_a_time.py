@@ -195,7 +195,7 @@ def test_the_key_is_among_the_rules_of_every_task(tmp_path, listed, required):
     home = SiteHome(tmp_path / "site")
     home.create()
     task = '[tasks.t]\ncode_sha256 = "any"\n'
-    tables = {"budget": task + "[datasets.t]\nmax_epsilon = 8.0\n"}.get(listed, listed)
+    tables = {"budget": task + "[datasets.site]\nmax_epsilon = 8.0\n"}.get(listed, listed)
     home.policy.write_text("one_example_at_a_time = true\n" * required + tables)
     rules = read_site_rules(home.path, "t")
     assert rules.one_example_at_a_time == required

@@ -20,7 +20,8 @@ from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.client_sdk.training.workers import WorkerOptions
-from foedus.plan import ExamplePrivacy, Plan
+from foedus.plan import ExamplePrivacy
+from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence, pad_sequence
@@ -355,6 +356,6 @@ def test_task_check_names_slow_passes():
     model = partial(nn.ModuleDict, {"head": nn.Linear(3, 2)})
     task = TorchTask(name="t", model=model, loss=loss, collate=pad, train_data=lambda: records)
     privacy = ExamplePrivacy(noise_multiplier=1.0)
-    plan = Plan(name="p", task="t", rounds=2, training={"steps": 1, "batch_size": 80}, privacy=privacy)
+    plan = plain_plan(name="p", task="t", rounds=2, training={"steps": 1, "batch_size": 80}, privacy=privacy)
     report = check_task(task, plan, task.initial(0), num_sites=3, seconds=0.1)
     assert sum("the examples differ in shape" in finding.detail for finding in report.findings) == 1

@@ -17,6 +17,7 @@ NOISY_QUERY = asked(COUNT, noise={"multiplier": 5.0})
 TABULAR = {"name": "t", "tabular": {"target": "age", "features": ["sex"], "model": "linear"}}
 TABLE = '[data.tables.t]\npath = "missing.csv"\ncolumns = ["age", "sex"]\n'
 PERSON = 'person = "id"\n'
+DECLINED = "person = false\n"
 
 
 @pytest.fixture
@@ -35,7 +36,13 @@ def ask(site, query=NOISY_QUERY, tabular=None):
 @pytest.mark.parametrize("tabular", [None, TABULAR | {"privacy": {"target_epsilon": 2}}])
 @pytest.mark.parametrize(
     ("tables", "unit"),
-    [(TABLE + PERSON, "person"), (TABLE, "example"), ("", "unknown"), (TABLE + TABLE.replace(".t]", ".u]"), "unknown")],
+    [
+        (TABLE + PERSON, "person"),
+        (TABLE, "example"),
+        (TABLE + DECLINED, "example"),
+        ("", "unknown"),
+        (TABLE + TABLE.replace(".t]", ".u]"), "unknown"),
+    ],
 )
 def test_the_table_decides_before_approval(site, tabular, tables, unit):
     site.home.policy.write_text(POLICY + tables)
@@ -44,7 +51,7 @@ def test_the_table_decides_before_approval(site, tabular, tables, unit):
     assert dict(list_facts(study))["privacy unit"].startswith(unit)
 
 
-@pytest.mark.parametrize(("person", "unit"), [(PERSON, "person"), ("", "example")])
+@pytest.mark.parametrize(("person", "unit"), [(PERSON, "person"), ("", "example"), (DECLINED, "example")])
 def test_the_records_entry_decides_without_a_table(site, person, unit):
     site.home.config.write_text(f'{site.home.config.read_text()}[records]\nentry = "records.py:read"\n{person}')
     assert ask(site).privacy_unit == unit
@@ -65,7 +72,7 @@ def test_a_later_table_does_not_describe_an_ended_query(site):
     assert site.find("q").privacy_unit == "unknown"
 
 
-async def test_an_answer_outside_the_ledger_keeps_its_unit(tmp_path):
+async def test_an_answered_query_keeps_its_unit(tmp_path):
     async with query_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
         assert (await trial.ask(NOISY_QUERY)).state == "answered"
     home = trial.homes[0]
@@ -75,7 +82,7 @@ async def test_an_answer_outside_the_ledger_keeps_its_unit(tmp_path):
 
 
 def test_neither_the_policy_nor_other_code_supplies_the_unit_of_a_run(site):
-    site.home.policy.write_text(POLICY + 'unit = "person"\n')
+    site.home.policy.write_text(POLICY + '[datasets.site]\nunit = "person"\n')
     site.propose("r")
     save_unit(site.home, "r", "person", "cd" * 32)
     assert site.find("r").privacy_unit == "unknown"

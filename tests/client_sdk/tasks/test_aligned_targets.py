@@ -243,7 +243,7 @@ def test_kept_numbers_must_be_those_of_the_run():
 def test_a_simulation_raises_the_sites_question():
     tasks = {"a": build_folder_task("loss", NAMES), "b": build_folder_task("loss", ROTATED)}
     with pytest.raises(ConfigError) as caught:
-        foedus.simulate(tasks, rounds=1)
+        foedus.simulate(tasks, rounds=1, training={"epochs": 1})
     assert review(tasks["b"])[1].questions[0] in str(caught.value)
 
 

@@ -179,7 +179,9 @@ def test_a_simulation_takes_the_names_from_any_site(options, tmp_path):
 
 
 def test_a_simulation_warns_if_no_site_names_every_output():
-    history = foedus.simulate({"a": task_for("atypical,benign"), "b": task_for("atypical,benign", 1)}, rounds=1)
+    history = foedus.simulate(
+        {"a": task_for("atypical,benign"), "b": task_for("atypical,benign", 1)}, rounds=1, training={"epochs": 1}
+    )
     assert "at a, b" in next(notice.text for notice in history.notices if notice.code == "labels_unverified")
 
 

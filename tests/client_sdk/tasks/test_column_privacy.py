@@ -13,8 +13,8 @@ from foedus.algorithms.scaling.measuring_round import HISTOGRAMS
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError, TaskFailed
 from foedus.examples.heart.data import FEATURES, HOSPITALS, flamby_split
-from foedus.plan import Plan
 from foedus.planning.resolver import resolve
+from plain_runs import plain_plan
 from raw_columns import QUICKSTART, draw, make_task
 from replay import make_task as make_heart_task
 from replay import measure, record_round
@@ -28,7 +28,7 @@ BY_HAND = {
 
 
 def resolve_plan(keys):
-    return resolve(Plan.model_validate({"name": "a", "task": "wards"} | keys), 4, make_task().initial(0).layout).plan
+    return resolve(plain_plan(name="a", task="wards", **keys), 4, make_task().initial(0).layout).plan
 
 
 def make_job():

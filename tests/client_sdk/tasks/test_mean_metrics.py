@@ -13,6 +13,7 @@ from foedus.client_sdk.rounds.evaluation import evaluate_task, find_private_obst
 from foedus.client_sdk.tasks.survey import describe_metrics
 from foedus.errors import ConfigError, FoedusError
 from foedus.plan import Evaluation
+from opt_outs import OPEN_POLICY, PLAIN
 from sklearn import metrics as sk
 from torch import nn
 from torch.nn import functional
@@ -236,8 +237,8 @@ def test_the_probe_leaves_a_shared_module_unchanged():
 
 def test_sites_refuse_an_omitted_selection_metric_before_any_charge():
     task = make_task(score_errors)
-    plan = {"rounds": 2, "privacy": {"target_epsilon": 4.0}, "evaluation": {"metric": "rms_error"}}
-    with foedus.local_federation({"a": task}, policy={"datasets": {"toy": {"max_epsilon": 8.0}}}) as federation:
+    plan = PLAIN | {"rounds": 2, "privacy": {"target_epsilon": 4.0}, "evaluation": {"metric": "rms_error"}}
+    with foedus.local_federation({"a": task}, policy=OPEN_POLICY | {"max_epsilon": 8.0}) as federation:
         run = federation.client.submit(plan, task)
         with suppress(FoedusError):
             federation.client.wait(run)

@@ -5,10 +5,9 @@ import numpy as np
 import pytest
 import torch
 from foedus import ArrayTask, PooledMetrics, TorchTask, sklearn_task
-from foedus.core.configuration import validate
 from foedus.errors import ConfigError
-from foedus.plan import Plan
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
+from plain_runs import plain_plan
 from scipy.special import expit, softmax
 from sklearn import metrics as reference
 from sklearn.calibration import calibration_curve
@@ -32,7 +31,7 @@ def make_task(pooled, scores, labels):
 
 def make_plan(evaluation=None, **settings):
     values = {"name": "fixed", "task": "fixed", "model": "", "rounds": 1, "training": {"steps": 1}}
-    return validate(Plan, values | {"evaluation": {"metric": "accuracy"} | (evaluation or {})} | settings, "the plan")
+    return plain_plan(**values | {"evaluation": {"metric": "accuracy"} | (evaluation or {})} | settings)
 
 
 def simulate(tasks, plan, fleet=None):

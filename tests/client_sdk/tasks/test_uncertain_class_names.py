@@ -132,7 +132,7 @@ def test_a_column_that_was_mapped_to_the_models_numbers_keeps_them(own):
 
 def test_a_simulation_warns_about_class_weights_if_it_reorders_a_full_list():
     tasks = {"a": build_task(lambda: ImageFolder(NAMES)), "b": build_task(lambda: ImageFolder(NAMES[::-1]))}
-    notices = {notice.code: notice.text for notice in foedus.simulate(tasks, rounds=1).notices}
+    notices = {notice.code: notice.text for notice in foedus.simulate(tasks, rounds=1, training={"epochs": 1}).notices}
     assert "at b lists" in notices["labels_reordered"]
 
 

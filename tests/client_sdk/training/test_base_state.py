@@ -10,6 +10,7 @@ from foedus.client_sdk.training.base_state import read_base_state
 from foedus.errors import BaseUnavailable, ConfigError, RoundFailed
 from foedus.models.base_state import BaseState, use_base_state
 from foedus.models.modelfile import ModelFile, write_model
+from opt_outs import OPEN_POLICY, PLAIN
 from torch import nn
 
 
@@ -87,7 +88,7 @@ def test_a_base_with_other_state_is_refused(kind, tmp_path):
     with pytest.raises(BaseUnavailable, match="frozen base differs"):
         other.evaluate(model)
     with pytest.raises(BaseUnavailable, match="frozen base differs"):
-        simulate({"anna": ours, "bert": other}, rounds=1)
+        simulate({"anna": ours, "bert": other}, rounds=1, training={"epochs": 1})
     older = model.with_base_state("")
     assert other.evaluate(older).num_examples == 4
     with use_base_state(model.layout.base_state), pytest.raises(BaseUnavailable):
@@ -155,8 +156,8 @@ def test_a_site_with_other_scales_objects_before_round_1(tmp_path):
     scales = {"anna": 1.0, "bert": 2.0}
     tasks = {site: make_task(lambda site=site: ExtraEntry(scales[site])) for site in scales}
     initial = tasks["anna"].initial(0)
-    plan = {"name": "scales", "task": "toy", "rounds": 1, "training": {"steps": 1}, "cohort": {"quorum": 2}}
-    with local_federation(tasks) as federation:
+    plan = PLAIN | {"name": "scales", "task": "toy", "rounds": 1, "training": {"steps": 1}, "cohort": {"quorum": 2}}
+    with local_federation(tasks, policy=OPEN_POLICY) as federation:
         client = federation.client
         run = client.submit(plan, initial)
         with pytest.raises(RoundFailed, match=r"bert.*quantisation scales"):

@@ -273,6 +273,8 @@ def test_evaluation_uses_a_loaders_batch_size_and_sampler_and_drops_nothing():
 @pytest.mark.parametrize("data", [Stream, lambda: DataLoader(Records(), 4, shuffle=True)])
 def test_simulate_splits_loaders_and_streams(data):
     def run(data):
-        return foedus.simulate(make_task(train_data=data, test_data=data), sites=3, rounds=1).model.trainable_D
+        return foedus.simulate(
+            make_task(train_data=data, test_data=data), sites=3, rounds=1, training={"epochs": 1}
+        ).model.trainable_D
 
     np.testing.assert_allclose(run(data), run(Records), atol=1e-6)

@@ -201,7 +201,7 @@ def test_simulation_starts_from_a_file_without_its_base(tmp_path):
     task = release_frozen_task.task_for(pretrained=release_frozen_task.save_pretrained(tmp_path / "embedding.npy"))
     whole = task.initial(3)
     path = write_model(tmp_path / "partial", whole, omit=["embedding"]).path
-    result = foedus.simulate({"a": task}, rounds=2, model=path).model
+    result = foedus.simulate({"a": task}, rounds=2, training={"epochs": 1}, model=path).model
     np.testing.assert_allclose(result.trainable_D, release_frozen_task.reference(whole, [0], 2), atol=1e-7)
     assert result.frozen == whole.frozen
 
@@ -220,7 +220,7 @@ def test_simulation_starts_from_a_file_without_its_base(tmp_path):
 def test_simulation_writes_the_base_at_most_when_it_starts(pretrained, settings):
     def simulate(rounds):
         before = count_written()
-        history = foedus.simulate(task, sites=2, rounds=rounds, **settings)
+        history = foedus.simulate(task, sites=2, rounds=rounds, training={"epochs": 1}, **settings)
         return history, count_written() - before
 
     def count_written():

@@ -185,7 +185,7 @@ def test_simulate_command_warns_of_suspect_columns_and_repeats_its_result(tmp_pa
     )
     features = json.dumps([*FEATURES, "day"])
     (tmp_path / "plan.toml").write_text(
-        f'name = "a"\n[tabular]\ntarget = "cost"\nmodel = "linear"\nfeatures = {features}'
+        f'name = "a"\nprivacy = "none"\n[tabular]\ntarget = "cost"\nmodel = "linear"\nfeatures = {features}'
     )
     words = [
         "simulate",

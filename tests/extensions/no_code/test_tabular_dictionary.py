@@ -21,7 +21,7 @@ DICTIONARY = {
     "weight": {"type": "number", "unit": "kg", "range": [10, 250]},
     "sex": {"type": "category", "categories": {"female": ["F"], "male": ["M"]}},
 }
-PLAN = {"name": "t", "tabular": TABULAR, "dictionary": DICTIONARY}
+PLAN = {"name": "t", "privacy": None, "tabular": TABULAR, "dictionary": DICTIONARY}
 
 
 def make_site(seed, count=500):
@@ -84,7 +84,7 @@ def test_predict_warns_of_an_empty_cell_in_a_single_record(model, tmp_path):
 
 def test_model_without_a_dictionary_omits_the_key_and_warns_of_units(tmp_path):
     files = save(tmp_path, *map(in_words, SITES))
-    model = foedus.simulate_tabular({"name": "t", "tabular": TABULAR, "rounds": 1}, files).model
+    model = foedus.simulate_tabular({"name": "t", "privacy": None, "tabular": TABULAR, "rounds": 1}, files).model
     assert not any(word in bytes(model.frozen["preprocessing"]).lower() for word in (b"dictionary", b"male"))
     (warning,) = foedus.predict(model, *save(tmp_path, in_words(in_pounds(SITES[0])))).warnings
     assert "'weight' is in lb" in warning
@@ -164,7 +164,7 @@ def test_predict_replaces_only_the_registered_headers_that_the_file_lacks(model,
     ],
 )
 def test_sites_that_disagree_cause_a_warning_without_a_dictionary(tmp_path, change, message):
-    plan = {"name": "t", "tabular": TABULAR, "rounds": 1}
+    plan = {"name": "t", "privacy": None, "tabular": TABULAR, "rounds": 1}
     history = foedus.simulate_tabular(plan, save(tmp_path, *SITES[:3], change(SITES[3])), person="id")
     warnings = [one.text for one in history.notices if one.code.startswith("tabular_column")]
     assert [message in one for one in warnings] == ([True] if message else [])
@@ -178,7 +178,7 @@ def test_noise_does_not_hide_grams_among_kilograms():
 
 def test_predict_converts_to_the_registered_unit_without_a_dictionary(tmp_path):
     files = save(tmp_path, *SITES, in_pounds(SITES[0]))
-    model = foedus.simulate_tabular({"name": "t", "rounds": 3, "tabular": TABULAR}, files[:-1]).model
+    model = foedus.simulate_tabular({"name": "t", "rounds": 3, "privacy": None, "tabular": TABULAR}, files[:-1]).model
     entry = 'path = "0.csv"\ncolumns = ["event", "weight", "sex"]\noptions = { units = { weight = "kg" } }'
     (tmp_path / "policy.toml").write_text(f"[data.tables.t]\n{entry}\n")
     expected, found = (foedus.predict(model, file, home=tmp_path) for file in (files[0], files[-1]))
@@ -198,7 +198,7 @@ def test_a_small_site_with_other_conventions_stops_the_plan(tmp_path, change, me
     frames = [one.assign(sex=1 * (one.sex == "M"), weight=one.weight.astype(str) + " kg") for one in SITES]
     files = save(tmp_path, *frames[:3], change(frames[3][:60]))
     with pytest.raises(ConfigError, match=message):
-        foedus.simulate_tabular({"name": "t", "tabular": TABULAR}, files, person="id")
+        foedus.simulate_tabular({"name": "t", "privacy": None, "tabular": TABULAR}, files, person="id")
 
 
 @pytest.mark.parametrize("target", ["event", "illnesses"])
@@ -207,7 +207,9 @@ def test_a_count_that_starts_higher_at_one_site_only_warns(tmp_path, target):
     tabular = {"target": "event", "features": ["weight", "illnesses"], "model": "logistic"}
     if target == "illnesses":
         tabular = {"target": target, "features": ["weight"], "model": "linear"}
-    history = foedus.simulate_tabular({"name": "t", "rounds": 1, "tabular": tabular}, save(tmp_path, *frames))
+    history = foedus.simulate_tabular(
+        {"name": "t", "rounds": 1, "privacy": None, "tabular": tabular}, save(tmp_path, *frames)
+    )
     assert any("'illnesses' has the codes 0 to 4 at some sites, and 1 to 5" in one.text for one in history.notices)
 
 
@@ -215,4 +217,4 @@ def test_shifted_codes_of_a_declared_category_stop_the_plan(tmp_path):
     frames = [one.assign(ward=one.id % 5 + (number == 3)) for number, one in enumerate(SITES)]
     tabular = TABULAR | {"features": ["weight", "ward"], "categorical": ["ward"]}
     with pytest.raises(ConfigError, match="'ward' has the codes 0 to 4 at some sites, and 1 to 5"):
-        foedus.simulate_tabular({"name": "t", "tabular": tabular}, save(tmp_path, *frames))
+        foedus.simulate_tabular({"name": "t", "privacy": None, "tabular": tabular}, save(tmp_path, *frames))

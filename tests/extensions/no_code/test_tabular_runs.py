@@ -18,7 +18,7 @@ from foedus.client_sdk.connection.results import export_site_model
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
-from foedus.errors import ConfigError, FoedusError, PolicyRefused
+from foedus.errors import ConfigError, FoedusError, PolicyRefused, TooFewSites
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.recipe import build_run
@@ -31,6 +31,7 @@ from foedus.server.api.messages import read_run
 from foedus.server.api.operator import ask_query, extend, run_query
 from foedus.server.dashboard.pages.budgets import list_spending
 from loopback import loopback, typed
+from opt_outs import set_policy
 from real_sites import enrolled, make_adder, serving, sign_roster
 from sklearn.metrics import r2_score
 from tabular_data import FEATURES, WARDS, make_patients, make_plan, write_sites
@@ -173,10 +174,7 @@ async def test_noisy_query_reports_the_values_that_do_not_fit(tmp_path):
 
 async def test_plan_above_the_cap_per_study_spends_nothing(tmp_path):
     async with federation(tmp_path) as trial:
-        policy = trial.homes[0].policy
-        policy.write_text(
-            policy.read_text().replace("[datasets.tables]", "[datasets.tables]\nmax_epsilon_per_study = 2")
-        )
+        set_policy(trial.homes[0], {"datasets": {"site": {"max_epsilon_per_study": 2}}})
         with pytest.raises(PolicyRefused, match="max_epsilon_per_study allows 2"):
             await trial.submit(make_plan(epsilon=3, rounds=2))
         assert [list_uses(home) for home in trial.homes] == [[]] * 3
@@ -231,6 +229,16 @@ async def test_plan_without_privacy_runs_beside_a_site_without_a_table(tmp_path)
         wards = {"ward": list(WARDS)}
         folder = export_site_model(trial.homes[0].path, fetched, tmp_path / "onnx", onnx=True, categories=wards)
         assert list(json.loads((folder / "onnx.json").read_text())["inputs"]) == FEATURES
+
+
+async def test_a_private_plan_spends_nothing_until_it_excludes_a_site_without_a_table(tmp_path):
+    async with federation(tmp_path, bystanders=1) as trial:
+        with pytest.raises(TooFewSites, match="site-3: no table") as refused:
+            await trial.submit(make_plan(epsilon=8, rounds=1))
+        assert "cohort.exclude" in refused.value.hint
+        assert not any(map(list_uses, trial.homes))
+        run = await trial.submit(make_plan(epsilon=8, rounds=1, cohort={"exclude": ["site-3"]}))
+        assert (await trial.local.ended(run.id)).state == "finished"
 
 
 async def test_second_plan_fits_the_budget_after_rows_are_added(tmp_path):
@@ -304,9 +312,8 @@ async def test_a_dry_run_refuses_exactly_what_a_secure_site_would(tmp_path):
         {"analytics.columns": ["cost", "year"]},
         {"analytics.min_sites": 4},
         {"analytics.min_noise_multiplier": 50},
-        {"analytics.max_epsilon": 0.1},
-        {"datasets.tables.max_epsilon": 1},
-        {"datasets.tables.max_epsilon_per_study": 1},
+        {"max_epsilon": 1},
+        {"datasets.site.max_epsilon_per_study": 1},
         {"analytics.min_noise_multiplier": 2, "secure.min_sites": 3, "max_rounds": 2},
     ]
     plan = TabularPlan.model_validate(make_plan(epsilon=2, rounds=2, tabular={"reuse_statistics": False}))

@@ -29,5 +29,5 @@ def test_the_mean_prediction_is_true(tmp_path, model):
     files = [tmp_path / f"site-{number}.csv" for number in range(3)]
     for file, rows in zip(files, (table[:7000], table[7000:10_500], table[10_500:]), strict=True):
         rows.to_csv(file, index=False)
-    history = foedus.simulate_tabular({"name": "a", "tabular": tabular, "privacy": {"target_epsilon": 8.0}}, files)
+    history = foedus.simulate_tabular({"name": "a", "tabular": tabular}, files)
     assert foedus.predict(history.model, files[0]).columns[output].mean() == pytest.approx(table.y.mean(), rel=0.1)

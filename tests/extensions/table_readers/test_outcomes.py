@@ -214,7 +214,7 @@ def test_flow_of_a_table_without_a_layout(register, prepare, strict):
 
 
 def test_tabular_queries_keep_their_sensitivity(register, tmp_path):
-    plan = TabularPlan(name="p", tabular={"target": "event", "features": ["time"], "model": "logistic"})
+    plan = TabularPlan(name="p", privacy=None, tabular={"target": "event", "features": ["time"], "model": "logistic"})
     queries = *build_convention_checks(plan, "abc"), next(gather_statistics(plan, "abc"))
     frame = pd.DataFrame({"id": range(40), "time": range(40), "event": [0, 1] * 20})
     entry = register(frame, where=["time > 5"])

@@ -16,6 +16,7 @@ from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.task import TrainingJob, no_check
 from foedus.plan import Evaluation, LocalTraining
+from opt_outs import OPEN_POLICY
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, TensorDataset, random_split
 
 X = torch.randn(600, 4, generator=torch.Generator().manual_seed(1))
@@ -154,11 +155,13 @@ def test_a_private_evaluation_or_run_does_not_report_an_overlap():
 
 def test_a_dataset_with_a_budget_or_a_declared_split_does_not_report_an_overlap():
     def allows(**settings):
-        return Policy.model_validate({"tasks": {"t": {"code_sha256": "0" * 64}}} | settings).allows_overlap_report("t")
+        return Policy.model_validate(
+            OPEN_POLICY | {"tasks": {"t": {"code_sha256": "0" * 64}}} | settings
+        ).allows_overlap_report("t")
 
     assert allows()
-    assert not allows(datasets={"t": {"max_epsilon": 3.0}})
-    assert not allows(datasets={"t": {"split": "shared"}})
+    assert not allows(max_epsilon=3.0)
+    assert not allows(datasets={"site": {"split": "shared"}})
     assert not allows(secure={"min_noise_multiplier": 1.0})
 
 

@@ -20,6 +20,7 @@ from foedus.errors import ConfigError
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
 from foedus.protos.messages import Phase
 from foedus.simulations.site_tasks import assign_tasks
+from opt_outs import OPEN_TOML
 from sklearn.linear_model import SGDRegressor
 from torch import nn
 from torch.utils.data import DataLoader
@@ -102,7 +103,7 @@ def test_simulated_sites_get_whole_people():
 
 
 def open_budgets(folder):
-    (folder / "policy.toml").write_text("")
+    (folder / "policy.toml").write_text(OPEN_TOML)
     return PrivacyBudgets(SiteHome(folder), "f", open_ledger(SiteHome(folder), LedgerSettings()))
 
 

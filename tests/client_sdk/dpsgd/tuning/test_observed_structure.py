@@ -10,14 +10,14 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.structure import read_structure
 from foedus.errors import ConfigError
 from foedus.models.structure import UNCLEAR, count_group_values, find_structure
-from foedus.plan import Plan
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
+from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
-PLAN = Plan.model_validate({"name": "toy", "task": "toy", "rounds": 4, "privacy": {"target_epsilon": 8.0}})
+PLAN = plain_plan(name="toy", task="toy", rounds=4, privacy={"target_epsilon": 8.0})
 JOB = TrainingJob(run="r", round=1, site="s", seed=0, training=PLAN.training, privacy=PLAN.privacy, rounds=4)
 FEATURES = torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
 LABELS = FEATURES.argmax(1)

@@ -11,12 +11,12 @@ from foedus.client_sdk.dpsgd.tuning.centring import centre_layers
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.structure import read_structure
 from foedus.models.structure import DEBIASED, Layer, find_structure
-from foedus.plan import Plan
+from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-PLAN = Plan.model_validate({"name": "toy", "task": "toy", "rounds": 4, "privacy": {"target_epsilon": 8.0}})
+PLAN = plain_plan(name="toy", task="toy", rounds=4, privacy={"target_epsilon": 8.0})
 JOB = TrainingJob(run="r", round=1, site="s", seed=0, training=PLAN.training, privacy=PLAN.privacy, rounds=4)
 FEATURES = 3 + torch.randn(900, 8, generator=torch.Generator().manual_seed(0))
 LABELS = FEATURES[:, :3].argmax(1)

@@ -18,8 +18,8 @@ from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters
 from foedus.client_sdk.training.conversion import load_model
 from foedus.errors import ConfigError, TaskFailed
 from foedus.models.structure import find_structure
-from foedus.plan import Plan
 from foedus.privacy import epsilon
+from plain_runs import plain_plan
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 from torch import nn
@@ -36,7 +36,9 @@ def make_task(model, loss, inputs, targets, **options):
 
 
 def make_job(round, target_epsilon=8.0, rounds=6, broadcast=None, **keys):
-    plan = Plan(name="a", task="a", rounds=rounds, privacy={"tune": "auto", "target_epsilon": target_epsilon}, **keys)
+    plan = plain_plan(
+        name="a", task="a", rounds=rounds, privacy={"tune": "auto", "target_epsilon": target_epsilon}, **keys
+    )
     settings = {"training": plan.training, "privacy": plan.privacy, "broadcast": broadcast or {}}
     return TrainingJob(run="r", round=round, site="a", seed=0, rounds=rounds, **settings)
 

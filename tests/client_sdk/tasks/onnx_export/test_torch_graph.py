@@ -44,6 +44,7 @@ def export(task, folder, model=None, **options):
     """Return the module in evaluation mode, and the report."""
     model = model or task.initial(1)
     foedus.export_model(model, folder, task, onnx=True, warn=pytest.fail, **options)
+    assert not any(path.stat().st_mode & 0o077 for path in (folder, *folder.iterdir()))
     module = task.fresh()
     load_model(module, model)
     return module.float().eval(), json.loads((folder / "onnx.json").read_text())
@@ -61,7 +62,7 @@ def test_batch_norm_and_dropout_are_in_evaluation_mode(tmp_path):
         return nn.Sequential(*features, nn.Flatten(), nn.Linear(4 * 36, 2))
 
     task = make_task(build, floats(3, 8, 8))
-    model = foedus.simulate(task, sites=2, rounds=2).model
+    model = foedus.simulate(task, sites=2, rounds=2, training={"epochs": 1}).model
     module, report = export(task, tmp_path / "out", model)
     assert module[1].running_mean.abs().max() > 0
     assert report["inputs"] == {"input": "float32[batch,3,8,8]"}
@@ -256,7 +257,7 @@ def test_a_pretrained_model_gives_the_same_logits_for_real_text(options, tmp_pat
         head_only="head_only" in options,
         peft_config=peft.LoraConfig(target_modules=["query", "value"]) if "merge" in options else None,
     )
-    model = foedus.simulate(task, sites=2, rounds=2).model
+    model = foedus.simulate(task, sites=2, rounds=2, training={"epochs": 1}).model
     module, report = export(without_data(task), tmp_path / "out", model, merge=options.get("merge", False))
     assert report["labels"] == ["heart", "skin"]
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")

@@ -61,7 +61,7 @@ def test_a_plan_without_a_dictionary_is_checked(files, tmp_path, model, fits):
 @pytest.mark.parametrize(("budget", "noisy", "fewest"), [(8, True, 3), (8, False, 5), (11, True, 5), (None, True, 5)])
 def test_only_noise_within_a_budget_allows_small_sums(budget, noisy, fewest):
     data = {"tables": {"a": {"path": "a.csv", "columns": ["age"]}}}
-    policy = Policy(protections=["masks"], small_sums=True, data=data, datasets={"tables": {"max_epsilon": budget}})
+    policy = Policy(protections=["masks"], small_sums=True, data=data, max_epsilon=budget or "none")
     limits = policy.for_queries(["age"], 3, noisy=noisy)
     assert (limits.count_needed(), limits.colluders(3)) == (fewest, 1)
 
