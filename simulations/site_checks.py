@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ..algorithms.scaling.comparison import warn_of_mismatch
-from ..client_sdk.rounds.dp_support import describe_non_private
 from ..client_sdk.rounds.isolation.call import NO_CONTROL
 from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
 from ..client_sdk.task import Task
@@ -22,7 +21,7 @@ from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..models.modelfile import Model
 from ..plan import Plan
-from ..planning.defences import refuse_without_dp_sgd
+from ..planning.defences import describe_non_private, refuse_without_dp_sgd
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
 from ..planning.resolver import RunSpec
 from .inprocess.cohort import make_job

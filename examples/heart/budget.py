@@ -7,6 +7,7 @@ from typing import Any
 from ...client_sdk.config import LedgerSettings
 from ...client_sdk.policy import Policy
 from ...client_sdk.policy.ledger.balance import compute_guarantee, list_uses
+from ...client_sdk.policy.ledger.settings import SITE_DATASET
 from ...client_sdk.rounds.budget import open_ledger
 from ...client_sdk.storage.home import SiteHome
 from ...core.configuration import load
@@ -19,13 +20,14 @@ def make_policy(privacy: ExamplePrivacy | None) -> dict[str, Any]:
     if privacy is None:
         return {}
     # The rows are split by index. VA Long Beach has two equal rows, which the default check would count as an overlap.
-    return {"datasets": {"heart": {"max_epsilon": privacy.target_epsilon, "delta": privacy.delta, "split": "disjoint"}}}
+    limits = {"delta": privacy.delta, "split": "disjoint"}
+    return {"max_epsilon": privacy.target_epsilon, "datasets": {SITE_DATASET: limits}}
 
 
 def read_guarantee(home: SiteHome) -> Guarantee:
     """Return the guarantee that a hospital's ledger states for its patients."""
-    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), "heart")
-    return compute_guarantee(uses, load(Policy, home.policy).limits_of("heart"))
+    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), SITE_DATASET)
+    return compute_guarantee(uses, load(Policy, home.policy).limits_of(SITE_DATASET))
 
 
 def read_epsilon(home: SiteHome) -> float:

@@ -27,7 +27,7 @@ from ...planning.rule_choice import choose_rule
 from ...planning.validation import validate_plan
 from ...privacy.committee.limits import RULES, count_fewest_sites
 from ...server.commands.report import render
-from ...simulations.local import LocalFederation
+from ...simulations.local import OPEN_POLICY, LocalFederation
 from ..display import RunDisplay, open_demo_folder, watch
 from .attacker import ATTACKS
 from .baseline import Baselines, Quality, heart_plan, train_baselines
@@ -79,7 +79,8 @@ def run(
     privacy = plan.example_privacy
     with ExitStack() as stack:
         folder = stack.enter_context(open_demo_folder(keep, "foedus-heart-"))
-        federation = stack.enter_context(LocalFederation(folder, name="hospitals"))
+        # The options include plain updates and exact statistics, which the default policy refuses.
+        federation = stack.enter_context(LocalFederation(folder, name="hospitals", policy=OPEN_POLICY))
         with console.status("starting a server and four hospitals"):
             sites = start_sites(federation, plan, attack, split)
         scaling = expected_scaling() if privacy else _query_scaling(federation, console)

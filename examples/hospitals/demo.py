@@ -1,4 +1,4 @@
-"""The hospitals demo: four hospitals and an attacker in separate processes, with foedus's automatic settings."""
+"""The hospitals demo: four hospitals and an attacker in separate processes, with the default plan and policy."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def run(*, report: Path, keep: Path | None, json_file: Path | None, dashboard: D
         folder = stack.enter_context(open_demo_folder(keep, "foedus-hospitals-"))
         require_writable(report, json_file)
         console.print(textwrap.fill(INTRODUCTION, WIDTH), soft_wrap=True)
-        federation = stack.enter_context(LocalFederation(folder, name="hospitals"))
+        federation = stack.enter_context(LocalFederation(folder, name="hospitals", approves=True))
         with console.status("starting a server and five sites"):
             sites = start_sites(federation, plan, ATTACK, SPLIT)
         id = federation.submit(plan, initial_model(expected_scaling(), plan.seed))
@@ -86,5 +86,5 @@ def _simulate_undefended_mean() -> Quality:
     """Simulate the same training and attack in this process, with the mean in place of the robust rule."""
     tasks: dict[str, Any] = {hospital: task_for(hospital=hospital, split=SPLIT) for hospital in HOSPITALS}
     tasks[ATTACKER] = attacker.task_for(attack=ATTACK, split=SPLIT)
-    plan = _read_plan() | {"aggregator": {"name": "mean"}}
+    plan = _read_plan() | {"aggregator": "mean"}
     return evaluate_model(simulate(tasks, plan, model=initial_model(expected_scaling(), 0)).model, SPLIT)

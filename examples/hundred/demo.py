@@ -32,7 +32,7 @@ from ...privacy.committee.limits import RULES, count_fewest_sites
 from ...protos.v1 import operations_pb2
 from ...server.api.credentials import OperatorHome
 from ...server.api.operator import operations
-from ...simulations.local import LocalFederation
+from ...simulations.local import OPEN_POLICY, LocalFederation
 from ..display import MAX_FAILURES, open_demo_folder
 from .baselines import NUM_ALONE, encode, measure_accuracy, measure_baselines
 from .data import Diagnosis, divide, load_diagnoses
@@ -158,8 +158,9 @@ def _enrol(
     privacy = plan.example_privacy
     assert privacy is not None  # noqa: S101  (plan.toml sets it)
     policy = {
+        **OPEN_POLICY,
         "tasks": {NAME: {"code_sha256": "any"}},  # the task is an object of the host, with no source to pin
-        "datasets": {NAME: {"max_epsilon": privacy.target_epsilon, "delta": privacy.delta}},
+        "max_epsilon": privacy.target_epsilon,
     }
     federation.start_server()
     homes = {site: federation.add_host(site, policy=policy).path for site in sites}

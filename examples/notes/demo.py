@@ -29,6 +29,7 @@ from ...client_sdk.config import LedgerSettings
 from ...client_sdk.config.cluster import ParallelLayout
 from ...client_sdk.policy import Policy
 from ...client_sdk.policy.ledger.balance import compute_guarantee, list_uses
+from ...client_sdk.policy.ledger.settings import SITE_DATASET
 from ...client_sdk.rounds.budget import open_ledger
 from ...client_sdk.storage.home import SiteHome
 from ...client_sdk.training.conversion import load_model
@@ -93,7 +94,9 @@ def run(
     transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     with ExitStack() as stack:
         folder = stack.enter_context(open_demo_folder(keep, "foedus-notes-")).resolve()
-        federation = stack.enter_context(LocalFederation(folder, name="hospitals", environment=ENVIRONMENT))
+        federation = stack.enter_context(
+            LocalFederation(folder, name="hospitals", environment=ENVIRONMENT, approves=True)
+        )
         files = _divide(training, private_folder(folder / "data"), plan.seed)
         with console.status(f"loading {model}"):
             task: Any = task_for(data=str(files[ATTACKER]), model=model)
@@ -101,7 +104,7 @@ def run(
             load_model(module, initial)
             before = measure_accuracy(module, task.collate.tokenizer, test)
         with console.status("starting a server and five sites"):
-            _start(federation, files, model, plan)
+            _start(federation, files, model)
         candidates = [NAMES[site] for site in federation.list_committee()]
         console.print(describe_protection(plan, len(NAMES), candidates), soft_wrap=True)
         console.print(f"Each hospital trains with DP-SGD. The attacker sends its update times -{ATTACK_SCALE:g}.")
@@ -178,24 +181,20 @@ def _divide(dialogues: Sequence[Dialogue], folder: Path, seed: int) -> dict[str,
     return {site: folder / f"{site}.csv" for site in parts}
 
 
-def _start(federation: LocalFederation, files: Mapping[str, Path], model: str, plan: Plan) -> None:
-    """Start the server and the sites. Each site's privacy budget covers exactly this run."""
-    privacy = plan.example_privacy
-    policy = (
-        {"datasets": {plan.task: {"max_epsilon": privacy.target_epsilon, "delta": privacy.delta}}} if privacy else {}
-    )
+def _start(federation: LocalFederation, files: Mapping[str, Path], model: str) -> None:
+    """Start the server and the sites. Each site's default privacy budget covers exactly this run."""
     federation.start_server()
     for site, file in files.items():
         entry, parameters = ATTACKER_ENTRY if site == ATTACKER else ENTRY, {"data": str(file), "model": model}
-        federation.add_site(site, entry, parameters, policy=policy, layout=HOSPITALS.get(site))
+        federation.add_site(site, entry, parameters, layout=HOSPITALS.get(site))
         federation.start_site(site)
     federation.sign_roster()
 
 
 def _read_epsilon(home: SiteHome) -> float:
     """Return the ε that a hospital's ledger states for its dialogues."""
-    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), "notes")
-    return compute_guarantee(uses, load(Policy, home.policy).limits_of("notes")).training_epsilon
+    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), SITE_DATASET)
+    return compute_guarantee(uses, load(Policy, home.policy).limits_of(SITE_DATASET)).training_epsilon
 
 
 def _read_sent_bytes(federation: LocalFederation) -> float:

@@ -17,7 +17,7 @@ from ...core.files import write
 from ...core.output import table
 from ...models.modelfile import ModelFile
 from ...plan import Plan
-from ...simulations.local import LocalFederation
+from ...simulations.local import OPEN_POLICY, LocalFederation
 from ..display import RunDisplay, open_demo_folder, watch
 from .task import DROPOUT, task_for
 from .text import ROLES
@@ -59,7 +59,7 @@ def run(
     )
     with ExitStack() as stack:
         folder = stack.enter_context(open_demo_folder(keep, "foedus-shakespeare-"))
-        federation = stack.enter_context(LocalFederation(folder, name="players"))
+        federation = stack.enter_context(LocalFederation(folder, name="players", policy=OPEN_POLICY))  # public text
         with console.status("starting a server and four sites"):
             federation.start_server()
             for role in ROLES:

@@ -9,7 +9,6 @@ from task import make_task
 
 HERE = Path(__file__).parent
 SITES = {"north": {"site": 0}, "south": {"site": 1}, "east": {"site": 2}, "west": {"site": 3}}
-POLICY = {"protections": ["masks", "committee"], "datasets": {"{{name}}": {"max_epsilon": 8.0}}}  # of local sites
 SHOWN_METRICS = ("accuracy", "auc", "loss")
 
 
@@ -25,8 +24,9 @@ def print_round(number, metrics):
 
 def simulate(plan):
     history = foedus.simulate(make_site_tasks(), plan)
-    print(f"{history.verdict.label}: {history.verdict.result}")
-    for result in history.reported.rounds:  # with the noise that a privacy budget requires
+    verdict = history.verdict
+    print(f"{verdict.label}: {verdict.result}", *verdict.missing_defences.values(), sep="\n")
+    for result in history.reported.rounds:  # with the noise that real sites add
         print_round(result.number, result.metrics)
     if history.privacy:
         print(history.reported.privacy)
@@ -46,7 +46,7 @@ def train(client, plan):
     for notice in finished.notices:
         if notice.level == "warning":
             print("warning:", notice.text)
-    print(finished.verdict.result)
+    print(finished.verdict.result, *finished.verdict.missing_defences.values(), sep="\n")
     if finished.privacy:
         print(finished.privacy)
     print("saved", client.fetch(run, "last", HERE / "model.safetensors").path)
@@ -64,7 +64,7 @@ if __name__ == "__main__":
     elif options.where == "gain":
         foedus.simulate_gain(make_site_tasks(), options.plan, epsilons=[2, 8], plot=HERE / "gain.html")
     elif options.where == "local":
-        with foedus.local_federation(make_site_tasks(), policy=POLICY) as federation:
+        with foedus.local_federation(make_site_tasks()) as federation:
             train(federation.client, options.plan)
     else:
         train(foedus.connect(options.operator), options.plan)
