@@ -371,6 +371,9 @@ def _write_budget(document: Document, policy: Policy, max_epsilon: float) -> Non
     _rewrite_stored_keys(document, policy)
     for name in policy.datasets:
         _get_table(document, "datasets", name).pop("max_epsilon", None)
+    is_plain = policy.datasets.keys() <= {SITE_DATASET, TABLES_DATASET, *policy.tasks}
+    if is_plain and not any(table.model_fields_set - {"max_epsilon"} for table in policy.datasets.values()):
+        document.pop("datasets", None)
     document["max_epsilon"] = _format_budget(max_epsilon)
 
 

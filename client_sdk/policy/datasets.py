@@ -32,7 +32,7 @@ class StoredKeys(Settings):
     default_dataset: Name | None = None
     tables_dataset: Name | None = Field(None, alias="data.dataset")
     query_dataset: Name | None = Field(None, alias="analytics.dataset")
-    query_epsilon: Limit | None = Field(None, alias="analytics.max_epsilon")
+    query_epsilon: Limit | None = Field(None, alias="analytics.max_epsilon", strict=True)
 
     def resolve_tasks(self, tasks: TaskDatasets, tables: Tables) -> dict[str, str | None]:
         """Return the key ``dataset`` of each task. A name that something undeclared has had becomes the site's."""

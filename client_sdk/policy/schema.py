@@ -420,8 +420,8 @@ class Policy(Settings):
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
             ``dp_sgd_epsilon``, and of noisy statistics if its budget is. Limits that are set in
-            ``[secure]`` still apply. It defaults to false if the policy sets ``protections``, or a task of the site's
-            own sets them without "none".
+            ``[secure]`` still apply. It defaults to false if the policy sets ``protections`` or a limit in ``[secure]``,
+            or a task of the site's own sets ``protections`` without "none".
         one_example_at_a_time: Run DP-SGD and private evaluation on one example at a time and without the cache of
             frozen layers, whatever the task and the plan say. This is slower, but a server cannot then choose weights
             with which one record changes the rounding of others. A task with its own code for either is refused.
@@ -775,9 +775,9 @@ class Policy(Settings):
 
     @model_validator(mode="after")
     def _resolve_small_sums(self) -> Policy:
-        """Keep the strict minimum of sites where the administrator has chosen the modes."""
+        """Keep the strict minimum of sites where the administrator has chosen the modes or the limits."""
         modes = [task.protections for name, task in self.tasks.items() if name != TABULAR_TASK]
-        is_strict = any(one is not None and "none" not in one for one in modes)
+        is_strict = self.secure.find_strict_key() or any(one is not None and "none" not in one for one in modes)
         if "small_sums" not in self.model_fields_set and (is_strict or "protections" in self.model_fields_set):
             vars(self)["small_sums"] = False
         return self

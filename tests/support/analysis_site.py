@@ -8,6 +8,7 @@ import os
 from types import SimpleNamespace
 
 import numpy as np
+import tomlkit
 from click.testing import CliRunner
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -29,7 +30,9 @@ from foedus.privacy.pki.identity import Identity
 from foedus.privacy.secagg.crypto.prg import Suite
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.protos.messages import Phase, Question, Refusal, StudyProposal, Work
+from opt_outs import OPEN_POLICY, merge_policy
 
+UNATTENDED = {key: value for key, value in OPEN_POLICY.items() if key != "max_epsilon"}
 DICTIONARY = {"sex": {"type": "category", "categories": {"female": ["F"], "male": ["M"]}}, "died": {"type": "boolean"}}
 LINEAR = {"method": "linear", "outcome": "sbp", "predictors": ["age", "sex"]}
 LOGISTIC = {"method": "logistic", "outcome": "died", "predictors": ["age"]}
@@ -85,12 +88,15 @@ class PlainSum:
 
 
 class AnalysisSite:
-    """A site that has registered ``TABLE`` with the given options of ``foedus site data add``."""
+    """A site that has registered ``TABLE`` with the given options of ``foedus site data add``.
+
+    It has the default budget. Unless ``policy`` says otherwise, it needs no approval and allows plain updates.
+    """
 
     def __init__(self, folder, *options, policy=""):
         self.home, self.file, self.store = SiteHome(folder), folder / "patients.csv", None
         self.home.config.write_text(format_site_toml("anna", "f", "127.0.0.1:1", {}))
-        self.home.policy.write_text(policy)
+        self.home.policy.write_text(tomlkit.dumps(merge_policy(UNATTENDED, policy)))
         key, authority = certificates.new_authority("f", 0, 1 << 32)
         request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
         self.home.key.write_bytes(key)
@@ -113,12 +119,12 @@ class AnalysisSite:
     def add(self, *options):
         return self.run("site", "data", "add", self.file, "--columns", "age,sex,sbp,died", "--person", "id", *options)
 
-    def restart(self, workers=None):
+    def restart(self, workers=None, records=None):
         self.close()
         self.store, self.sent = SecAggStore.open(self.home.sums), asyncio.Queue()
         self.budgets = PrivacyBudgets(self.home, "f", open_ledger(self.home, LedgerSettings()))
         self.responder = QueryResponder(
-            self.home, None, PlainSum(self.store), self.budgets, self.sent.put_nowait, workers
+            self.home, records, PlainSum(self.store), self.budgets, self.sent.put_nowait, workers
         )
 
     def close(self):

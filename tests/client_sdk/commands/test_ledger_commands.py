@@ -18,6 +18,7 @@ from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, self_co
 
 ROUND = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)
 POLICY = """
+max_epsilon = "none"
 [tasks.heart]
 code_sha256 = "any"
 dataset = "patients"
@@ -51,16 +52,16 @@ def test_what_was_spent_and_how_long_the_rest_lasts(home):
     for one in (use(), use("evaluation", NoiselessRelease()), use(), use(event=NoiselessRelease(), dataset="old")):
         ledger.charge(one, DatasetSettings(metrics="non-private"))
     ledger.release("hearts", "run", 1, "ab")
-    old, patients = said(home, "show", "--json")
-    assert (old["dataset"], old["price"]["epsilon"], old["rounds_left"]) == ("old", None, None)
+    patients, old = said(home, "show", "--json")
+    assert (old["dataset"], old["price"]["epsilon"], old["rounds_left"]) == ("site", None, None)
     assert patients["price"]["epsilon"] == epsilon([self_compose(ROUND, 2)], 1e-5)
     assert (patients["num_charges"], patients["num_not_counted"]) == (3, 1)
     left = patients["rounds_left"]
     assert epsilon([self_compose(ROUND, 2 + left)], 1e-5) <= 8 < epsilon([self_compose(ROUND, 3 + left)], 1e-5)
-    first, unbounded, unlimited, guarantee, spent, budget, _ = said(home, "show").splitlines()
-    assert first.startswith("old: training records: not protected")
+    guarantee, spent, budget, _, first, unbounded, unlimited = said(home, "show").splitlines()
+    assert first.startswith("site: training records: not protected")
     assert unbounded == "  spent: ε is unbounded, because results left the site without differential privacy"
-    assert unlimited == "  budget: no limit (max_epsilon is not set)"
+    assert unlimited == '  budget: no limit (max_epsilon = "none")'
     assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown
     assert "neighbours: zero out one example; no amplification by sampling" in spent
     assert "metrics sent 1 times, declared non-private" in spent

@@ -1,20 +1,21 @@
-"""Later tasks and tables share the privacy budget that a site has joined with."""
+"""Tasks and tables share the site's privacy budget, and commands change it only as they are told."""
 
 import io
+import math
 
 import pytest
 from click.testing import CliRunner
 from foedus.client_sdk.commands.site import site as command
 from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.policy import Policy, format_policy_toml
-from foedus.client_sdk.policy.consent import set_budget
+from foedus.client_sdk.policy.consent import require_approval, set_budget
 from foedus.core.configuration import load
 from foedus.errors import ConfigError
-from studied_site import NOISY, POLICY, StudiedSite
+from studied_site import POLICY, StudiedSite
 
 LUNG = '[tasks.lung]\ncode_sha256 = "any"\n'
-TWO_BUDGETS = f"{POLICY}{LUNG}[datasets.lung]\nmax_epsilon = 3\n"
-DISJOINT = f'{POLICY}split = "disjoint"\n'
+TWO_BUDGETS = f'{POLICY}{LUNG}dataset = "lung"\n[datasets.lung]\nmax_epsilon = 3\n'
+DISJOINT = f'{POLICY}[datasets.site]\nsplit = "disjoint"\n'
 TABLE = '[data.tables.t]\npath = "t.csv"\ncolumns = ["age"]\n'
 
 
@@ -50,84 +51,96 @@ def find_budget(site, task):
     return policy.dataset_of(task), policy.limits_of(policy.dataset_of(task)).max_epsilon
 
 
-@pytest.mark.parametrize(("tasks", "dataset"), [({"heart": "any"}, "heart"), ({}, "site")])
-def test_the_budget_covers_what_is_added_to_the_file(site, tasks, dataset):
+@pytest.mark.parametrize("tasks", [{"heart": "any"}, {}])
+@pytest.mark.parametrize(("given", "expected"), [(None, 8), (5, 5), (20, 20), (math.inf, None)])
+def test_the_budget_covers_what_is_added_to_the_file(site, tasks, given, expected):
     site.home.policy.write_text(format_policy_toml(tasks))
-    set_budget(site.home, 5)
+    if given:
+        set_budget(site.home, given)
     append(site, LUNG + TABLE)
-    assert find_budget(site, "lung") == (dataset, 5)
+    assert {find_budget(site, task) for task in (*tasks, "lung", "tabular", "")} == {("site", expected)}
 
 
-def test_stored_tasks_and_tables_keep_their_datasets(site):
-    append(site, LUNG + TABLE)
-    run(site, "approve", "new", "--yes")
-    assert find_budget(site, "lung") == ("lung", None)
-    set_budget(site.home, 5)
-    assert [find_budget(site, task)[0] for task in ("new", "lung", "tabular")] == ["heart", "lung", "tables"]
+@pytest.mark.parametrize(
+    "policy", [POLICY, TWO_BUDGETS, "[datasets.tables]\nmax_epsilon = 8\n", "[analytics]\nmax_epsilon = 8\n"]
+)
+def test_a_stated_budget_rises_only_with_loosen(site, policy):
+    site.home.policy.write_text(policy)
+    with pytest.raises(ConfigError, match="would raise"):
+        set_budget(site.home, 9)
+    assert site.home.policy.read_text() == policy
+    assert not set_budget(site.home, math.inf, loosen=True).has_any_budget
+
+
+def test_a_stated_approval_ends_only_with_loosen(site):
+    with pytest.raises(ConfigError, match="would end the approval"):
+        require_approval(site.home, False)
+    assert not require_approval(site.home, False, loosen=True).approve_studies
+    site.home.policy.write_text("")
+    assert not require_approval(site.home, False).approve_studies
 
 
 @pytest.mark.parametrize(("words", "answers"), [(["--yes"], None), ([], "y\n")])
 def test_without_a_question_a_new_task_shares_the_only_budget(site, words, answers):
-    assert "shares the privacy budget of dataset heart" in run(site, "approve", "new", *words, answers=answers)
-    assert find_budget(site, "new") == ("heart", 8)
+    assert "shares the privacy budget of dataset site" in run(site, "approve", "new", *words, answers=answers)
+    assert find_budget(site, "new") == ("site", 8)
     with pytest.raises(ConfigError, match="would renew"):
         run(site, "approve", "new", "--dataset", "other")
 
 
 @pytest.mark.parametrize(
-    ("policy", "answer", "expected"),
-    [(POLICY, "", ("heart", 8)), (TWO_BUDGETS, "\nlung", ("lung", 3)), (TWO_BUDGETS, "other", ("other", 3))],
+    ("answer", "expected"), [("site", ("site", 8)), ("\nlung", ("lung", 3)), ("other", ("other", 3))]
 )
-def test_a_terminal_asks_for_the_dataset(site, policy, answer, expected):
-    site.home.policy.write_text(policy)
+def test_a_terminal_asks_which_of_several_datasets(site, answer, expected):
+    site.home.policy.write_text(TWO_BUDGETS)
     assert "Dataset of task new" in run(site, "approve", "new", answers=Terminal(f"y\n{answer}\n".encode()))
     assert find_budget(site, "new") == expected
 
 
-@pytest.mark.parametrize(("policy", "reason"), [(TWO_BUDGETS, "several"), (DISJOINT, "disjoint"), (POLICY, "charges")])
+@pytest.mark.parametrize(("policy", "reason"), [(TWO_BUDGETS, "several"), (DISJOINT, "disjoint")])
 def test_without_a_safe_answer_nothing_is_approved(site, policy, reason):
     site.home.policy.write_text(policy)
-    site.charge("earlier", 1, NOISY, "new")
     with pytest.raises(ConfigError, match=reason):
         run(site, "approve", "new", "--yes")
     with pytest.raises(ConfigError):
         run(site, "approve", "new", "--yes", "--dataset", "Not a name")
     assert site.home.policy.read_text() == policy
     run(site, "approve", "new", "--yes", "--dataset", "new")
-    limits = load(Policy, site.home.policy).limits_of("new")
-    assert (limits.limited, limits.split) == (True, "check")
-
-
-@pytest.mark.parametrize(("default", "reason"), [("haert", "no such entry"), ("heart", "must name its dataset")])
-def test_an_unsafe_default_is_refused(site, default, reason):
-    site.home.policy.write_text(f'default_dataset = "{default}"\n{DISJOINT}{LUNG}')
-    with pytest.raises(ConfigError, match=reason):
-        load(Policy, site.home.policy)
+    policy = load(Policy, site.home.policy)
+    limits = policy.limits_of("new")
+    assert (policy.dataset_of("new"), limits.limited, limits.split) == ("new", True, "check")
 
 
 @pytest.mark.parametrize(
     "policy",
     [
-        'tasks = { heart = { code_sha256 = "any" } }\ndatasets = { heart = { max_epsilon = 8 } }\n',
-        'tasks.heart.code_sha256 = "any"\ndatasets.heart.max_epsilon = 8\n',
+        'tasks = { heart = { code_sha256 = "any" } }\ndatasets = { heart = { max_epsilon = 6 } }\n',
+        'tasks.heart.code_sha256 = "any"\ndatasets.heart.max_epsilon = 6\n',
     ],
 )
 def test_other_layouts_of_the_policy_are_edited_too(site, policy):
     site.home.policy.write_text(policy)
     run(site, "approve", "new", "--yes")
-    assert find_budget(site, "new") == ("heart", 8)
-
-
-def test_a_script_can_give_a_task_its_own_budget_after_the_approval(site):
+    assert find_budget(site, "new") == ("site", 6)
     set_budget(site.home, 5)
-    run(site, "approve", "new", "--yes")
-    assert find_budget(site, "new") == ("heart", 5)
-    append(site, "[datasets.new]\nmax_epsilon = 2\n")
-    assert find_budget(site, "new") == ("new", 2)
+    assert find_budget(site, "new") == ("site", 5)
 
 
-def test_a_table_has_its_own_budget(site):
-    set_budget(site.home, 5)
-    add_table(site, "--max-epsilon", "12")
-    assert (find_budget(site, "tabular"), find_budget(site, "heart")) == (("tables", 12), ("heart", 5))
+@pytest.mark.parametrize("policy", [POLICY, LUNG])
+def test_a_table_shares_the_budget_of_the_tasks(site, policy):
+    site.home.policy.write_text(policy)
+    for budget in ("12", "none"):
+        with pytest.raises(ConfigError, match="would raise"):
+            add_table(site, "--max-epsilon", budget)
+    add_table(site)
+    assert find_budget(site, "tabular") == find_budget(site, "lung") == ("site", 8)
     assert "tabular" in load(Policy, site.home.policy).tasks
+
+
+def test_a_table_keeps_its_condition_unless_that_is_loosened(site):
+    add_table(site, "--where", "age > 55")
+    with pytest.raises(ConfigError, match="only the rows where age > 55"):
+        add_table(site)
+    add_table(site, "--where", "age > 55", "--where", "age < 90")
+    add_table(site, "--loosen")
+    assert not load(Policy, site.home.policy).data.tables["t"].options.where

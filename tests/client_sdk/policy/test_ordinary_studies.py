@@ -7,7 +7,7 @@ from foedus.client_sdk.losses import ClassificationLoss
 
 pytestmark = pytest.mark.slow
 
-POLICY = {"protections": ["masks", "committee"], "datasets": {"risk": {"max_epsilon": 12.0}}}
+POLICY = {"protections": ["masks", "committee"], "max_epsilon": 12.0, "approve_studies": False}
 PLAN = {
     "rounds": 1,
     "protection": "auto",

@@ -15,6 +15,7 @@ from foedus.errors import SiteVeto
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.upload_limits import RoundShape
 from foedus.privacy.secagg.parameters.descriptor import Mode
+from opt_outs import OPEN_POLICY
 
 KEYS = {
     "protections": ["masks", "committee"],
@@ -83,7 +84,7 @@ RECORDED = {
 
 
 def build_policy(keys, budget):
-    values = {"tasks": {"t": {"code_sha256": "any"}}, "datasets": {"t": {"max_epsilon": budget}}}
+    values = OPEN_POLICY | {"tasks": {"t": {"code_sha256": "any"}}, "datasets": {"t": {"max_epsilon": budget}}}
     for key in keys:
         *tables, name = key.split(".")
         table = values

@@ -18,6 +18,7 @@ from foedus.core.protections import MODES
 from foedus.errors import ConfigError
 
 TASK = '[tasks.tabular]\ncode_sha256 = "any"\n'
+OPEN = 'protections = ["none", "masks", "committee"]\n'
 RETIRED = 'protections = ["groups", "sketch", "shares"]\n'
 TABLE = TableEntry(path="visits.csv", columns=("age",))
 EDITS = {
@@ -82,20 +83,20 @@ def test_a_misspelt_mode_is_still_refused(home):
 @pytest.mark.parametrize("edit", ["none", "approval", "secure"])
 @pytest.mark.parametrize(("key", "value"), SECURE_KEYS + CONSENTS)
 def test_a_retired_key_still_makes_the_site_strict(home, caplog, key, value, edit):
-    read(home, f"[secure]\n{key} = {format_toml_value(value)}\n{TASK}")
+    read(home, f"{OPEN}[secure]\n{key} = {format_toml_value(value)}\n{TASK}")
     assert f"{key} (write strict = true in its place" in caplog.text
     EDITS[edit](home)
     policy = read(home)
     assert policy.needs_roster_key
     assert not policy.small_sums
     assert policy.derive_requirements("tabular").states_hiding, "no approval of a study can accept an exposure"
-    assert policy.for_training("tabular") == read(home, f"secure.strict = true\n{TASK}").for_training("tabular")
-    assert policy.for_training("tabular") != read(home, TASK).for_training("tabular")
+    assert policy.for_training("tabular") == read(home, f"{OPEN}secure.strict = true\n{TASK}").for_training("tabular")
+    assert policy.for_training("tabular") != read(home, OPEN + TASK).for_training("tabular")
 
 
 @pytest.mark.parametrize(
     "line", ["secure = { strict = false, regrouping = false }", "committee.allow_unchecked_rounds = false"]
 )
 def test_a_lenient_site_stays_lenient(home, caplog, line):
-    assert read(home, f"{line}\n{TASK}").relaxed
+    assert read(home, f"{OPEN}{line}\n{TASK}").relaxed
     assert "in its place" not in caplog.text

@@ -18,9 +18,11 @@ from foedus.planning.resolver import fit_plan
 from foedus.privacy.evaluation import calibrate
 from foedus.privacy.secagg.abort import to_rejection
 from foedus.privacy.secagg.client.model_reuse import ModelUse
+from opt_outs import OPEN_POLICY
+from plain_runs import plain_keys
 
 STRICT = {"protections": ["masks", "committee"]}
-BUDGET = {"datasets": {"t": {"max_epsilon": 8.0}}}
+BUDGET = {"max_epsilon": 8.0}
 TASK_STRICT = {"tasks": {"t": {"code_sha256": "any", "protections": ["masks", "committee"]}}}
 ENCRYPTING = {"protections": ["none", "homomorphic"]}
 MASKS = {"protection": "masks"}
@@ -35,11 +37,11 @@ def noisy_metrics(epsilon):
 
 
 def make_policy(values):
-    return Policy.model_validate({"tasks": {"t": {"code_sha256": "any"}}} | values)
+    return Policy.model_validate(OPEN_POLICY | {"tasks": {"t": {"code_sha256": "any"}}} | values)
 
 
 def make_values(values):
-    return {"name": "study", "task": "t", "rounds": 2, "training": {"steps": 2, "batch_size": 8}} | values
+    return plain_keys({"name": "study", "task": "t", "rounds": 2, "training": {"steps": 2, "batch_size": 8}} | values)
 
 
 def review(policy, plan, num_sites, **facts):

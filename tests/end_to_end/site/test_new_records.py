@@ -20,9 +20,9 @@ from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.errors import TaskFailed
 from foedus.models.modelfile import ModelFile
-from foedus.plan import ExamplePrivacy, LocalTraining, Plan
-from foedus.simulations.local import LocalFederation
+from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.simulations.task_sequence import TaskSequence
+from plain_runs import OpenFederation, plain_plan
 from tabular_data import FEATURES, make_patients, make_plan, write_sites
 
 ENTRY = f"{file_task.__file__}:make"
@@ -88,7 +88,7 @@ def test_ewc_and_replay_on_real_processes_match_the_simulation(tmp_path):
         for site in sites:
             (tmp_path / f"{site}.npz").write_bytes((tmp_path / f"{site}{task}.npz").read_bytes())
 
-    with LocalFederation(tmp_path / "federation") as federation:
+    with OpenFederation(tmp_path / "federation") as federation:
         federation.start_server()
         for site in sites:
             federation.add_site(
@@ -100,7 +100,9 @@ def test_ewc_and_replay_on_real_processes_match_the_simulation(tmp_path):
         for name, protection in (("ewc", "none"), ("replay", "none"), ("ewc", "masks"), ("replay", "masks")):
             install(0)
             keys = common | {"algorithm": {"name": name}, "cohort": {"minimum": 3, "quorum": 3}}
-            run = federation.submit(Plan(name="toy", task="toy", rounds=2, protection=protection, **keys), initial)
+            run = federation.submit(
+                plain_plan(name="toy", task="toy", rounds=2, protection=protection, **keys), initial
+            )
             finish(federation, run)
             install(1)
             if protection == "none":
@@ -124,7 +126,7 @@ def test_the_ledger_follows_a_growing_dataset_and_a_changed_split(tmp_path):
     write(train, x[:128], y[:128])
     write(test, x[300:], y[300:])
     privacy = {"unit": "example", "clip_norm": 1.0, "noise_multiplier": 1.2}
-    plan = Plan(
+    plan = plain_plan(
         name="toy",
         task="toy",
         rounds=1,
@@ -133,7 +135,7 @@ def test_the_ledger_follows_a_growing_dataset_and_a_changed_split(tmp_path):
         cohort={"minimum": 1},
         evaluation={"every": 0},
     )
-    with LocalFederation(tmp_path / "federation") as federation:
+    with OpenFederation(tmp_path / "federation") as federation:
         federation.start_server()
         home = federation.add_site("a", ENTRY, {"train": str(train), "test": str(test)})
         federation.start_site("a")
@@ -177,7 +179,7 @@ def test_a_replaced_table_is_read_again_and_replay_keeps_its_rows(tmp_path):
     policy = {"algorithms": ["*", "replay", "ewc"], "secure": {"repeat_starts": ["same-participants"]}}
     errors, sites, shares = {}, "abcde", (0.1, 0.2, 0.2, 0.2, 0.3)
     files = write_sites(tmp_path, patients, shares)
-    with LocalFederation(tmp_path / "federation") as federation:
+    with OpenFederation(tmp_path / "federation") as federation:
         federation.start_server()
         for site, file in zip(sites, files, strict=True):
             home = federation.add_host(site, policy=policy)
@@ -211,10 +213,10 @@ def test_a_cluster_site_runs_ewc_and_dp_sgd_on_new_data_and_refuses_replay(tmp_p
     initial, train = file_task.make().initial(0), tmp_path / "train.npz"
     common = {"training": TRAINING, "evaluation": {"every": 0}, "cohort": {"minimum": 1}}
     ewc = common | {"algorithm": {"name": "ewc"}}
-    with LocalFederation(tmp_path / "federation") as federation:
+    with OpenFederation(tmp_path / "federation") as federation:
 
         def submit(keys):
-            return federation.submit(Plan(name="toy", task="toy", rounds=1, **keys), initial)
+            return federation.submit(plain_plan(name="toy", task="toy", rounds=1, **keys), initial)
 
         federation.start_server()
         policy = {"algorithms": ["*", "replay"]}

@@ -68,7 +68,7 @@ async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_
     async with loopback(tmp_path) as local:
         homes += [
             await enrolled(local, "rich", source=PRIVATE),
-            await enrolled(local, "poor", source=PRIVATE, policy="datasets.toy.max_epsilon = 1.0\n"),
+            await enrolled(local, "poor", source=PRIVATE, policy="max_epsilon = 1.0\n"),
         ]
         async with serving(local, *homes):
             shown = await local.ended(await local.submit(plan(rounds=3, privacy=DP_SGD)))
@@ -76,7 +76,7 @@ async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_
     assert shown.reason.startswith("went on without poor (2 of 3 rounds: BudgetExhausted")
     np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 3.0))
     told = (
-        "the privacy budget of dataset toy does not allow this: spent up to 0.8 of 1, round costs up to 0.4 "
+        "the privacy budget of dataset site does not allow this: spent up to 0.8 of 1, round costs up to 0.4 "
         "(ε at δ = 1e-05 per example)"
     )
     assert refused(shown, "poor") == {(n, 1): ("BudgetExhausted", told) for n in (2, 3)}
@@ -91,7 +91,7 @@ async def test_in_an_asynchronous_run_each_training_is_charged_whenever_its_upda
     async with loopback(tmp_path) as local:
         homes = [
             await enrolled(local, "rich", source=ONE_BY_ONE),
-            await enrolled(local, "poor", source=ONE_BY_ONE, policy="datasets.toy.max_epsilon = 1.0\n"),
+            await enrolled(local, "poor", source=ONE_BY_ONE, policy="max_epsilon = 1.0\n"),
         ]
         wanted = plan(coordinator="asynchronous", buffer={"size": 1}, cohort={}, rounds=6, privacy=DP_SGD)
         async with serving(local, *homes):
@@ -123,7 +123,7 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
             shown = await local.ended(await local.submit(plan(cohort=cohort, evaluation={"every": 1, "metric": "auc"})))
     assert shown.state == "finished"
     assert not refused(shown, "open")
-    assert uses(homes[0]) == [("training", "toy"), ("evaluation", "toy")]
+    assert uses(homes[0]) == [("training", "site"), ("evaluation", "site")]
     why = {name: refused(shown, name) for name in policies if policies[name]}
     assert all("the update would have no noise" in found.pop((1, 1))[1] for found in why.values())
     assert "forbids exact metrics" in why["strict"][1, 2][1]
@@ -139,7 +139,7 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
 @pytest.mark.usefixtures("without_review")
 async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused(tmp_path, noise):
     operator, arrays = Ed25519PrivateKey.generate(), {"w": np.zeros(400, np.float32)}
-    budget = "datasets.toy.max_epsilon = 12.0\nsecure.min_noise_multiplier = 1.0\n"
+    budget = "max_epsilon = 12.0\nsecure.min_noise_multiplier = 1.0\n"
     secure = {"noise": "skellam", "noise_multiplier": noise} if noise else {}
     async with loopback(tmp_path) as local:
         homes = [
@@ -162,7 +162,7 @@ async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused
         assert len(trainings) == 1  # in the second round it knows what a sum costs
         assert [event["event"] for entry in sums for event in entry["use"]["events"]] == ["SkellamSum"]
         assert 8 < sums[0]["epsilon"] < 12
-        assert "the privacy budget of dataset toy does not allow this: spent" in refused(shown, "site-0")[2, 1][1]
+        assert "the privacy budget of dataset site does not allow this: spent" in refused(shown, "site-0")[2, 1][1]
     else:
         assert not sums
         assert refused(shown, "site-0")[1, 1][1] == "policy: the noise multiplier is 0, this site expects at least 1"
@@ -177,7 +177,7 @@ BUFFERED = TASK.replace('arrays["w"] + 1', 'arrays["w"] + 1; arrays["running"] =
 @pytest.mark.usefixtures("without_review")
 async def test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_exact(tmp_path):
     operator = Ed25519PrivateKey.generate()
-    policies = ["datasets.toy.max_epsilon = 8.0\nsecure.min_noise_multiplier = 1.0\n", "", "", "", ""]
+    policies = ["max_epsilon = 8.0\nsecure.min_noise_multiplier = 1.0\n", "", "", "", ""]
     wanted = plan(
         protection="masks",
         cohort={"minimum": 5},
@@ -192,11 +192,11 @@ async def test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_
             shown = await local.ended(await local.submit(wanted))
     assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(0.37, abs=0.01)  # sites without a budget
     assert "local buffers" in refused(shown, "s0")[1, 2][1]
-    assert uses(homes[0]) == [("training", "toy"), ("sum", "toy")]
+    assert uses(homes[0]) == [("training", "site"), ("sum", "site")]
 
 
-async def test_answers_about_records_count_in_the_budget_of_the_dataset_that_they_are_of(tmp_path):
-    budget = f'{POLICY}dataset = "patients"\n[datasets.patients]\nmax_epsilon = 1.3\n'
+async def test_answers_about_records_count_in_the_budget_of_the_site(tmp_path):
+    budget = f"{POLICY}[datasets.site]\nmax_epsilon = 1.3\n"
     noisy = {"multiplier": 4.0}  # ε = 1.05, or 1.54 for two
     async with query_trial(tmp_path, 6, policies=[budget]) as trial, serving(trial.local, *trial.homes):
         count = {"kind": "count", "column": "age"}
@@ -205,6 +205,6 @@ async def test_answers_about_records_count_in_the_budget_of_the_dataset_that_the
     assert [one.state for one in shown] == ["answered"] * 3
     assert first == ("", "")
     assert second[0] == exact[0] == "BudgetExhausted"
-    assert "the privacy budget of dataset patients does not allow this: spent" in second[1]
+    assert "the privacy budget of dataset site does not allow this: spent" in second[1]
     assert "the query needs [noise]" in exact[1]
-    assert uses(trial.homes[0]) == [("answer", "patients")]
+    assert uses(trial.homes[0]) == [("answer", "site")]

@@ -31,6 +31,7 @@ from foedus.client_sdk.studies.record import StudyRecord
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt
 from foedus.plan import Evaluation, LocalTraining
 from foedus.privacy.events import Gaussian
+from opt_outs import set_policy
 from torch.utils.data import Subset, TensorDataset
 
 CODE, TRAINING = "ab" * 32, LocalTraining(steps=1)
@@ -39,17 +40,17 @@ OLD, NEW, NEXT = range(60), range(100, 160), range(200, 260)
 
 
 class Site:
-    """Its tasks share the dataset `first`. Each reads the patients in `tables`, and has columns of its own."""
+    """Its tasks share the dataset `site`. Each reads the patients in `tables`, and has columns of its own."""
 
     def __init__(self, folder, monkeypatch, limits="", **kinds):
         self.home, self.tables, self.tasks, self.num_runs = SiteHome(folder), {}, {}, 0
         self.home.create()
         self.home.config.write_text('name = "north"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
-        policy = 'default_dataset = "first"\napprove_studies = false\n'
+        policy = "approve_studies = false\n"
         for name, kind in kinds.items():
             self.install(name, kind)
             policy += f'[tasks.{name}]\ncode_sha256 = "any"\n'
-        self.home.policy.write_text(f"{policy}[datasets.first]\nmax_epsilon = 8.0\n{limits}")
+        self.home.policy.write_text(f"{policy}[datasets.site]\n{limits}")
         self.budgets = PrivacyBudgets(self.home, "f", open_ledger(self.home, LedgerSettings()))
         self.folder = self.budgets.ledger.chain.path.parent
         for module in (new_dataset, data_survey):  # a worker process would take seconds to start
@@ -75,7 +76,7 @@ class Site:
 
     def add(self, name, kind, patients, dataset=None):
         self.install(name, kind, patients)
-        allow_task(self.home, name, "any", dataset or find_shared_dataset(self.home, self.budgets.policy, name))
+        allow_task(self.home, name, "any", dataset or find_shared_dataset(self.budgets.policy, name))
 
     def export(self, patients):
         self.tables = dict.fromkeys(self.tables, patients)
@@ -105,7 +106,6 @@ class Site:
 
     def show_earlier(self, name):
         self.home.policy.write_text(self.home.policy.read_text().replace("studies = false", "studies = true"))
-        data_survey.try_again(self.home, name, None)
         record, dataset = StudyRecord(self.home), self.budgets.policy.dataset_of(name)
         with record.held():
             keys = {"study": "open", "run": "open", "kind": "training", "name": "", "unix_seconds": 1e10}
@@ -139,11 +139,11 @@ def test_a_task_with_earlier_patients_keeps_their_budget_until_it_joins(open_sit
     with pytest.raises(ConfigError, match="stay reads both earlier patients and the new ones"):
         site.renew("death", "second")
     site.tables["stay"] = OLD
-    assert [*site.renew("death", "second").describe()] == ["stay reads earlier patients, and keeps dataset first"]
+    assert [*site.renew("death", "second").describe()] == ["stay reads earlier patients, and keeps dataset site"]
     site.study("stay")
     site.study("death")
     site.export(NEW)
-    site.add("later", "keyless", NEW, dataset="first")
+    site.add("later", "keyless", NEW, dataset="site")
     with pytest.raises(BudgetExhausted, match="can no longer be compared"):
         site.review("later")
     with pytest.raises(ConfigError, match="second has already paid for 60 of the task's 60 people"):
@@ -173,7 +173,7 @@ async def test_a_job_without_dp_sgd_is_compared_too(open_site):
     job = Mock(assignment=Mock(privacy=None, training=TRAINING))
     executor = Mock(job=job, accounts=site.budgets, task=site.tasks["death"], _evaluation=Evaluation())
     executor._control_pass.return_value = NO_CONTROL
-    with pytest.raises(BudgetExhausted, match="dataset first has already paid"):
+    with pytest.raises(BudgetExhausted, match="dataset site has already paid"):
         await JobExecutor._attach_split(executor, replace(site.plan("death"), events=()))
 
 
@@ -200,13 +200,15 @@ def test_patients_are_remembered_after_their_split_is_deleted(open_site, is_upgr
         site.renew("death", "second")
 
 
-def test_a_new_dataset_of_release_0_6_excludes_in_both_directions(open_site):
+def test_a_new_dataset_of_release_0_6_excludes_in_both_directions(open_site, monkeypatch):
     site = open_site(death="people")
     site.add("stay", "twins", OLD, dataset="second")
     site.install("death", "twins")
     site.tasks["stay"] = replace(site.tasks["stay"], task=replace(site.tasks["death"].task, name="stay"))
     site.study("death")
-    site.study("stay")
+    with monkeypatch.context() as patch:  # that release compared only the datasets that the command had created
+        patch.setattr("foedus.client_sdk.rounds.budget.require_unshared", lambda *_: None)
+        site.study("stay")
     shutil.rmtree(site.folder / "members/paid")
     (locate_members(site.folder, "second") / "excluded").write_text("")
     for name in site.tasks:
@@ -222,10 +224,10 @@ def test_a_whole_table_is_no_set_of_twins(open_site):
         with pytest.raises(ConfigError, match="more than chance explains"):
             site.renew("death", "second")
     site.export([*OLD[:3], *NEW])
-    assert "Dataset first has 3 rows of task death" in " ".join(site.renew("death", "second").unchecked)
+    assert "Dataset site has 3 rows of task death" in " ".join(site.renew("death", "second").unchecked)
     site.study("death")
     site.export([*OLD, *NEW])
-    with pytest.raises(BudgetExhausted, match="dataset first has already paid"):
+    with pytest.raises(BudgetExhausted, match="dataset site has already paid"):
         site.study("death")
 
 
@@ -284,9 +286,9 @@ def test_a_confirmation_does_not_cover_a_task_without_keys(open_site):
 
 
 def test_queries_that_keep_the_earlier_budget_need_a_confirmation(open_site):
-    site = open_site('[analytics]\ndataset = "first"', death="people")
-    assert "Tables and queries keep dataset first" in site.renew("death", "second").unchecked[0]
-    assert site.budgets.policy.limits_of("first").max_epsilon == 8
+    site = open_site('[analytics]\ncolumns = ["age"]', death="people")
+    assert "Tables and queries keep dataset site" in site.renew("death", "second").unchecked[0]
+    assert site.budgets.policy.limits_of("site").max_epsilon == 8
 
 
 @pytest.mark.parametrize("pattern", ["paid/*.keys", "new-datasets.json"])
@@ -300,17 +302,67 @@ def test_a_damaged_record_stops_the_charge(open_site, pattern):
         site.study("death")
 
 
-def test_the_approval_page_names_earlier_studies_of_the_same_records(open_site):
-    """Datasets that the policy declares by hand may use the same IDs for different people, so nothing is refused."""
-    site = open_site(death="people")
+@pytest.mark.parametrize("limits", ["", 'split = "shared"'])
+def test_a_dataset_declared_by_hand_holds_only_without_shared_patients(open_site, limits):
+    site = open_site(limits, death="people")
     site.add("stay", "people", NEW, dataset="other")
-    site.study("stay")
-    site.tables["stay"] = [OLD[5], *NEXT]
-    site.study("stay")
+    for name in ("stay", "death", "death"):
+        site.study(name)
+    site.tables["stay"] = [OLD[5], *NEW]
+    with pytest.raises(BudgetExhausted, match="dataset site has already paid"):
+        site.study("stay")
+    assert site.show_earlier("death") == ["r2, r3, which shared this budget"]
+
+
+def test_a_later_task_cannot_take_the_rest_of_the_earlier_budget_unchecked(open_site):
+    site = open_site(death="people")
+    site.study("death", noise=10)
+    site.export(NEW)
+    site.renew("death", "second")
+    site.add("later", "keyless", NEW, dataset="site")
+    with pytest.raises(BudgetExhausted, match="'foedus ledger new-dataset later site'"):
+        site.study("later")
+    site.renew("later", "site")
+    site.study("later")
+
+
+def test_a_budget_that_its_tasks_have_left_stays_separate(open_site):
+    site = open_site(death="people")
+    for patients, dataset in ((NEW, "second"), (NEXT, "third")):
+        site.study("death")
+        site.export(patients)
+        site.renew("death", dataset)
+    assert [entry.use.dataset for entry in site.budgets.ledger.chain.entries()] == ["site", "second"]
+    site.export(NEW)
+    with pytest.raises(BudgetExhausted, match="dataset second has already paid"):
+        site.study("death")
+
+
+def test_a_dataset_that_is_no_longer_declared_counts_for_the_site(open_site):
+    site = open_site(death="people")
     site.study("death")
-    other, own = site.show_earlier("death")
-    assert other.startswith("r2, which used some of the same records under the budget of dataset other")
-    assert own == "r3, which shared this budget"
+    site.export(NEW)
+    site.renew("death", "second")
+    site.study("death")
+    site.home.policy.write_text(site.home.policy.read_text().replace('dataset = "second"', ""))
+    with pytest.raises(BudgetExhausted, match="budget of dataset site does not allow"):
+        site.study("death")
+
+
+def test_a_stored_site_continues_its_split_and_keeps_its_paid_records(open_site):
+    site = open_site(death="people")
+    policy = site.home.policy.read_text()
+    set_policy(site.home, {"tasks": {"death": {"dataset": "death"}}})  # charges under the name of the task
+    site.study("death")
+    site.tables["death"] = [*OLD, 61, 63]
+    site.study("death", noise=10)
+    site.home.policy.write_text(policy)
+    site.study("death", noise=10)
+    entries = site.budgets.ledger.chain.entries()
+    assert [entry.use.dataset for entry in site.budgets.ledger.chain.stored] == ["death", "death", "site"]
+    assert entries[1].use.split == entries[2].use.split != entries[0].use.split
+    with pytest.raises(ConfigError, match="dataset site has already paid for 62 of"):
+        site.renew("death", "second")
 
 
 def run_sequence(site, generator):
@@ -335,7 +387,7 @@ def run_sequence(site, generator):
                     site.export(patients)
                 case "renew":
                     confirms = generator.random() < 0.05
-                    dataset = generator.choice([f"d{step}", f"d{step}", *site.budgets.policy.datasets])
+                    dataset = generator.choice([f"d{step}", f"d{step}", *site.budgets.policy.list_datasets()])
                     has_confirmed |= bool(site.renew(name, dataset, confirms).unchecked) and confirms
                 case "task":  # a new one, or new code for an old one
                     site.add(generator.choice([name, "t" * step + "x"]), kind, patients, site.list_datasets()[name])

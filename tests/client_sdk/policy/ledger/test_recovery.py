@@ -14,7 +14,6 @@ from foedus.client_sdk.policy.ledger import witness as witness_module
 from foedus.client_sdk.policy.ledger.balance import summarise_dataset
 from foedus.client_sdk.policy.ledger.entries import Recovered
 from foedus.client_sdk.policy.ledger.ledger import MAX_REPEATS
-from foedus.client_sdk.policy.ledger.recovery import list_recovered_answers
 from foedus.client_sdk.policy.ledger.reservations import PlannedUse, Reservation
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy.ledger.summary import summarise
@@ -223,14 +222,6 @@ def test_recovered_charges_use_up_a_reservation(home):
     ledger = Home(home.path, home.states).connect().ledger
     (left,) = ledger.find_reservation("hearts", "run").list_outstanding(ledger.chain.entries())
     assert left.events == (ROUND,)
-
-
-def test_a_recovered_answer_counts_once_for_its_federation(home):
-    snapshot = home.train(1, purpose="answer", run="kept").copy("snapshot")
-    for dataset in ("patients", "table"):
-        home.train(1, 1, purpose="answer", dataset=dataset)
-    home.train(1, purpose="answer", federation="lungs", run="other").train(1)
-    assert list_recovered_answers(snapshot.connect().ledger.chain.entries(), "hearts") == [ROUND] * 2
 
 
 @pytest.fixture

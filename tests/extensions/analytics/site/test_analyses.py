@@ -206,7 +206,7 @@ def test_the_policy_knows_every_method():
     assert {get_args(one.model_fields["method"].annotation)[0] for one in classes} <= {*METHODS}
 
 
-@pytest.mark.parametrize("policy", ["", '[data]\ndataset = "tables"\n'], ids=["budget", "earlier-without-budget"])
+@pytest.mark.parametrize("policy", ["", 'max_epsilon = "none"'], ids=["budget", "no-budget"])
 async def test_exact_analyses_need_consent_per_method(make_site, policy, reads):
     site = make_site(policy=policy)
     query = site.propose(make_query(LINEAR, LOGISTIC))
@@ -222,10 +222,11 @@ async def test_exact_analyses_need_consent_per_method(make_site, policy, reads):
         site.run("site", "data", "allow-exact", "lineer")
 
 
-def test_giving_up_the_budget_allows_exact_analyses_until_one_is_set(make_site):
+def test_giving_up_the_budget_allows_no_exact_analysis(make_site):
     site = make_site("--max-epsilon", "none")
-    assert site.policy.analytics.exact_methods == METHODS
+    assert (site.policy.max_epsilon, site.policy.analytics.exact_methods) == (None, ())
     for options, allowed in (
+        (("--allow-exact",), METHODS),
         (("--max-epsilon", "4"), ()),
         (("--allow-exact",), METHODS),
         (("--max-epsilon", "3"), METHODS),
@@ -237,11 +238,11 @@ def test_giving_up_the_budget_allows_exact_analyses_until_one_is_set(make_site):
 
 
 async def test_exact_analyses_keep_the_budget_and_open_nothing_else(make_site):
-    site = make_site("--allow-exact", policy="[analytics]\nmax_epsilon = 8\n")
+    site = make_site("--allow-exact")
     await site.analyse(make_query(LINEAR, LOGISTIC))
     assert [entry.use.exact_method for entry in site.budgets.ledger.chain.entries()] == ["linear", "logistic"]
     assert "the query needs [noise]" in await site.ask(site.propose(COUNT, "q2"), run="q2")
-    use = Use(dataset="tables", purpose="training", federation="f", run="r", round=1, events=(NoiselessRelease(),))
+    use = Use(dataset="site", purpose="training", federation="f", run="r", round=1, events=(NoiselessRelease(),))
     with pytest.raises(BudgetExhausted):
         site.budgets.require(use)
     assert site.budgets.require(replace(use, events=(Gaussian(noise_multiplier=1.0),))).epsilon < 8
@@ -333,7 +334,7 @@ def test_limits_are_weakened_only_on_purpose(site):
 async def test_noisy_analyses_are_checked_together_and_every_answer_is_charged(make_site):
     site = make_site("--max-epsilon", "4.4")  # enough for three answers
     too_many = site.propose(make_query(*[CROSSTAB] * 4, **NOISE), "q0")
-    assert "budget of dataset tables does not allow" in await site.ask(at_step(too_many), run="q0")
+    assert "budget of dataset site does not allow" in await site.ask(at_step(too_many), run="q0")
     assert not site.budgets.ledger.chain.entries()
     query = site.propose(make_query(CROSSTAB, CROSSTAB, **NOISE))
     for index in (0, 1):

@@ -9,6 +9,7 @@ from analysis_site import LINEAR, TABLE, AnalysisSite, make_query
 from foedus.client_sdk.studies.overview import find_study, review_studies
 from foedus.extensions.analytics.analyses.method import Records
 from foedus.privacy.queries.overlap import list_findings, sketch_query
+from opt_outs import set_policy
 
 CENTRES = {"type": "category", "categories": ["north", "east", "south", "west"]}
 DICTIONARY = {"age": {"type": "number"}, "died": {"type": "boolean"}, "centre": CENTRES}
@@ -78,7 +79,7 @@ def find(site, run):
 async def test_a_rerun_after_one_deletion_is_shown_before_and_after_its_approval(site):
     await site.analyse(make_query(LINEAR))
     site.file.write_text(re.sub(r"p7,.*\n", "", TABLE))
-    site.home.policy.write_text("approve_studies = true\n" + site.home.policy.read_text())
+    set_policy(site.home, {"approve_studies": True})
     site.propose(make_query(LINEAR), "q2")
     (finding,) = find(site, "q2").findings
     assert "differs from analysis 1 of study q1 by about 1 of" in finding
@@ -104,7 +105,7 @@ def test_expressions_need_a_consent_of_their_own(site):
     assert "expressions" not in site.policy.analytics.exact_methods
     assert "chosen person's values, and you review no query" in site.run("site", "data", "allow-exact", "expressions")
     site.add("--allow-exact")
-    site.home.policy.write_text("approve_studies = true\n" + site.home.policy.read_text())
+    set_policy(site.home, {"approve_studies": True})
     derive = {"x": "age * (age == 97)"}
     site.propose(make_query(LINEAR | {"predictors": ["x"]}, derive=derive, dictionary={"age": {"type": "number"}}))
     assert find(site, "q1").findings == ("single people, if the formula of x sets them apart",)

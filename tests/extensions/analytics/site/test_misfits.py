@@ -151,11 +151,11 @@ async def test_an_edit_ends_a_noisy_analysis_whatever_the_dictionary_hides(make_
     [
         (("--max-epsilon", "none"), "", {}, "does not fit"),
         (("--max-epsilon", "none"), "", NOISE | {"reserve": 0}, "does not fit"),
-        (("--max-epsilon", "none"), "[analytics]\nmax_epsilon = 1.0\n", NOISE | {"reserve": 0}, ""),
-        (("--max-epsilon", "none"), "[analytics]\nmax_epsilon = 1.0\n", {}, "this site allows 1"),
-        (("--max-epsilon", "none"), '[analytics]\ndataset = "q"\n[datasets.q]\nmax_epsilon = 1.0\n', {}, "dataset q"),
-        ((), "", NOISE | {"reserve": 0}, "dataset tables"),
-        ((), "", {}, "dataset tables"),
+        ((), "max_epsilon = 1.0", NOISE, ""),
+        ((), 'max_epsilon = "none"\n[analytics]\nmax_epsilon = 1.0', {}, "dataset site has a privacy budget"),
+        ((), 'max_epsilon = "none"\n[analytics]\ndataset = "q"\n[datasets.q]\nmax_epsilon = 1.0', {}, "dataset site"),
+        ((), "", NOISE | {"reserve": 0}, "dataset site"),
+        ((), "", {}, "dataset site"),
     ],
 )
 async def test_only_a_site_without_a_budget_reports_a_misfit(make_site, options, policy, settings, reason):
