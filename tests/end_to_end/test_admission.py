@@ -1,6 +1,7 @@
 """Inviting several members at once, joining with limits, and admitting them with the roster."""
 
 import asyncio
+import re
 import tomllib
 from pathlib import Path
 
@@ -89,7 +90,10 @@ async def test_all_invitations_carry_the_key_that_signs_the_roster(local, tmp_pa
     assert {(tmp_path / name).stat().st_mode & 0o777 for name in ("roster.key", "a.invitation")} == {0o600}
     home = await request_admission(local, "a")
     await run("roster sign --admit --yes")
-    assert Invitation.decode((await run("server invite c")).split()[0]).roster_key == home.pinned_roster_key()
+    assert (
+        Invitation.decode(re.search(r"foedus1\S+", await run("server invite c"))[0]).roster_key
+        == home.pinned_roster_key()
+    )
 
     (tmp_path / "roster.key").rename("kept.key")
     assert "already has a roster key" in await run("server invite d e", succeeds=False)
@@ -148,5 +152,5 @@ async def test_join_writes_the_limits_and_never_raises_a_budget(local, tmp_path)
     assert (tmp_path / "a" / ".gitignore").read_text() == "*\n"
     assert policy["max_epsilon"] == 3
     without_task = f"site join {read_invitation(local, 'b').encode()} --home b --max-epsilon 2"
-    assert "privacy budget of site: ε = 2" in await run(without_task)
+    assert "privacy budget: ε = 2" in await run(without_task)
     assert (policy["approve_studies"], policy["protections"]) == (True, ["masks", "committee"])

@@ -17,6 +17,7 @@ from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import operations
 from ingress import Ingress
 from loopback import loopback, until
+from opt_outs import OPEN_POLICY, set_policy
 from real_sites import serving
 
 pytestmark = pytest.mark.slow
@@ -46,6 +47,7 @@ async def enrol(local):
     request = operations_pb2.InviteRequest(name="anna", role="site", lifetime_seconds=600, approved=True)
     home = SiteHome(local.folder / "anna")
     await join(Invitation.decode((await local.operator().Invite(request)).invitation), home, clock=SystemClock())
+    set_policy(home, OPEN_POLICY)  # since the invitation has no roster key
     forget_names()
     return home
 

@@ -78,10 +78,12 @@ async def test_notices_survive_a_restart_and_are_shown_once_everywhere(tmp_path)
     write_model(tmp_path / "model", toy_model())
     (tmp_path / "plan.toml").write_text(
         PLAIN_TOML
-        + 'name = "a"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\nevaluation.metric = "wobble"\nmodel = "model"'
+        + 'name = "a"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\nevaluation.metric = "wobble_loss"\nmodel = "model"'
     )
     async with loopback(tmp_path) as local:
-        assert (await invoke(local, "submit", tmp_path / "plan.toml")).output.count("warning: metric 'wobble'") == 1
+        assert (await invoke(local, "submit", tmp_path / "plan.toml")).output.count(
+            "warning: metric 'wobble_loss'"
+        ) == 1
         run = local.fed.runs.all()[0].id
         for round in (2, 2, 5):
             record_notice(local.fed, run, Notice("sample", f"<b>{round}"), round)

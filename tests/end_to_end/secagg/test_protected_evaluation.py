@@ -14,6 +14,7 @@ from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from foedus.server.services.site_messages import SessionHandler
 from loopback import plan
+from opt_outs import set_policy
 from real_sites import serving
 from secure_trial import SecureTrial
 
@@ -73,21 +74,29 @@ def count_evaluations(home):
 
 @pytest.mark.sample("private")
 @pytest.mark.parametrize(
-    ("first_held_out", "evaluation", "expected"),
-    [(20, {}, (2, None)), (19, {}, (None, None)), (20, PRIVATE, (2, 2)), (0, PRIVATE, (2.953, 2.953))],
-    ids=["defaults", "overlap", "private", "private-overlap"],
+    ("first_held_out", "evaluation", "is_exact", "expected"),
+    [
+        (20, {}, False, (2, 2)),
+        (20, {}, True, (2, None)),
+        (19, {}, True, (None, None)),
+        (20, PRIVATE, False, (2, 2)),
+        (0, PRIVATE, False, (2.953, 2.953)),
+    ],
+    ids=["defaults", "exact", "exact-overlap", "private", "private-overlap"],
 )
-async def test_run_report_and_ledger_agree(tmp_path, first_held_out, evaluation, expected):
+async def test_run_report_and_ledger_agree(tmp_path, first_held_out, evaluation, is_exact, expected):
     async with federation(tmp_path, [TORCH_TASK.format(first_held_out)]) as trial:
+        if is_exact:
+            set_policy(trial.homes[0], {"datasets": {"site": {"metrics": "non-private"}}})
         shown = await finish(trial, rounds=2, evaluation=evaluation, privacy={"unit": "example", "target_epsilon": 2})
     home = trial.homes[0].path
     guarantee = ledger(home, "show", "--json")[0]["guarantee"]
     assert (guarantee["training_epsilon"], guarantee["held_out_epsilon"]) == pytest.approx(expected, abs=0.01)
     assert describe_run(shown)["privacy_by_site"] == {"site-0": guarantee}
-    sentence = ledger(home, "show").splitlines()[0].removeprefix("toy: ")
+    sentence = ledger(home, "show").splitlines()[0].removeprefix("site: ")
     assert sentence in format_run(shown)
     assert sentence in render(describe_run(shown))
-    assert ("evaluation_exact" in {notice.code for notice in shown.notices}) == (not evaluation)
+    assert ("evaluation_exact" in {notice.code for notice in shown.notices}) == is_exact
     shown.privacy_reports["site-0"].round = 1
     assert describe_run(shown)["privacy_by_site"] == {"site-0": None}
 

@@ -42,7 +42,7 @@ async def assert_mean(trial, run, values):
         (3, {"cohort": {}, "coordinator": "asynchronous", "buffer": {"size": 2}}),
     ],
 )
-async def test_default_sites_without_roster_key_run_twice_from_one_model(trial, num_sites, settings):
+async def test_open_sites_without_roster_key_run_twice_from_one_model(trial, num_sites, settings):
     homes = await trial.enrol(*VALUES[:num_sites])
     for home in homes:
         home.roster_key.unlink()
@@ -58,7 +58,7 @@ async def test_default_sites_without_roster_key_run_twice_from_one_model(trial, 
     assert f"only {num_sites} sites" in notices["secagg_small_cohort"]
     report = render(describe_run(await trial.local.ended(run)))
     assert f"their sum over at least {num_sites} sites" in report
-    assert "verifies the roster (the signed list of site keys) only if it has pinned" in report
+    assert "trusts the server to follow the protocol" in report
     assert "what example weights reveal" in report
     assert not any(home.roster_key.exists() for home in homes)
 
@@ -88,7 +88,7 @@ async def test_strict_sites_repeat_only_with_the_same_participants(trial):
 
 
 @pytest.mark.usefixtures("without_review")
-async def test_default_sites_do_not_repeat_without_the_strict_site_that_refuses(trial):
+async def test_open_sites_do_not_repeat_without_the_strict_site_that_refuses(trial):
     await trial.enrol(*VALUES)
     await trial.enrol(0.75, policy=STRICT, names=("strict",))
     trial.sign()
@@ -174,7 +174,7 @@ async def test_repeat_that_omits_or_adds_a_strict_site_is_not_unmasked(trial, st
 
 
 @pytest.mark.slow
-async def test_default_sites_repeat_without_one_of_them(trial):
+async def test_open_sites_repeat_without_one_of_them(trial):
     homes = await trial.enrol(*VALUES[:4])
     trial.sign()
     async with serving(trial.local, *homes):
