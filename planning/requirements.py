@@ -53,6 +53,7 @@ class Requirements:
         consents: The keys in ``consents.CONSENTS`` with which the site consents.
         table_sites: The fewest sites in a result on registered tables, or 0 for another task.
         has_budget: Whether the task's dataset has a ``max_epsilon``.
+        has_default_budget: Whether no key states that budget.
         delta: The δ at which the site computes ε.
         sum_epsilon, committee_epsilon: The ``dp_sgd_epsilon`` of ``[secure]`` and of ``[committee]``.
         repeats_dp_sgd: Whether ``repeat_starts`` lists "dp-sgd".
@@ -77,6 +78,7 @@ class Requirements:
     table_sites: int = 0
     max_rounds: int | None = None
     has_budget: bool = True
+    has_default_budget: bool = True
     delta: float = 1e-5
     sum_epsilon: float = DP_SGD_EPSILON
     committee_epsilon: float = DP_SGD_EPSILON
@@ -98,7 +100,18 @@ class Requirements:
         """Whether the policy sets a limit that would be void if one party could read the update."""
         if self.table_sites or not any(map(self.allows_mode, self.modes)):
             return True
+        return self._states_limits
+
+    @property
+    def _states_limits(self) -> bool:
         return any(f"secure.{name}" not in self.consents for name in self.stated - {"strict", "dp_sgd_epsilon"})
+
+    @property
+    def _relies_on_budget(self) -> bool:
+        """Whether the budget replaces consents under DP-SGD. Beside stated limits, only a stated budget does."""
+        if self.has_default_budget:
+            return self.has_budget and not self._states_limits and not self.limits_exposure
+        return self.has_budget
 
     def trusts_own_noise(self, epsilon: float) -> bool:
         """Return whether DP-SGD with local noise and this total ε protects an update that is not hidden."""
@@ -257,7 +270,7 @@ class Requirements:
             return True
         if self.stated & {REPEAT_STARTS.name, "trainings_per_model"}:
             return False
-        return dp_sgd and self.has_budget
+        return dp_sgd and self._relies_on_budget
 
     def for_sums(self) -> SumPolicy:
         """Return the limits of ``[secure]`` without any leniency."""
@@ -287,7 +300,7 @@ class Requirements:
                 limits = require_sites(limits, min(self.secure.min_survivors, limits.min_sites), "secure.min_sites")
         limits = require_sites(limits, self.table_sites, "data.min_sites")
         # The server chooses the noise, so DP-SGD alone proves nothing.
-        if dp_sgd and (self.has_budget or epsilon <= self.sum_epsilon):
+        if dp_sgd and (self._relies_on_budget or min(epsilon, self.max_epsilon) <= self.sum_epsilon):
             return self.relax(limits, example_weights=True)
         return limits
 
@@ -404,7 +417,7 @@ class Requirements:
         """Return whether DP-SGD with this total ε protects an update that a committee's result exposes."""
         if epsilon is None or not self.committee_epsilon:
             return False
-        return self.has_budget or epsilon <= self.committee_epsilon
+        return self._relies_on_budget or min(epsilon, self.max_epsilon) <= self.committee_epsilon
 
     def object_to_exposure(
         self, rule: str, exposure: str, epsilon: float | None, consent_key: str = EXPOSURE.key
@@ -426,7 +439,9 @@ class Requirements:
 
 DEFAULT_REQUIREMENTS = Requirements()
 # Those of a site that lists the default protections, and has neither a budget nor approvals.
-STRICT_REQUIREMENTS = Requirements(has_budget=False, max_epsilon=math.inf, small_sums=False, approves_studies=False)
+STRICT_REQUIREMENTS = Requirements(
+    has_budget=False, has_default_budget=False, max_epsilon=math.inf, small_sums=False, approves_studies=False
+)
 # Those of a site that has given up secure aggregation too.
 OPEN_REQUIREMENTS = replace(STRICT_REQUIREMENTS, modes=PROTECTIONS, strict_key="", needs_roster_key=False)
 

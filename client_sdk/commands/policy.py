@@ -86,8 +86,8 @@ def describe_defences(policy: Policy, home: Path) -> list[str]:
 def require_trainable(tasks: Iterable[Task], home: SiteHome, max_epsilon: float | None) -> None:
     """Raise ``ConfigError`` if the budget of a site that is about to join would refuse all training of a task."""
     from ...core.configuration import load
+    from ...planning.defences import describe_non_private
     from ..policy import Policy
-    from ..rounds.dp_support import describe_non_private
     from ..tasks.repeats import require_person
 
     policy = load(Policy, home.policy) if home.policy.exists() else Policy()

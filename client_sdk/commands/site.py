@@ -7,6 +7,7 @@ import json
 import math
 import sys
 from collections import UserDict
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -319,7 +320,11 @@ def status(home: Path, as_json: bool) -> None:
     data["certificate_expires"] = expiry
     data["signing_key_id"], data["roster_key"] = signing = _read_keys(site_home)
     data["fingerprint"] = _read_fingerprint(site_home)
-    data["answers"], data["epsilon"] = _summarise_queries(site_home)
+    try:
+        data["answers"], data["epsilon"] = _summarise_queries(site_home)
+        answered = f"{data['answers']}, {_format_epsilon(data)}"
+    except FoedusError as error:
+        data["answers"], data["epsilon"], answered = None, None, f"unknown, because {error}"
     data["changed_tasks"] = list_changed_tasks(site_home)
     data["tables"], table_lines = summarise_tables(site_home)
     data["role"] = _find_role(site_home, has_tables=bool(table_lines))
@@ -331,7 +336,7 @@ def status(home: Path, as_json: bool) -> None:
         f"updates not delivered: {data.get('waiting_updates', 0)}",
         f"last excluded by the server: {data.get('last_rejected') or 'never since the site started'}",
         f"certificate {'expires' if expiry > time.time() else 'expired'}: {format_time(expiry)}",
-        f"queries answered: {data['answers']}, {_format_epsilon(data)}",
+        f"queries answered: {answered}",
         *table_lines,
         f"role: {data['role']}",
         f"fingerprint: {data['fingerprint']}",
@@ -424,17 +429,25 @@ def _read_keys(home: SiteHome) -> tuple[str, str]:
 
 def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     """Return the number of answered queries and their composed ε, which is None if unbounded."""
+    from ...core.configuration import load
     from ...privacy.accounting.renyi import epsilon
     from ...privacy.guarantee import DELTA
+    from ..config import SiteConfig
+    from ..policy.ledger.balance import list_events
+    from ..policy.ledger.entries import Charge
+    from ..policy.ledger.ledger import open_ledger
     from ..storage.secagg_store import SecAggStore
 
     if not home.sums.exists():  # the folder of the secure aggregation state
         return 0, 0.0
-    store = SecAggStore.open(home.sums)
-    spent, num_exact = store.spent(), store.count_exact_queries()
-    store.close()
-    total = epsilon(spent, DELTA)
-    return len(spent) + num_exact, total if math.isfinite(total) and not num_exact else None
+    with closing(SecAggStore.open(home.sums)) as store:
+        unmoved, num_exact = store.list_answers(), store.count_exact_queries()
+    config = load(SiteConfig, home.config)
+    uses = (one.use for one in open_ledger(home, config.ledger).chain.read_stored() if isinstance(one, Charge))
+    answers = [use for use in uses if use.purpose == "answer" and use.federation == config.federation]
+    answers = [use for use in answers if not use.exact_method and use.session not in unmoved]
+    total = epsilon([*list_events(answers), *unmoved.values()], DELTA)
+    return len(answers) + len(unmoved) + num_exact, total if math.isfinite(total) and not num_exact else None
 
 
 def _format_epsilon(status: dict[str, Any]) -> str:

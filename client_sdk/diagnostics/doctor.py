@@ -297,7 +297,7 @@ def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
     """Check that the privacy ledger is intact; otherwise the site refuses all work."""
     try:
         chain = open_ledger(home, place).chain
-        entries = chain.entries()
+        entries = chain.read_stored()
         require_no_gap(home)
         detail = f"intact, {len(entries)} entries"
         if change := describe_split_change(chain):

@@ -21,7 +21,8 @@ def _describe_task(policy: Policy, task: str) -> Finding:
     required = policy.derive_requirements(task)
     limits = [*required.list_limits(), _describe_budget(policy, task)]
     if policy.approve_studies:
-        limits.append(Limit("approval of each study", "required", "approve_studies"))
+        is_stated = "approve_studies" in policy.model_fields_set
+        limits.append(Limit("approval of each study", "required", "approve_studies" * is_stated))
     limits += [Limit("consents to", one.exposure, one.key) for one in CONSENTS if one.key in required.consents]
     detail = "lenient limits"
     if required.is_strict:
@@ -35,4 +36,8 @@ def _describe_budget(policy: Policy, task: str) -> Limit:
     if budget.max_epsilon is None:
         return Limit("privacy budget", "none")
     value = f"ε = {budget.max_epsilon:g} at δ = {budget.delta:g}"
-    return Limit("privacy budget", value, f"datasets.{dataset}.max_epsilon")
+    if policy.has_default_budget(dataset):
+        return Limit("privacy budget", value)
+    tables = policy.find_tables(dataset)
+    keys = (f"datasets.{name}.max_epsilon" for name in tables if tables[name].max_epsilon == budget.max_epsilon)
+    return Limit("privacy budget", value, next(keys, "max_epsilon"))

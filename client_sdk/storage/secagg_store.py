@@ -3,7 +3,7 @@
 States contain secrets: the folder is owner-only, and erased data are overwritten.
 
 Tables: ``sums`` has each round's protocol state, ``trainings`` the models that sent updates started from, ``spent`` the
-DP events of queries, and ``rosters`` the versions seen of the operator's signed list of sites. For committee rounds,
+answers that ``list_answers`` returns, and ``rosters`` the versions seen of the signed roster. For committee rounds,
 ``contributions`` has the models that sent updates started from, and ``recipients`` the candidates that were given
 shares. For analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records. For
 exact queries, ``scopes`` has the table and columns that each reads, and ``cohorts`` the sites in each result by scope.
@@ -26,7 +26,7 @@ from pydantic import TypeAdapter
 
 from ...core.files import private_folder
 from ...errors import SchemaTooNew, StaleRound
-from ...privacy.events import Event, event_from_json, event_to_json
+from ...privacy.events import Event, event_from_json
 from ...privacy.queries.differencing import ANY_DATA, Cohort, find_exposed_cohort
 from ...privacy.queries.overlap import QuerySketch
 from ...privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort
@@ -229,16 +229,16 @@ class SecAggStore:
                 found[scope] = found.get(scope, frozenset()) | {frozenset(_split_ids(cohort))}
         return found
 
-    def spent(self, *, beside: bytes = b"") -> list[Event]:
-        """Return the DP events of all answered queries, except that of the session ``beside``."""
+    def list_answers(self) -> dict[str, Event]:
+        """Return the DP events of the answers that a stored home has sent and the ledger may lack, by session."""
         with self._locked():
-            rows = self._db.execute("SELECT event FROM spent WHERE sid != ? ORDER BY rowid", (beside,)).fetchall()
-        return [event_from_json(row["event"]) for row in rows]
+            rows = self._db.execute("SELECT * FROM spent ORDER BY rowid").fetchall()
+        return {row["sid"].hex(): event_from_json(row["event"]) for row in rows}
 
-    def spend(self, sid: bytes, event: Event) -> None:
-        """Record a query session's DP event before its answer is sent. Idempotent."""
+    def delete_answers(self) -> None:
+        """Delete the result of ``list_answers``, once the ledger has it."""
         with self._locked(), transaction(self._db):
-            self._db.execute("INSERT OR IGNORE INTO spent VALUES (?, ?)", (sid, event_to_json(event)))
+            self._db.execute("DELETE FROM spent")
 
     def claim_step(self, work: Work, analysis: int, number: int, query_digest: bytes) -> bool:
         """Permanently bind a step to its request and round. Return False if the step or the round has another."""
@@ -261,7 +261,7 @@ class SecAggStore:
         return self.find_records(run) == sha256
 
     def mark_exact(self, run: str) -> None:
-        """Record that an exact sum of an analysis query is sent. No budget covers it, so ``spent`` omits it."""
+        """Record that an exact sum of an analysis query is sent. No budget covers it."""
         with self._locked(), transaction(self._db):
             self._db.execute("UPDATE analysed SET sent_exact = 1 WHERE run = ? AND NOT sent_exact", (run,))
 

@@ -57,10 +57,6 @@ class SurveyStore:
         """Replace the result of ``TryExamples``. It has its own file, which no review reads or replaces."""
         self._write(self._locate(task, "examples"), json.dumps({code_sha256: warning}).encode())
 
-    def locate_keys(self, task: str) -> Path:
-        """Return the file with the keys of a task's records, which only the approval page reads."""
-        return self.home.surveys / f"records-{task}.keys"
-
     def read_rules(self, policy: Policy, task: str) -> DataRules:
         """Return the rules under which a task's code runs."""
         rules = DataRules(one_example_at_a_time=policy.one_example_at_a_time)

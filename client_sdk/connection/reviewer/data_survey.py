@@ -10,7 +10,6 @@ from datetime import datetime
 
 from ....core.configuration import load
 from ....core.extensions import TABULAR_TASK
-from ....core.files import private_folder
 from ....core.inputs import read_text
 from ....core.logs import log_event
 from ....errors import ConfigError
@@ -19,9 +18,8 @@ from ...config import SiteConfig
 from ...config.data_rules import DataNotes
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
-from ...policy.ledger.entries import Charge
 from ...policy.ledger.ledger import Ledger, open_ledger
-from ...policy.ledger.paid_records import Records, read_records, write_records
+from ...policy.ledger.paid_records import Records, read_records
 from ...rounds.columns import compare_exactly
 from ...rounds.isolation.call import NO_CONTROL, Call, Control, Interrupted
 from ...rounds.isolation.pool import WorkerPool
@@ -58,12 +56,11 @@ def survey_again(home: SiteHome, name: str, trial: Call[str]) -> DataNotes:
 
 
 def try_again(home: SiteHome, name: str, trial: Call[str]) -> None:
-    """Replace only the warning of ``trial`` and the keys of the records, if the site's own code for a task may run."""
+    """Replace only the warning of ``trial``, if the site's own code for a task may run."""
     policy = load_policy(home)
     with suppress(ConfigError), open_task(home, policy, name) as task:
         if task is not None:
             _try_examples(home, policy, task, trial)
-            _note_keys(home, policy, task, NO_CONTROL)
 
 
 def compare_again(home: SiteHome, run: str, name: str) -> None:
@@ -115,26 +112,6 @@ def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[st
     store.save_warning(name, task.code_sha256, warning)
 
 
-def _note_keys(home: SiteHome, policy: Policy, task: SiteTask, control: Control) -> None:
-    """Store a task's keys for the approval page, if the site has other datasets to compare them with."""
-    name = get_name(task)
-    records: Records | None = None
-    path = SurveyStore(home).locate_keys(name)
-    try:
-        charged = (one.use.dataset for one in _open_ledger(home).chain.entries() if isinstance(one, Charge))
-        if policy.approve_studies and len({*charged, *map(policy.dataset_of, policy.tasks)}) > 1:
-            records = read_keys(home, policy, task, control)
-        if records is None:
-            path.unlink(missing_ok=True)
-        else:
-            private_folder(path.parent)
-            write_records(path, records)
-    except Interrupted:
-        raise
-    except Exception as error:  # noqa: BLE001  (the data may need a plan's parameters)
-        log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
-
-
 def _open_ledger(home: SiteHome) -> Ledger:
     return open_ledger(home, load(SiteConfig, home.config).ledger)
 
@@ -165,6 +142,4 @@ def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, tr
         num_equal = max(earlier.num_equal, survey.num_equal)
         survey = replace(earlier, num_equal=num_equal, has_likely_copies=survey.has_likely_copies)
     store.save(name, task.code_sha256, survey)
-    if training is None:
-        _note_keys(home, policy, task, control)
     return True

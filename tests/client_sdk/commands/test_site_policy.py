@@ -90,7 +90,7 @@ async def test_joining_again_weakens_nothing_that_the_policy_states(federation, 
             with pytest.raises(ConfigError) as caught:
                 await join(fed, address, *flags)
             assert "foedus site policy" in caught.value.hint
-    assert read_requirements(tmp_path) == Requirements()
+    assert read_requirements(tmp_path) == Requirements(has_default_budget=False)
 
 
 @pytest.mark.parametrize("flags", LOOSER)

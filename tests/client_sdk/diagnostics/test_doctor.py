@@ -15,7 +15,7 @@ from foedus.client_sdk.storage.home import Credentials, SiteHome
 from foedus.core.clock import ManualClock, SystemClock
 from foedus.core.configuration import load
 from foedus.privacy.secagg.crypto.signing import site_id
-from opt_outs import OPEN_POLICY
+from opt_outs import OPEN_POLICY, set_policy
 from studied_site import EXACT, NOISY, StudiedSite
 
 DAY = 86_400.0
@@ -169,6 +169,7 @@ async def test_everything_wrong_at_once_is_all_reported(federation, home, monkey
         await enrolled(fed, home, address)
     home.key.chmod(0o644)
     (home.path / "heart.py").write_text("import nothing_of_this_name")
+    set_policy(home, 'tasks.heart.code_sha256 = "any"')
     monkeypatch.setattr(SiteConfig, "keep_free_bytes", 10**18)
     findings = await examine(home, SystemClock())
     assert bad(findings) == {"task heart", "policy", "disk", "key", "network", "server"}
@@ -259,7 +260,7 @@ async def test_secure_sums(federation, home):
     assert (check().ok, check().detail) == (True, "unavailable: this site has no signing.pem")
     assert not check(required=True).ok
     async with fed.running() as address:
-        await enrolled(fed, home, address)
+        await enrolled(fed, home, address, roster_key=b"")
         without = check()
         assert not check(required=True).ok
         await join(fed.invitation(address, roster_key=bytes(32)), home, clock=SystemClock())

@@ -204,7 +204,9 @@ def train(""",
     plan.write_text(PLAN.replace("every = 0", "every = 1"))
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan)
     assert (shown["charge"]["dataset"], shown["charge"]["epsilon"]) == ("site", None)
-    plan.write_text(plan.read_text().replace('privacy = "none"', "privacy.noise_multiplier = 1.0"))
+    plan.write_text(
+        plan.read_text().replace('privacy = "none"', 'privacy = { unit = "example", noise_multiplier = 1.0 }')
+    )
     policy = '[tasks.toy]\ncode_sha256 = "any"\n[datasets.site]\nmax_epsilon = '
     (home / "policy.toml").write_text(format_open_policy(policy + "0.8\n"))
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan)

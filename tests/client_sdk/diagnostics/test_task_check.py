@@ -155,7 +155,7 @@ def test_the_scan_says_how_many_examples_it_had_time_for():
 
 def test_a_task_without_torch_is_checked_too():
     assert not report(entry="risk.py:arrays", plan="plain.toml")[1]
-    assert "does not support DP-SGD" in report(entry="risk.py:arrays")[1]["DP-SGD"]["detail"]
+    assert "cannot use it" in report(entry="risk.py:arrays")[1]["DP-SGD"]["detail"]
 
 
 def test_a_plan_for_another_task_fails(tmp_path):

@@ -125,9 +125,11 @@ def test_tasks_on_the_same_data_share_what_these_may_cost():
     assert not policy().limits_of("site").limited
 
 
-def test_a_budget_that_no_task_would_ever_be_held_against_is_refused():
+def test_no_stated_budget_goes_unused():
+    datasets = {"patients": {"max_epsilon": 3.0}}
+    assert policy(datasets=datasets).limits_of("site").max_epsilon == 3
     with pytest.raises(ValueError, match=r"datasets\.patients is not used by any task"):
-        policy(datasets={"patients": {"max_epsilon": 8.0}})
+        policy(datasets=datasets, tasks={"heart": {"code_sha256": CODE, "dataset": "patiens"}})
 
 
 def test_the_written_policy_reads_back_as_default_deny(tmp_path):

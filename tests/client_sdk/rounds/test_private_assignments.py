@@ -101,7 +101,7 @@ def test_task_without_dp_sgd_support_never_trains():
         train=lambda arrays, job: started.append(job),
     )
     job = TrainingJob(run="r", round=1, site="a", training=LocalTraining(steps=1), privacy=PRIVACY, seed=0)
-    with pytest.raises(ConfigError, match="'toy' does not support DP-SGD"):
+    with pytest.raises(ConfigError, match="'toy' cannot use it"):
         train_model(task, task.initial(0), job)
     assert not started
 

@@ -92,6 +92,15 @@ def test_own_noise_lifts_only_the_default_size_of_a_sum(policy, epsilon, fewest)
     assert (limits.count_needed(), limits.min_survivors, limits.colluders(fewest)) == (fewest, fewest, 1)
 
 
+@pytest.mark.parametrize(("budget", "lifts"), [("", False), ("max_epsilon = 8", True)])
+def test_only_a_stated_budget_replaces_consent_beside_a_stated_limit(budget, lifts):
+    site = parse(f"{budget}\ncommittee.dp_sgd_epsilon = 2\nsecure.dp_sgd_epsilon = 2").derive_requirements()
+    assert site.dp_sgd_replaces_consent(2.0)
+    assert site.dp_sgd_replaces_consent(5.0) == lifts
+    assert site.for_training(dp_sgd=True, epsilon=5.0).example_weights == lifts
+    assert parse(f"{budget}\nsecure.colluding_all_but = 3").allows_repeats("heart") == lifts
+
+
 def test_a_small_sum_needs_local_noise_and_the_stated_number_of_honest_sites():
     policy, honest = parse(SECURE), parse(SECURE + "[secure]\nmin_honest = 3")
     assert policy.for_training("heart").count_needed() == 5
