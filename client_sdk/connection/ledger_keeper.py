@@ -37,7 +37,7 @@ def open_recovery(home: SiteHome, federation: str, ledger: Ledger) -> Recovery:
 
 def charge_stored_answers(home: SiteHome, recovery: Recovery) -> None:
     """Move to the ledger the answers to queries that a stored home has only in its secure aggregation state."""
-    if not home.sums.exists() or not hasattr(SecAggStore, "list_answers"):
+    if not home.sums.exists():
         return
     with closing(SecAggStore.open(home.sums)) as store:
         if answers := store.list_answers():

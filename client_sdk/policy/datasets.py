@@ -43,7 +43,7 @@ class StoredKeys(Settings):
         declared = set(tasks.values()) - own - {None, SITE_DATASET}
         resolved: dict[str, str | None] = {}
         for task, dataset in tasks.items():
-            name = dataset or self._find_name(task, tables)
+            name = dataset or self.find_name(task, tables)
             resolved[task] = name if name in declared else dataset and SITE_DATASET
         return resolved
 
@@ -54,7 +54,7 @@ class StoredKeys(Settings):
         datasets, resolved = self.resolve_tasks(tasks, tables), dict(tables)
         own = [name for name in tables if name == SITE_DATASET or name not in datasets.values()]
         sharing = [task for task, dataset in datasets.items() if dataset in (None, SITE_DATASET)]
-        names = {self._find_name(task, tables) if tasks[task] is None else tasks[task] for task in sharing}
+        names = {self.find_name(task, tables) if tasks[task] is None else tasks[task] for task in sharing}
         for name in own:
             is_stored = name != SITE_DATASET or self.default_dataset == SITE_DATASET
             table = tables[name]
@@ -71,7 +71,7 @@ class StoredKeys(Settings):
             resolved[name] = table.model_copy(update=limits | {"delta": min(site.delta, DELTA)})
         return resolved
 
-    def _find_name(self, task: str, tables: Tables) -> str:
+    def find_name(self, task: str, tables: Tables) -> str:
         """Return the name that the dataset of a task without the key ``dataset`` has had."""
         if task in tables:
             return task

@@ -420,8 +420,8 @@ class Policy(Settings):
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
             ``dp_sgd_epsilon``, and of noisy statistics if its budget is. Limits that are set in
-            ``[secure]`` still apply. It defaults to false if the policy sets ``protections`` or a limit in ``[secure]``,
-            or a task of the site's own sets ``protections`` without "none".
+            ``[secure]`` still apply. It defaults to false if the policy sets ``protections`` or a limit in
+            ``[secure]``, or if a task of the site's own sets ``protections`` without "none".
         one_example_at_a_time: Run DP-SGD and private evaluation on one example at a time and without the cache of
             frozen layers, whatever the task and the plan say. This is slower, but a server cannot then choose weights
             with which one record changes the rounding of others. A task with its own code for either is refused.
@@ -449,6 +449,7 @@ class Policy(Settings):
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
     _accepted: frozenset[str] = PrivateAttr(frozenset())  # see ``for_study``
+    _stored_names: dict[str, str] = PrivateAttr(default_factory=dict)  # each task's table among several of the site
 
     def list_exposures(self, plan: Plan, num_sites: int = 0) -> dict[str, str]:
         """Return the exposures that the administrator must accept to approve a plan. See ``planning.exposures``."""
@@ -525,6 +526,7 @@ class Policy(Settings):
             table_sites=self.get_min_sites(task),
             max_rounds=self.max_rounds,
             has_budget=dataset.max_epsilon is not None,
+            has_default_budget=self.has_default_budget(self.dataset_of(task), task),
             delta=dataset.delta,
             sum_epsilon=secure.dp_sgd_epsilon,
             committee_epsilon=self.committee.dp_sgd_epsilon,
@@ -743,9 +745,11 @@ class Policy(Settings):
         """Return a dataset's privacy budget."""
         return merge_limits(self.find_tables(dataset), self.max_epsilon)
 
-    def has_default_budget(self, dataset: str) -> bool:
-        """Return whether no key states a dataset's ``max_epsilon``."""
-        return not any("max_epsilon" in one.model_fields_set for one in (self, *self.find_tables(dataset).values()))
+    def has_default_budget(self, dataset: str, task: str = "") -> bool:
+        """Return whether no key states a dataset's ``max_epsilon``. With a ``task``, only keys meant for it count."""
+        own = (dataset, self._stored_names.get(task))
+        tables = [table for name, table in self.find_tables(dataset).items() if not task or name in own]
+        return not any("max_epsilon" in one.model_fields_set for one in (self, *tables))
 
     @model_validator(mode="wrap")
     @classmethod
@@ -759,6 +763,8 @@ class Policy(Settings):
         for name, dataset in stored.resolve_tasks(named, tables).items():
             if dataset != named[name]:
                 policy.tasks[name] = policy.tasks[name].model_copy(update={"dataset": dataset})
+        names = {task: dataset or stored.find_name(task, tables) for task, dataset in named.items()}
+        policy._stored_names = {task: name for task, name in names.items() if name in tables}
         known = {SITE_DATASET, TABLES_DATASET, *named, *named.values(), *stored.model_dump().values()}
         if policy.declared_datasets - tables.keys() and (unused := sorted(tables.keys() - known)):
             raise ValueError(

@@ -272,7 +272,7 @@ def list_studies(home: SiteHome) -> list[Study]:
         if study.sha256 and awaits_consent(history, unique.values()):
             study = replace(study, state="waiting", outcome="", waiting_reason=history.waiting_reason)
         if study.state in ("waiting", "running"):
-            earlier = describe_earlier(files, histories, id, study.dataset, study.task)
+            earlier = describe_earlier(files, histories, id, study.dataset)
             study = replace(study, earlier_studies=tuple(earlier))
         studies.append(study)
     return sorted(studies, key=lambda study: study.unix_seconds)

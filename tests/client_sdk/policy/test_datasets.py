@@ -59,6 +59,12 @@ def test_the_datasets_that_commands_named_are_the_sites(read, tmp_path):
     assert not load_data_settings(tmp_path).tables
 
 
+def test_the_budget_of_the_tables_was_not_stated_for_a_task(read):
+    policy = read(f"{HEART}{TABULAR}[datasets.tables]\nmax_epsilon = 8\n")
+    assert [policy.has_default_budget("site", task) for task in ("heart", "tabular", "")] == [True, False, False]
+    assert not any(read(JOINED).has_default_budget("site", task) for task in ("heart", "lung"))
+
+
 def test_a_dataset_of_new_patients_stays_declared_and_keeps_later_tasks(read):
     policy = read(f'default_dataset = "new"\n{HEART}dataset = "new"\n{LUNG}[datasets.new]\nmax_epsilon = 3\n')
     assert list_budgets(policy, "heart", "lung", "") == [("new", 3), ("new", 3), ("site", 8)]

@@ -202,7 +202,7 @@ async def test_answers_about_records_count_in_the_budget_of_the_site(tmp_path):
         count = {"kind": "count", "column": "age"}
         shown = [await trial.ask(asked(count, **outer)) for outer in ({"noise": noisy}, {"noise": noisy}, {})]
     first, second, exact = ((one.sites[0].code, one.sites[0].reason) for one in shown)
-    assert [one.state for one in shown] == ["answered"] * 3
+    assert [one.state for one in shown] == ["answered"] * 3, [one.reason for one in shown]
     assert first == ("", "")
     assert second[0] == exact[0] == "BudgetExhausted"
     assert "the privacy budget of dataset site does not allow this: spent" in second[1]

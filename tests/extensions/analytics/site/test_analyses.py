@@ -252,7 +252,7 @@ async def test_exact_analyses_keep_the_budget_and_open_nothing_else(make_site):
     status, ledger = site.run("site", "status"), site.run("ledger", "show")
     assert left in status
     assert "queries answered: 2, ε unbounded" in status
-    assert re.search(r"spent on tables: ε = 2\.\d+ per person, with a budget of 8", status)
+    assert re.search(r"spent by the site: ε = 2\.\d+ per person, with a budget of 8", status)
     assert left in ledger
     assert "non-private" not in ledger
     assert json.loads(site.run("ledger", "show", "--json"))["data"][0]["guarantee"]["training_epsilon"] is None
