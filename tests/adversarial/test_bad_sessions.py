@@ -282,7 +282,7 @@ async def test_evaluations_are_averaged_and_the_best_is_kept(tmp_path):
 
 async def test_unusable_and_surplus_metrics_do_not_cost_the_evaluation(tmp_path):
     async with loopback(tmp_path) as local:
-        found = await Evaluated(local).begin(metric="z")
+        found = await Evaluated(local).begin(metric="z", goal="max")
         found.say(found.a, 30, z=0.9, loss=1.0, **{"": 1.0}, **{f"a{n}": 0.0 for n in range(5000)})
         found.say(found.b, 10, z=float("nan"), loss=2.0)
         shown = await local.ended(found.run)

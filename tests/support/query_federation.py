@@ -100,8 +100,8 @@ async def query_trial(
         yield QueryTrial(local, operator, homes)
 
 
-def add_records(home: SiteHome, ages: Sequence[object], sexes: Sequence[object], person: str | None = None) -> None:
-    """Let a site be asked about these."""
+def add_records(home: SiteHome, ages: Sequence[object], sexes: Sequence[object], person: str | bool = False) -> None:
+    """Let a site be asked about these. Each ID of the column "patient" has two records."""
     (home.path / "records.py").write_text(RECORDS)
     people = [f"p{number // 2}" for number in range(len(ages))]
     parameters = {"ages": list(ages), "sexes": list(sexes), "people": people}

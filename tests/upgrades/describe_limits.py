@@ -39,7 +39,7 @@ def describe_task(policy, task):
     found |= describe_sum("update", policy.for_training(task, *MODE)) | describe_sum(
         "metrics", policy.for_metrics(task)
     )
-    for epsilon in (1.0, 5.0):
+    for epsilon in (1.0, 3.5):
         found |= describe_sum(f"update at {epsilon}", policy.for_training(task, *MODE, dp_sgd=True, epsilon=epsilon))
         found[f"hidden from the committee at {epsilon}"] = site.needs_dp_sgd and not site.dp_sgd_replaces_consent(
             epsilon

@@ -4,6 +4,7 @@ See ``write_homes.py`` and ``write_modes.py`` for the recordings.
 """
 
 import shutil
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -42,8 +43,10 @@ def read_ledgers(federation):
 
 def wait_for_reason(federation, run, text):
     """Wait until a run that has not ended says this."""
-    shown = federation.wait(run, lambda shown: shown.ended or text in shown.reason, seconds=200)
-    assert shown.state == "running", shown.reason
+    with suppress(FoedusError):  # the assertion shows the reason
+        federation.wait(run, lambda shown: shown.state != "running" or text in shown.reason, seconds=60)
+    shown = federation.show(run)
+    assert (shown.state, text in shown.reason) == ("running", True), shown.reason
 
 
 def check_finishes(federation, name, run=None):
@@ -71,6 +74,8 @@ def test_interrupted_run_waits_for_the_opt_outs_and_then_finishes(federation, re
     """The sites' tables have a budget, which now also covers the task, whose earlier runs had no noise."""
     set_clock_after_kill(federation, monkeypatch)
     ledgers, run = read_ledgers(federation), resume(federation)
+    wait_for_reason(federation, run, "approval pending")
+    federation.approve_everywhere()  # which cannot lift the budget
     wait_for_reason(federation, run, "foedus site policy --max-epsilon none")
     assert read_ledgers(federation) == ledgers
     check_finishes(federation, recording.folder.partition("-")[0], run)

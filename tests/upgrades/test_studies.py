@@ -31,7 +31,7 @@ FORECAST = (
     *("remainder", "budget_share", "earlier_studies", "epsilon_meaning"),
 )
 # What it says about the budget, which changes if the site had several, or none.
-BUDGET = ("max_epsilon", "remainder", "budget_share")
+BUDGET = ("max_epsilon", "remainder", "budget_share", "earlier_studies", "costs")
 each_delay = pytest.mark.parametrize("delay", ["minutes", "years"])
 
 

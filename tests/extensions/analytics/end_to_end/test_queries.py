@@ -186,7 +186,7 @@ async def test_without_a_roster_nobody_is_asked(tmp_path):
 async def test_people_are_counted_once(tmp_path):
     async with query_trial(tmp_path) as trial:
         for home in trial.homes:
-            home.config.write_text(home.config.read_text().replace("[records]", '[records]\nperson = "patient"'))
+            home.config.write_text(home.config.read_text().replace("person = false", 'person = "patient"'))
         async with serving(trial.local, *trial.homes):
             shown = await trial.ask(asked(COUNT))
     assert values(shown) == [[sum(-(-len(ages_of(place)) // 2) for place in range(5))]]
