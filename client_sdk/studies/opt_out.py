@@ -35,7 +35,7 @@ def await_opt_out(
 def _exceeds_default_budget(policy: Policy, plan: Plan, budget: BudgetState) -> bool:
     """Return whether the site could not have begun a run, or spent what it has, under its default budget."""
     limit = budget.limits.max_epsilon
-    if limit is None or not policy.has_default_budget(policy.dataset_of(plan.task)):
+    if limit is None or not policy.has_default_budget(policy.dataset_of(plan.task), plan.task):
         return False
     privacy = plan.example_privacy
     if privacy is None and not policy.secure.min_noise_multiplier:
