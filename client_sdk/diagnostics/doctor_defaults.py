@@ -21,7 +21,7 @@ _PROTECTIONS = Limit("for plain updates", 'protections = ["none", "masks", "comm
 def check_defaults(home: SiteHome, policy: Policy) -> list[Finding]:
     """Return a warning with the opt-outs that a policy lacks, if the site's earlier studies needed one of them."""
     silent = {
-        _BUDGET: any(map(policy.has_default_budget, map(policy.dataset_of, ("", *policy.tasks)))),
+        _BUDGET: any(policy.has_default_budget(policy.dataset_of(task), task) for task in ("", *policy.tasks)),
         _APPROVAL: "approve_studies" not in policy.model_fields_set,
         _PROTECTIONS: "protections" not in policy.model_fields_set,
     }

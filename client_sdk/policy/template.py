@@ -23,10 +23,9 @@ def format_policy_toml(allowed: Mapping[str, str]) -> str:
         '# algorithms = ["*", "replay"]   # "*" allows the algorithms that need no consent; name any others',
         "",
         '# Under protection "committee", any two candidates on the roster who collude can read every update.',
-        "# [committee]",
-        '# candidates = ["a", "b", "c", "@server"]   # share updates only with these names or key IDs',
-        "# serve = false             # decline to serve as a member",
-        "# allow_exposure = true     # accept results that can expose this site's update, such as Krum's",
+        '# committee.candidates = ["a", "b", "c", "@server"]   # share updates only with these names or key IDs',
+        "# committee.serve = false   # decline to serve as a member",
+        "# committee.allow_exposure = true   # accept results that can expose this site's update, such as Krum's",
     ]
     for task, code in allowed.items():
         lines += [

@@ -14,9 +14,7 @@ from .history import History
 SHARED_BUDGET = "which shared this budget"
 
 
-def describe_earlier(
-    files: SiteFiles, histories: Mapping[str, History], study: str, dataset: str, _task: str = ""
-) -> Iterator[str]:
+def describe_earlier(files: SiteFiles, histories: Mapping[str, History], study: str, dataset: str) -> Iterator[str]:
     """Name the other studies of a dataset, and what foedus could not check when that dataset was declared."""
     budgets: list[NewBudget] = []
     try:
