@@ -24,7 +24,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 
-PLAN = {"name": "toy", "task": "toy", "protection": "auto", "aggregator": {"name": "robust"}}
+PLAN = {"name": "toy", "task": "toy", "privacy": None, "aggregator": {"name": "robust"}}
 SIZES = (200, 130, 97, 65)
 BATCH_NORM_TASK = """
 import torch
@@ -91,12 +91,13 @@ def step(state, weights, update, trend):
     return vectors["received_D"] + update_D, state
 
 
-def test_only_a_plan_without_rounds_gets_the_schedule():
+def test_a_plan_without_rounds_or_training_gets_the_schedule():
     plan = make_plan()
     assert (plan.has_auto_schedule, plan.rounds, plan.training.epochs) == (True, 60, 1)
     assert make_plan(rounds="auto") == plan == resolve(Plan.model_validate_json(plan.model_dump_json()), 4).plan
     assert make_plan(training={"steps": 7}).training.steps == 7
     assert make_plan(rounds=9, algorithm="auto-schedule").rounds == 9
+    assert (make_plan(rounds=9).has_auto_schedule, make_plan(rounds=9).rounds) == (True, 9)
     assert make_plan(rounds=9, training={"epochs": 1}).algorithm is None
 
 
@@ -104,7 +105,7 @@ def test_only_a_plan_without_rounds_gets_the_schedule():
     "keys", [{"coordinator": "gossip"}, {"coordinator": "asynchronous"}, {"server_optimizer": {"name": "fedadam"}}]
 )
 def test_a_plan_that_the_schedule_cannot_steer_is_told_what_to_state(keys):
-    with pytest.raises(ConfigError, match=r"(?s)without rounds cannot be combined.*state rounds and \[training\]"):
+    with pytest.raises(ConfigError, match=r"(?s)automatic schedule cannot be combined.*state rounds and \[training\]"):
         make_plan(protection="none", aggregator={"name": "mean"}, **keys)
 
 

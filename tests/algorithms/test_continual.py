@@ -14,11 +14,12 @@ from foedus.client_sdk.policy.algorithms import find_objection
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.errors import ConfigError
 from foedus.models.site_state import SiteState
-from foedus.plan import AlgorithmPlan, LocalTraining, Plan
+from foedus.plan import AlgorithmPlan, LocalTraining
 from foedus.planning.validation import validate_plan
 from foedus.simulations.task_sequence import TaskSequence
 from foedus.simulations.task_wrapper import TaskWrapper
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
+from plain_runs import plain_plan
 from sklearn.linear_model import SGDClassifier
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
@@ -223,7 +224,9 @@ def test_a_site_without_data_keeps_its_state(name):
 )
 def test_unsound_plans_are_refused(name, keys, reason):
     with pytest.raises(ConfigError, match=reason):
-        validate_plan(Plan(name="toy", task="toy", rounds=2, training=FULL_BATCH, algorithm={"name": name}, **keys))
+        validate_plan(
+            plain_plan(name="toy", task="toy", rounds=2, training=FULL_BATCH, algorithm={"name": name}, **keys)
+        )
 
 
 def test_replay_needs_the_sites_consent():

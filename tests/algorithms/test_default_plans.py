@@ -16,6 +16,7 @@ PLAN = """
 name = "study"
 task = "toy"
 rounds = 1
+privacy = "none"
 protection = "auto"
 cohort = { minimum = 4, quorum = 3 }
 training = { epochs = 1 }
@@ -47,12 +48,14 @@ def test_a_masked_simulation_matches_the_head_with_the_real_model():
 
 @pytest.mark.parametrize(("name", "accepted"), [("ewc", True), ("replay", False)])
 def test_plan_check_says_whether_the_default_policy_accepts_the_algorithm(check, name, accepted):
-    assert ("sites with the default policy accept" in check(f'algorithm = {{ name = "{name}" }}')) == accepted
+    output = check(f'algorithm = {{ name = "{name}" }}')
+    assert "sites must set --max-epsilon none" in output
+    assert (f'sites must add "{name}" to algorithms' not in output) == accepted
 
 
 def test_split_learning_lists_all_conflicts_at_once(check):
     output = check('split = { cut = "2" }')
-    assert "remove protection" in output
+    assert 'protection = "none"' in output
     assert "evaluation.protection" in output
 
 

@@ -10,9 +10,10 @@ import pytest
 import quadratic_task
 from foedus.algorithms.fednova import count_effective_steps
 from foedus.errors import ConfigError
-from foedus.plan import LocalTraining, Plan
+from foedus.plan import LocalTraining
 from foedus.planning.check.verdict import require_runnable
 from foedus.simulations.virtual.fleet import Fleet, Machine
+from plain_runs import plain_plan
 from quadratic_task import DIMENSIONS, draw_site, make_sites, solve
 
 EXACT = ["scaffold", "feddyn", "fedsplit"]
@@ -228,7 +229,7 @@ def test_effective_steps_match_the_papers_formulas(settings, rates, expected):
 )
 def test_incorrect_combinations_are_refused(algorithm, keys, reason):
     table = {"name": algorithm} if isinstance(algorithm, str) else algorithm
-    plan = Plan.model_validate({"name": "p", "task": "toy", "rounds": 2, "training": STEPS, "algorithm": table} | keys)
+    plan = plain_plan(**{"name": "p", "task": "toy", "rounds": 2, "training": STEPS, "algorithm": table} | keys)
     with pytest.raises(ConfigError, match=reason):
         require_runnable(plan, 8)
 

@@ -71,7 +71,7 @@ def test_pooled_least_squares(make, training, tolerance):
 def test_default_strength_is_refused_for_a_tasks_own_optimizer(name):
     task = replace(make_torch(0), optimizer=lambda module, _training: torch.optim.Adam(module.parameters()))
     with pytest.raises(ConfigError, match="own optimizer"):
-        foedus.simulate({"a": task}, algorithm={"name": name})
+        foedus.simulate({"a": task}, rounds=1, training={"epochs": 1}, algorithm={"name": name})
 
 
 UNIT_GRADIENT = """

@@ -23,9 +23,11 @@ from foedus.protos.config_digest import config_sha256, training_sha256
 from foedus.protos.messages import Assignment, Phase, Work
 from foedus.simulations.attacks import Malicious, attack
 from foedus.simulations.attacks.eavesdropping import eavesdrop
+from opt_outs import OPEN_POLICY, PLAIN
+from plain_runs import plain_keys
 
 TRAINING = {"steps": 3, "learning_rate": 0.1}
-PLAN = {"name": "plan", "task": "slope", "rounds": 2, "training": TRAINING, "cohort": {"minimum": 7}}
+PLAN = PLAIN | {"name": "plan", "task": "slope", "rounds": 2, "training": TRAINING, "cohort": {"minimum": 7}}
 USES = {
     Feature.MOMENTUM: {"training": TRAINING | {"momentum": 0.9}},
     Feature.KEPT_MOMENTUM: {"training": TRAINING | {"momentum": 0.9, "keep_optimizer_state": True}},
@@ -96,7 +98,7 @@ def test_stored_plan_has_the_default_options():
 )
 def test_invalid_table_is_explained(table, message):
     with pytest.raises(ConfigError) as raised:
-        foedus.simulate(slope_task.make_sites(2), algorithm=table)
+        foedus.simulate(slope_task.make_sites(2), rounds=1, training=TRAINING, algorithm=table)
     assert message in f"{raised.value} {raised.value.hint}"
 
 
@@ -118,7 +120,7 @@ def test_declared_conflict_is_refused_with_its_reason(define, feature):
     fit_plan(Plan.model_validate(PLAN | table), 7)
     check = validate_plan if feature is Feature.LATE_UPDATES else partial(fit_plan, num_sites=7)  # fitting drops them
     with pytest.raises(ConfigError, match=f"'mine' cannot be combined with {feature}: it would drift"):
-        check(Plan.model_validate(PLAN | table | USES[feature]))
+        check(Plan.model_validate(plain_keys(PLAN | table | USES[feature])))
 
 
 def test_plan_check_refuses_dp_sgd_unless_the_algorithm_declares_it(define):
@@ -141,7 +143,9 @@ def test_plan_check_refuses_dp_sgd_unless_the_algorithm_declares_it(define):
 )
 def test_site_policy(define, allowed, sensitive, dp_sgd, reason):
     table = define(uploads=lambda self, layout: (Extra("labels", 1, "its labels", sensitive=sensitive),))
-    policy = Policy(tasks={"slope": {"code_sha256": "any"}}, **({} if allowed is None else {"algorithms": allowed}))
+    policy = Policy(
+        tasks={"slope": {"code_sha256": "any"}}, **OPEN_POLICY | ({} if allowed is None else {"algorithms": allowed})
+    )
     fedavg = WorkRequest(task="slope", code_sha256="", cohort_size=3, rounds_done=0, rounds=1, local_time=time())
     refusal = check(policy, replace(fedavg, algorithm=table, dp_sgd=dp_sgd))
     assert (refusal is None) if reason is None else (reason in refusal.reason)
@@ -151,7 +155,7 @@ def test_site_policy(define, allowed, sensitive, dp_sgd, reason):
 def test_task_that_ignores_a_required_correction_fails():
     sites = slope_task.make_sites(2, corrects=False)
     with pytest.raises(ConfigError, match="'fedprox' needs task 'slope' to correct its gradients") as raised:
-        foedus.simulate(sites, training=TRAINING, algorithm="fedprox")
+        foedus.simulate(sites, rounds=1, training=TRAINING, algorithm="fedprox")
     assert "job.correct_gradients" in raised.value.hint
     foedus.simulate(sites, rounds=1, training=TRAINING | {"proximal_mu": 0.1})  # the task may apply this by itself
 

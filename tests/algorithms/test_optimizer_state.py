@@ -17,10 +17,11 @@ from foedus.errors import ConfigError
 from foedus.models.site_state import SiteState
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from foedus.planning.resolver import resolve
+from opt_outs import OPEN_POLICY, PLAIN
 from optimizer_task import TRAINING, adam, make, measure_distance, run_reference
 
 INITIAL = make().initial(0)
-PLAN = {"name": "kept", "task": "toy", "rounds": 3, "training": TRAINING}
+PLAN = PLAIN | {"name": "kept", "task": "toy", "rounds": 3, "training": TRAINING}
 JOB = foedus.TrainingJob(run="r", round=1, site="a", training=LocalTraining(**TRAINING), seed=0)
 PRIVACY = ExamplePrivacy(unit="example", noise_multiplier=1.0, clip_norm=1.0)
 MOMENTUM = TRAINING | {"optimizer": "sgd", "momentum": 0.9}
@@ -153,9 +154,9 @@ def test_tuned_plan_warns_that_plain_sgd_has_no_state():
 def test_strict_sites_must_consent_to_kept_optimizer_state():
     fields = {"task": "toy", "code_sha256": "", "cohort_size": 5, "rounds_done": 0, "rounds": 1, "local_time": time()}
     request = WorkRequest(protection="masks", keeps_optimizer_state=True, **fields)
-    default, strict = {"tasks": {"toy": {"code_sha256": "any"}}}, {"protections": ["masks"]}
+    lenient, strict = OPEN_POLICY | {"tasks": {"toy": {"code_sha256": "any"}}}, {"protections": ["masks"]}
     consent = {"secure": {"optimizer_state": True}}
-    assert "optimizer_state = true" in check(Policy.model_validate(default | strict), request).reason
-    assert check(Policy.model_validate(default | strict | consent), request) is None
-    assert check(Policy.model_validate(default), request) is None
-    assert Policy.model_validate(default | consent).relaxed
+    assert "optimizer_state = true" in check(Policy.model_validate(lenient | strict), request).reason
+    assert check(Policy.model_validate(lenient | strict | consent), request) is None
+    assert check(Policy.model_validate(lenient), request) is None
+    assert Policy.model_validate(lenient | consent).relaxed

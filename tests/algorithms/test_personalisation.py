@@ -12,7 +12,7 @@ from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train
 from foedus.errors import ConfigError
 from foedus.extensions.no_code.simulation import simulate_tabular
 from foedus.models.site_state import SiteState
-from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining, Plan
+from foedus.plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from foedus.privacy import epsilon
 from foedus.privacy.evaluation import sensitivity
 from foedus.simulations.scenarios.figures import compute_site_figures
@@ -20,6 +20,7 @@ from foedus.simulations.scenarios.outcome import run_case
 from foedus.simulations.scenarios.settings import read_scenario
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
 from personal_task import TRAINING, assert_matches, compute_loss, make, run_reference
+from plain_runs import plain_plan
 from tabular_data import make_patients, make_plan, write_sites
 
 ALGORITHMS = ["fedbn", "fedper", "ditto"]
@@ -85,7 +86,9 @@ def test_protected_evaluation_releases_both_models(evaluation):
 @pytest.mark.parametrize(("evaluate_global", "num_metrics"), [(True, 2), (False, 1)])
 def test_the_second_model_raises_the_sensitivity(evaluate_global, num_metrics):
     algorithm = {"name": "ditto", "evaluate_global": evaluate_global}
-    plan = Plan(name="a", task="a", rounds=1, training=TRAINING, algorithm=algorithm, evaluation={"privacy": BOUNDS})
+    plan = plain_plan(
+        name="a", task="a", rounds=1, training=TRAINING, algorithm=algorithm, evaluation={"privacy": BOUNDS}
+    )
     assert add_global_metrics(expanded := add_global_metrics(plan)) == expanded
     assert sensitivity(expanded.evaluation.privacy) == pytest.approx((num_metrics + 1) ** 0.5)
     assert len(simulate("ditto", algorithm, 1, rounds=1).rounds[0].metrics) == 2 * num_metrics

@@ -17,11 +17,12 @@ from foedus.plan import Plan
 from foedus.protos.v1.common_pb2 import PHASE_TRAIN
 from foedus.simulations.local import LocalFederation
 from foedus.simulations.virtual.fleet import Fleet
+from opt_outs import OPEN_POLICY, PLAIN
 
 PAGE = (Path(foedus.__file__).parent / "docs/guides/custom-algorithms.md").read_text()
 (SOURCE,) = re.findall(r"```python.*?\n(.*?)```", PAGE, re.DOTALL)
 PROJECT, TABLE, POLICY = map(tomllib.loads, re.findall(r"```toml.*?\n(.*?)```", PAGE, re.DOTALL))
-PLAN = {"name": "guided", "task": "slope", "rounds": 4, "training": {"steps": 5, "learning_rate": 0.02}} | TABLE
+PLAN = PLAIN | {"name": "guided", "task": "slope", "rounds": 4, "training": {"steps": 5, "learning_rate": 0.02}} | TABLE
 
 
 @pytest.fixture
@@ -92,7 +93,7 @@ def test_real_processes(site_packages, tmp_path, monkeypatch):
     with_plugin = os.pathsep.join(filter(None, [str(site_packages), without]))
     plan = Plan.model_validate(PLAN | {"cohort": {"minimum": 5, "quorum": 3}})
     initial = slope_task.make(0).initial(0)
-    with LocalFederation(tmp_path / "federation") as federation:
+    with LocalFederation(tmp_path / "federation", policy=OPEN_POLICY) as federation:
         federation.start_server()
         with pytest.raises(FoedusError, match="algorithm 'guided' is not installed"):
             federation.submit(plan, initial)

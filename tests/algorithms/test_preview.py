@@ -5,18 +5,20 @@ import json
 import numpy as np
 import pytest
 import slope_task
+import tomlkit
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.errors import SiteVeto
+from opt_outs import PLAIN_TOML, format_open_policy, merge_policy
 
 PLAN = 'name = "p"\ntask = "slope"\nrounds = 1\ncohort.minimum = 5\ntraining = { steps = 2, learning_rate = 0.1 }\n'
 
 
 def run_preview(home, settings, policy=""):
-    (home / "policy.toml").write_text(policy)
+    (home / "policy.toml").write_text(format_open_policy(policy))
     (home / "site.toml").write_text(
         f'name = "a"\nfederation = "f"\nserver = "h:1"\n[tasks.slope]\nentry = "{slope_task.ENTRY}"\n'
     )
-    (home / "plan.toml").write_text(PLAN + settings)
+    (home / "plan.toml").write_text(tomlkit.dumps(merge_policy(PLAIN_TOML, PLAN, settings)))
     preview(home, "slope", home / "out", model=None, plan=home / "plan.toml")
     return json.loads((home / "out/update.json").read_text()), (home / "out/update.bin").read_bytes()
 

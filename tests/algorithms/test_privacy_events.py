@@ -17,7 +17,7 @@ from foedus.extensions.no_code.recipe import build_run
 from foedus.extensions.no_code.site.rows import read_file
 from foedus.extensions.no_code.site.task import TabularTask
 from foedus.extensions.no_code.statistics import Statistics
-from foedus.plan import Plan
+from plain_runs import plain_plan
 from torch.utils.data import TensorDataset
 
 # For each run: the round, noise multiplier, sampling rate and steps of every event.
@@ -54,7 +54,7 @@ def test_a_torch_task_has_the_recorded_events(name):
     size, keys = RUNS[name]
     data = TensorDataset(torch.linspace(-1, 1, 2 * size).view(size, 2), torch.arange(size) % 2)
     task = TorchTask(name="a", model=lambda: torch.nn.Linear(2, 2), loss=ClassificationLoss(), train_data=lambda: data)
-    plan = Plan(name="a", task="a", rounds=4, **keys)
+    plan = plain_plan(name="a", task="a", rounds=4, **keys)
     np.testing.assert_allclose(list_events(task, plan), RECORDED[name])
 
 

@@ -11,9 +11,10 @@ from foedus.algorithms.interface import Algorithm
 from foedus.client_sdk.training.algorithm.broadcast import read_broadcast, require_broadcast_size
 from foedus.errors import Corrupt, ProtocolError, RoundFailed
 from foedus.models.site_state import SiteState
-from foedus.plan import AlgorithmPlan, Plan
+from foedus.plan import AlgorithmPlan
 from foedus.server.model_update.algorithm_state import AlgorithmState, write_algorithm_state
 from foedus.simulations.inprocess.executors import SynchronousExecutor
+from plain_runs import plain_plan
 from quadratic_task import DIMENSIONS, make, make_sites, solve
 
 SIZES = [130, 200, 500, 260]
@@ -22,7 +23,7 @@ SIZES = [130, 200, 500, 260]
 class Federation:
     def __init__(self, name, **options):
         training = {"steps": 10, "learning_rate": 0.05}
-        plan = Plan(name="p", task="toy", rounds=1, training=training, algorithm={"name": name, **options})
+        plan = plain_plan(name="p", task="toy", rounds=1, training=training, algorithm={"name": name, **options})
         self.sites, self.number = make_sites(SIZES), 0
         self.executor = SynchronousExecutor(plan, self.sites, make().initial(0))
 
@@ -75,7 +76,7 @@ def test_faulty_server_half_fails_the_round(monkeypatch, update, reason):
 
     monkeypatch.setitem(registry.BUILT_IN, "faulty", Faulty)
     with pytest.raises(RoundFailed, match=reason):
-        foedus.simulate(make_sites(SIZES), algorithm={"name": "faulty"})
+        foedus.simulate(make_sites(SIZES), rounds=10, training={"epochs": 1}, algorithm={"name": "faulty"})
 
 
 def test_state_file_stores_a_broadcast_tensor_once(tmp_path):

@@ -12,6 +12,7 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.models.site_state import SiteState
 from foedus.plan import AlgorithmPlan, LocalTraining
+from opt_outs import OPEN_POLICY
 
 STRICT = {"protections": ["masks"]}
 BUDGETED = STRICT | {"datasets": {"toy": {"max_epsilon": 8.0}}, "secure": {"repeat_starts": ["dp-sgd"]}}
@@ -51,7 +52,7 @@ def test_first_extras_do_not_reveal_the_example_count():
     ],
 )
 def test_strict_sites_must_name_algorithms_that_keep_state(settings, name, dp_sgd, refused):
-    policy = Policy.model_validate({"tasks": {"toy": {"code_sha256": "any"}}} | settings)
+    policy = Policy.model_validate(OPEN_POLICY | {"tasks": {"toy": {"code_sha256": "any"}}} | settings)
     fields = {"task": "toy", "code_sha256": "", "cohort_size": 5, "rounds_done": 0, "rounds": 1, "local_time": time()}
     refusal = check(
         policy, WorkRequest(protection="masks", algorithm=AlgorithmPlan(name=name), dp_sgd=dp_sgd, **fields)

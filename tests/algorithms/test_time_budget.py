@@ -13,6 +13,7 @@ from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.plan import AlgorithmPlan, LocalTraining, Plan
+from opt_outs import PLAIN
 from torch.utils.data import DataLoader, TensorDataset
 
 DATA = TensorDataset(torch.arange(100.0)[:, None] / 100)
@@ -84,4 +85,4 @@ def test_budget_survives_serialisation():
 )
 def test_settings_that_need_a_step_limit(training, keys, reason):
     with pytest.raises(ValueError, match=reason):
-        Plan(name="p", task="toy", rounds=1, training={"max_seconds": 30} | training, **keys)
+        Plan(name="p", task="toy", rounds=1, training={"max_seconds": 30} | training, **PLAIN | keys)

@@ -23,14 +23,16 @@ ALL_PROGRAMS = PROGRAMS | HELD_OUT
 class RecordedRun(Dataset):
     """One epoch at one site, with the order of the examples and the random state that dropout saw in each step."""
 
-    def __init__(self, program, **plan):
+    def __init__(self, program, training=None):
         self.examples = program.draw(SIZE, seed=0)
         self.order = []
         self.random_states = []
         self.task = program.task(self)
         self.initial = self.task.initial(0)
         recording = replace(self.task, loss=self.compute_loss)
-        self.final = foedus.simulate({"site": recording}, rounds=1, model=self.initial, **plan).model
+        self.final = foedus.simulate(
+            {"site": recording}, rounds=1, model=self.initial, training=training or {"epochs": 1}
+        ).model
 
     def __len__(self):
         return SIZE

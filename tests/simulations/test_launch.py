@@ -9,6 +9,7 @@ from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
+from opt_outs import OPEN_POLICY, PLAIN, PLAIN_TOML
 
 SOURCE = """
 import numpy as np
@@ -26,7 +27,7 @@ def make_task(target):
     )
 """
 SITES = {"a": {"target": 1.0}, "b": {"target": 2.0}, "c": {"target": 6.0}}
-PLAN = {"rounds": 2, "seed": 1, "protection": "masks", "training": {"epochs": 1}, "cohort": {"minimum": 3}}
+PLAN = PLAIN | {"rounds": 2, "seed": 1, "protection": "masks", "training": {"epochs": 1}, "cohort": {"minimum": 3}}
 EXPECTED = [2.5] * 3  # from 1, twice halfway to the mean target 3
 
 
@@ -39,11 +40,11 @@ def tasks():
 
 @pytest.mark.parametrize("form", ["dictionary", "object", "file"])
 def test_simulate_takes_a_plan_and_passed_arguments_override_it(tasks, tmp_path, form):
-    keys = {"name": "mean", "task": "mean", "rounds": 2, "seed": 1, "training": {"epochs": 1}}
-    (tmp_path / "plan.toml").write_text("rounds = 2\nseed = 1\n[training]\nepochs = 1\n")
+    keys = PLAIN | {"name": "mean", "task": "mean", "rounds": 2, "seed": 1, "training": {"epochs": 1}}
+    (tmp_path / "plan.toml").write_text(PLAIN_TOML + "rounds = 2\nseed = 1\n[training]\nepochs = 1\n")
     plan = {"dictionary": keys, "object": Plan.model_validate(keys), "file": tmp_path / "plan.toml"}[form]
     assert foedus.simulate(tasks, plan).model.arrays()["w"].tolist() == EXPECTED
-    assert len(foedus.simulate(tasks, plan=plan, rounds=10).rounds) == 10  # also a value that equals the default
+    assert len(foedus.simulate(tasks, plan=plan, rounds=10).rounds) == 10
     assert foedus.simulate(tasks, plan, seed=0, aggregator="median").model.arrays()["w"].tolist() == [1.5] * 3
 
 
@@ -64,7 +65,7 @@ async def test_local_federation_gives_the_simulated_model_and_leaves_nothing(tas
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mean_task.py").write_text(SOURCE)
     arguments = {"task": "mean_task.py:make_task", "sites": SITES} if processes else {"task": tasks}
-    with foedus.local_federation(**arguments) as federation:
+    with foedus.local_federation(**arguments, policy={"max_epsilon": "none"}) as federation:
         run = federation.client.wait(federation.client.submit(PLAN, tasks["a"]))
         model = federation.client.fetch(run)
     np.testing.assert_allclose(ModelFile.open(model.path).read().arrays()["w"], EXPECTED, atol=1e-3)
@@ -77,7 +78,7 @@ async def test_local_federation_gives_the_simulated_model_and_leaves_nothing(tas
 @pytest.mark.slow
 @pytest.mark.no_fork  # a forked server would not inherit the signal mask
 def test_ctrl_c_does_not_stop_the_server_of_a_local_federation(tasks):
-    with foedus.local_federation(tasks) as federation:
+    with foedus.local_federation(tasks, policy=OPEN_POLICY) as federation:
         federation.processes["server"].send_signal(signal.SIGINT)
         assert federation.client.wait(federation.client.submit(PLAN, tasks["a"])).round == 2
         assert "drain_began" not in federation.log("server")

@@ -7,6 +7,7 @@ import pytest
 from foedus.errors import PolicyRefused
 from foedus.extensions.analytics.query import Query
 from foedus.simulations.local import LocalFederation
+from opt_outs import OPEN_POLICY
 
 TASK = """
 import numpy as np
@@ -33,7 +34,7 @@ def test_means_and_variances_of_thirteen_columns_in_one_sum(tmp_path):
     bounds = {"low": -10, "high": 10, "scale": 1000}
     questions = [{"kind": kind, "column": column} | bounds for column in COLUMNS for kind in ("mean", "variance")]
     query = Query.model_validate({"name": "scaling", "min_sites": 4, "questions": questions})
-    with LocalFederation(tmp_path) as federation:
+    with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         for seed, site in enumerate("abcd"):
             home = federation.add_site(site, f"{tmp_path / 'task.py'}:task")

@@ -79,7 +79,7 @@ def test_sites_with_different_classes_are_not_mixed_up(engine):
         "b": reporting(10, f1=[0.5, 0.9], auc=0.6, round=7),
         "c": reporting(30, f1=[0.5, 0.6, 0.7], auc=0.8, round=7),
     }
-    history = foedus.simulate(tasks, rounds=2, evaluation={"metric": "auc"}, **ENGINES[engine])
+    history = foedus.simulate(tasks, rounds=2, training={"epochs": 1}, evaluation={"metric": "auc"}, **ENGINES[engine])
     row = history.frame().iloc[-1]
     assert row[["round", "metrics/round", "auc", "f1[1 of 3]", "f1[1 of 2]"]].tolist() == pytest.approx(
         [2, 7, 0.75, 0.5, 0.9]

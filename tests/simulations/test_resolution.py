@@ -18,12 +18,13 @@ from foedus.simulations.task_split import split_task
 from foedus.simulations.virtual.federation import run_in_time
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
 from opacus.accountants import PRVAccountant
+from opt_outs import OPEN_POLICY, PLAIN
 from ordinary_settings import NUM_SITES, combine, list_plans
 from tiny_task import make_task
 
 slow = pytest.mark.slow
 
-BASE = {"name": "shift", "task": "shift", "rounds": 1, "training": {"steps": 1}}
+BASE = PLAIN | {"name": "shift", "task": "shift", "rounds": 1, "training": {"steps": 1}}
 UPDATES = {"a": [3.0, 4.0], "b": [0.0, -0.5], "c": [-10.0, 0.0], "d": [0.6, 0.0]}
 CLIPPED_MEAN = np.mean([[0.6, 0.8], [0.0, -0.5], [-1.0, 0.0], [0.6, 0.0]], axis=0)
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 4}}
@@ -155,7 +156,7 @@ def test_the_statement_has_the_epsilon_of_the_rounds_that_ran(fleet):
     stated = float(re.match(r"training records: ε = ([\d.]+) at δ = 1e-05", history.privacy)[1])
     assert stated == pytest.approx(reference.get_epsilon(1e-5), abs=0.02)
     assert "held-out records: not protected" in history.privacy
-    assert "evaluation_exact" in {notice.code for notice in history.spec.notices}
+    assert "evaluation_exact" not in list_codes(history.spec)  # real sites add noise
 
 
 def test_evaluating_on_training_records_voids_the_guarantee():
@@ -180,9 +181,9 @@ def test_evaluating_on_training_records_voids_the_guarantee():
 )
 def test_the_statement_and_warnings_are_those_of_a_real_run(plan):
     tasks = split_task(make_task(), {"a": np.arange(60), "b": np.arange(60, 200), "c": np.arange(200, 360)})
-    with foedus.local_federation(tasks) as federation:
+    with foedus.local_federation(tasks, policy=OPEN_POLICY) as federation:
         real = federation.client.wait(federation.client.submit(plan, tasks["a"]))
-    history = foedus.simulate(tasks, plan)
+    history = foedus.simulate(tasks, plan).reported
     assert "ε" in real.privacy
     if real.plan["protection"] == "none":
         assert history.privacy == real.privacy
@@ -200,7 +201,7 @@ def test_the_statement_and_warnings_are_those_of_a_real_run(plan):
 def test_the_command_prints_the_statement_and_the_notes(tmp_path):
     (tmp_path / "private.toml").write_text(
         'title = "t"\ntask = "tiny_task:make_task"\nmeasure = "loss"\npartition.sites = 3\n[plan]\nrounds = 1\n'
-        'protection = "auto"\ntraining.steps = 1\nprivacy = { unit = "example", noise_multiplier = 1.0 }\n'
+        'aggregator = "mean"\ntraining.steps = 1\nprivacy = { unit = "example", noise_multiplier = 1.0 }\n'
     )
     text, data = (CliRunner().invoke(simulate_command, [str(tmp_path / "private.toml"), *j]) for j in ([], ["--json"]))
     assert text.exit_code == 0, (text.output, text.exception)

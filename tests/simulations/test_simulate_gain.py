@@ -74,7 +74,7 @@ def test_pooling_keeps_all_records_and_the_collate_function():
         ({"sizes": [100, 5]}, "has 5 people"),
         ({"task": replace(TASK, test_data=lambda: None)}, "held-out"),
         ({"metric": "dice"}, "no held-out dice"),
-        ({"plan": {"rounds": 1, "training": {"epochs": 1}}}, "DP-SGD"),
+        ({"plan": {"privacy": None}}, "needs a plan with DP-SGD"),
         ({"plot": "missing/gain.html"}, "no folder"),
     ],
 )

@@ -179,6 +179,6 @@ def test_batchnorm_statistics_follow_the_plan(buffers, loss, stored):
         )
 
     tasks = {"a": make_task(1.0), "b": make_task(5.0)}
-    history = foedus.simulate(tasks, rounds=2, aggregator=AggregatorPlan(buffers=buffers))
+    history = foedus.simulate(tasks, rounds=2, training={"epochs": 1}, aggregator=AggregatorPlan(buffers=buffers))
     assert history.rounds[-1].metrics["loss"] == pytest.approx(loss)
     assert history.model.buffers_B[0] == pytest.approx(stored)

@@ -12,8 +12,8 @@ from foedus.errors import PolicyRefused
 HERE = Path(__file__).parent
 MAIN, SUBGROUP = HERE / "analysis.toml", HERE / "subgroup.toml"
 COLUMNS = list(tomllib.loads(MAIN.read_text())["dictionary"])
-# These sites are strict: they send only masked sums. By default they would require five sites in each.
-POLICY = {"protections": ["masks"], "secure": {"min_sites": 4, "min_survivors": 4}}
+# By default, a sum without noise needs five sites. These sites wait for an approval only if the set of sites changes.
+POLICY = {"approve_studies": False, "secure": {"min_sites": 4, "min_survivors": 4}}
 
 
 def run_at_site(home, *arguments):
@@ -23,7 +23,7 @@ def run_at_site(home, *arguments):
 
 
 def add_late_site(federation):
-    home = federation.add_host("central", policy=POLICY).path
+    home = federation.add_host("central").path
     options = "--columns", ",".join(COLUMNS), "--person", "patient", "--allow-exact"
     run_at_site(home, "data", "add", HERE / "data" / "central.csv", *options)
     federation.start_site("central")

@@ -26,9 +26,10 @@ from foedus.planning.resolver import resolve
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import training_sha256
 from foedus.protos.messages import Assignment, Phase, Work
+from opt_outs import PLAIN
 
 AUTO = Compression(name="auto")
-PLAN = {"name": "p", "task": "toy", "rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 5}}
+PLAN = PLAIN | {"name": "p", "task": "toy", "rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 5}}
 MEDIAN = {"aggregator": {"name": "median", "f": 1}}
 ASSIGNMENT = Assignment(
     Work("r", 1, Phase.TRAIN), "r", "toy", "a" * 64, 9, "b" * 64, LocalTraining(steps=1), 3, 3, 9, 0
@@ -182,5 +183,5 @@ def test_a_fixed_word_size_gets_a_warning(keys):
 
 
 def test_a_simulation_of_a_small_model_says_that_nothing_was_compressed():
-    history = foedus.simulate({"a": make()}, rounds=1, compression={"name": "auto"})
+    history = foedus.simulate({"a": make()}, rounds=1, training={"epochs": 1}, compression={"name": "auto"})
     assert {"compression_not_simulated", "compression_without_effect"} <= {notice.code for notice in history.notices}

@@ -33,7 +33,7 @@ def sample(values_D, round):
 
 def simulate(count, rounds, frozen=0, **keys):
     tasks = {f"s{index}": make(index, frozen=frozen) for index in range(count)}
-    return foedus.simulate(tasks, rounds=rounds, **keys)
+    return foedus.simulate(tasks, rounds=rounds, **{"training": {"epochs": 1}} | keys)
 
 
 @pytest.mark.sample("round-files")

@@ -9,10 +9,11 @@ from foedus.algorithms.compression.uploads import UpdateCompressor
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.models.site_state import SiteState
-from foedus.plan import Compression, LocalTraining, Plan
+from foedus.plan import Compression, LocalTraining
 from foedus.server.rounds.compression.updates import scan_upload
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from plain_runs import plain_plan
 
 CODECS = ("bf16", "int8", "int4", "top-k", "random-k")
 LAYOUT = Layout((TensorSpec("w", (600,), "float32", Role.TRAINABLE), TensorSpec("mean", (2,), "float32", Role.BUFFER)))
@@ -71,7 +72,7 @@ def test_any_change_gives_a_valid_update_or_one_error(name, edits, length):
     ],
 )
 def test_the_server_rejects_a_malformed_upload(tmp_path, name, damage, text):
-    plan = Plan(name="p", task="t", rounds=1, training=LocalTraining(steps=1), compression=Compression(name=name))
+    plan = plain_plan(name="p", task="t", rounds=1, training=LocalTraining(steps=1), compression=Compression(name=name))
     (path := tmp_path / "upload").write_bytes(encode(name))
     scan_upload(plan, 1, LAYOUT, path)
     path.write_bytes(damage(encode(name)))

@@ -21,9 +21,10 @@ from foedus.planning.check.verdict import Blocked, check_plan
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256
 from foedus.protos.messages import Assignment, ModelPatch, Phase, Work
+from opt_outs import OPEN_TOML, PLAIN
 
 PAGE = Path(__file__).parents[3] / "docs" / "design" / "extending.md"
-PLAN = {"name": "p", "task": "toy", "rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 5}}
+PLAN = PLAIN | {"name": "p", "task": "toy", "rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 5}}
 MEDIAN = {"aggregator": {"name": "median", "f": 1}}
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 5}, "cohort": {"quorum": 5}}
 SAMPLED = {"privacy": {"unit": "site", "noise_multiplier": 1.0, "population": 5}, "cohort": {"count": 3}}
@@ -96,18 +97,18 @@ def test_only_a_codec_for_uploads_changes_digests():
 @pytest.mark.parametrize("table", [{"name": "top-k"}, {"name": "random-k", "error_feedback": True}])
 def test_a_site_refuses_to_mask_what_the_server_should_have_refused(tmp_path, table):
     assignment = replace(ASSIGNMENT, protection="masks", compression=Compression(**table))
-    (tmp_path / "policy.toml").write_text(f'[tasks.{assignment.task}]\ncode_sha256 = "any"\n')
+    (tmp_path / "policy.toml").write_text(f'{OPEN_TOML}[tasks.{assignment.task}]\ncode_sha256 = "any"\n')
     refusal = check_assignment(SiteHome(tmp_path), SimpleNamespace(code_sha256="ab" * 32), assignment, 0, trains=True)
     assert (refusal.code, table["name"] in refusal.reason or "error_feedback" in refusal.reason) == ("SiteVeto", True)
 
 
 def test_warnings_explain_overshooting_and_enlarged_norms():
     keys = {"server_optimizer": {"name": "fedavg", "learning_rate": 4.0}, "aggregator": {"clip_norm": 1e3}}
-    history = foedus.simulate({"a": make()}, rounds=8, compression={"name": "random-k"}, **keys)
+    history = foedus.simulate({"a": make()}, rounds=8, training={"epochs": 1}, compression={"name": "random-k"}, **keys)
     notices = {notice.code: notice.text for notice in history.notices}
     assert "rescale = false" in notices["compression_overshoots"]
     assert "2 times larger, and aggregator.clip_norm" in notices["compression_enlarges_norm"]
-    calm = foedus.simulate({"a": make()}, rounds=8, compression={"name": "random-k"})
+    calm = foedus.simulate({"a": make()}, rounds=8, training={"epochs": 1}, compression={"name": "random-k"})
     assert not any(notice.code.startswith("compression") for notice in calm.notices)
 
 
@@ -116,13 +117,13 @@ def test_a_run_that_is_too_short_for_random_k_gets_a_warning():
     assert not any(notice.code.startswith("compression") for notice in check({"name": "random-k"}, rounds=4).notices)
 
 
-def preview_plan(home, name, keys=""):
-    (home / "policy.toml").write_text("")
+def preview_plan(home, name, keys='protection = "none"'):
+    (home / "policy.toml").write_text(OPEN_TOML)
     (home / "site.toml").write_text(
         f'name = "a"\nfederation = "f"\nserver = "h:1"\n[tasks.toy]\nentry = "{compressed_task.ENTRY}"\n'
     )
     (home / "plan.toml").write_text(
-        'name = "p"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\ncohort.minimum = 5\n'
+        'name = "p"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\ncohort.minimum = 5\nprivacy = "none"\n'
         f'compression.name = "{name}"\n{keys}'
     )
     return preview(home, "toy", home / "out", model=None, plan=home / "plan.toml")
@@ -158,7 +159,9 @@ def test_the_codec_in_the_guide_trains_once_it_is_installed(tmp_path, monkeypatc
     )
     monkeypatch.syspath_prepend(tmp_path)
     assert "sign" in list_codecs()
-    history = foedus.simulate({"a": make()}, rounds=20, compression={"name": "sign"}, evaluation={"every": 0})
+    history = foedus.simulate(
+        {"a": make()}, rounds=20, training={"epochs": 1}, compression={"name": "sign"}, evaluation={"every": 0}
+    )
     start_D = make().initial(0).trainable_D
     assert np.median(abs(history.model.trainable_D - target(0))) < 0.2 * np.median(abs(start_D - target(0)))
     assert history.rounds[-1].upload_bytes == 20 * (8 + SIZE // 8)

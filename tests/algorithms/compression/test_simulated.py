@@ -4,10 +4,10 @@ import foedus
 import numpy as np
 import pytest
 from compressed_task import SIZE, count_differing, make, run_top_k, target
-from foedus.plan import Plan
 from foedus.simulations.inprocess.cohort import sample_cohort
 from foedus.simulations.resolution import adapt_plan
 from foedus.simulations.virtual.fleet import INSTANT_FLEET, Fleet, Machine
+from plain_runs import plain_plan
 
 TASKS = {f"s{index}": make(index) for index in range(4)}
 INITIAL_D = make().initial(0).trainable_D
@@ -15,7 +15,7 @@ OPTIMUM_D = np.average([target(index) for index in range(4)], 0, [1, 2, 3, 4])
 
 
 def simulate(rounds=5, tasks=TASKS, **keys):
-    return foedus.simulate(tasks, rounds=rounds, **{"evaluation": {"every": 0}} | keys)
+    return foedus.simulate(tasks, rounds=rounds, **{"training": {"epochs": 1}, "evaluation": {"every": 0}} | keys)
 
 
 def distance(history):
@@ -23,7 +23,7 @@ def distance(history):
 
 
 def test_top_k_with_partial_participation_follows_the_equations():
-    plan = Plan(name="p", task="toy", rounds=6, training={"steps": 1}, cohort={"count": 2})
+    plan = plain_plan(name="p", task="toy", rounds=6, training={"steps": 1}, cohort={"count": 2})
     cohorts = [[int(site[1]) for site in sample_cohort(adapt_plan(plan, TASKS), TASKS, n)] for n in range(1, 7)]
     history = simulate(6, cohort={"count": 2}, compression={"name": "top-k"})
     assert count_differing(history.model.trainable_D, run_top_k(INITIAL_D, cohorts)) <= 10

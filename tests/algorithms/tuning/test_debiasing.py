@@ -12,6 +12,7 @@ from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, ClipGroup, clip_fa
 from foedus.models.structure import DEBIASED, find_structure
 from foedus.plan import LocalTraining, Plan
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 from sklearn.linear_model import LogisticRegression
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -198,7 +199,7 @@ def test_trained_weights_do_not_decay():
 @pytest.mark.parametrize(("stated", "suffix"), [({}, DEBIASED), ({"clip_norm": 1.0}, "")])
 def test_only_an_automatic_clip_norm_is_debiased(stated, suffix):
     privacy = {"unit": "example", "target_epsilon": 8, "tune": "auto"} | stated
-    plan = resolve(Plan.model_validate({"name": "n", "task": "t", "privacy": privacy}), 5).plan
+    plan = resolve(Plan.model_validate(PLAIN | {"name": "n", "task": "t", "privacy": privacy}), 5).plan
     assert select_debiasing(plan, "head=2,first=0") == "head=2,first=0" + suffix
 
 

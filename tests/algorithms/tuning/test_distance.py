@@ -10,13 +10,14 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
+from opt_outs import PLAIN
 
 SETTINGS = np.r_[1.0, 0.1, 1.0, 0.1, np.zeros(4)].astype(np.float32)  # two clip norms and steps, and a centre
 
 
 def train_round(num_records, distance, untuned=()):
     """The gradient of the bias is 0.5 for every record."""
-    values = {"name": "t", "task": "t", "rounds": 6, "aggregator": {"name": "robust"}}
+    values = PLAIN | {"name": "t", "task": "t", "rounds": 6, "aggregator": {"name": "robust"}}
     values |= {"privacy": {"target_epsilon": 8}, "training": {"schedule": "constant", "batch_size": 10_000}}
     plan = resolve(Plan.model_validate(values), 5).plan
     task = TorchTask(

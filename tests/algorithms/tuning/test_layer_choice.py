@@ -21,9 +21,10 @@ from foedus.planning.layers import LayerChoice, choose_layers
 from foedus.planning.resolver import resolve
 from foedus.protos.messages import LayerReport
 from foedus.simulations.inprocess.cohort import make_job
+from opt_outs import PLAIN
 from torch import nn
 
-PLAN = {"name": "toy", "task": "toy", "privacy": {"target_epsilon": 8.0}}
+PLAN = PLAIN | {"name": "toy", "task": "toy", "privacy": {"target_epsilon": 8.0}}
 ROBUST = {"protection": "auto", "aggregator": {"name": "robust"}}
 SHAPES = {"body": (11_000_000,), "fc.weight": (10, 512), "fc.bias": (10,)}
 RESNET = Layout(tuple(TensorSpec(name, shape, "float32", Role.TRAINABLE) for name, shape in SHAPES.items()))

@@ -15,8 +15,9 @@ from foedus.planning.assignments import plan_assignment
 from foedus.planning.noise_step import find_noise_step, find_upload_noise, fits_public_ranges
 from foedus.planning.resolver import resolve
 from foedus.protos.messages import Phase, Work
+from opt_outs import PLAIN
 
-VALUES = {"name": "t", "task": "t", "rounds": 6, "privacy": {"tune": "auto", "target_epsilon": 8}}
+VALUES = PLAIN | {"name": "t", "task": "t", "rounds": 6, "privacy": {"tune": "auto", "target_epsilon": 8}}
 SETTINGS = np.r_[0.3, 5.0, 2.0, 0.1, np.full(4, 7.0)].astype(np.float32)  # two clip norms and steps, and a centre
 
 

@@ -20,13 +20,15 @@ def list_contents(folder):
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
-def test_project_is_named_after_its_folder_and_uses_secure_aggregation(tmp_path, template):
+def test_project_is_named_after_its_folder_and_relies_on_the_default_defences(tmp_path, template):
     folder = tmp_path / "studies" / "Sepsis Study"
     result = CliRunner().invoke(new, [str(folder), "--template", template])
     assert result.exit_code == 0, result.output
     plan = tomllib.loads((folder / ("analysis.toml" if template == "statistics" else "plan.toml")).read_text())
     assert plan["name"] == "sepsis-study"
-    assert "analyses" in plan or plan["protection"] in ("auto", "masks")
+    assert plan.keys().isdisjoint({"protection", "aggregator"})
+    assert template in ("statistics", "tabular") or plan.keys() == {"name", "task", "purpose"}
+    assert not re.search("--profile secure|--max-epsilon|--approve-studies", (folder / "README.md").read_text())
     assert not [name for name, content in list_contents(folder).items() if b"{{name}}" in content]
 
 
@@ -117,9 +119,8 @@ def test_readme_trains_with_all_defences_in_a_simulation_and_a_local_federation(
 def test_tabular_plan_is_the_same_with_automatic_settings_stated(tmp_path):
     create_project(tmp_path, "tabular")
     values = tomllib.loads((tmp_path / "plan.toml").read_text())
-    stated = TabularPlan.model_validate(values)
-    assert values["privacy"].pop("tune") == "auto"
-    assert stated == TabularPlan.model_validate(values)
+    stated = values | {"privacy": values["privacy"] | {"tune": "auto"}}
+    assert TabularPlan.model_validate(stated) == TabularPlan.model_validate(values)
 
 
 def test_plan_check_describes_the_tabular_classifier_and_not_its_draft(tmp_path):
@@ -141,7 +142,7 @@ def test_tabular_readme_predicts_after_a_simulation_and_a_local_federation(tmp_p
     assert "wrote model.safetensors" in simulated
     assert "predictions.csv" in simulated
     assert "statistics of 10 columns" in local.splitlines()[0]
-    assert "uses secure aggregation mode 'masks'" in local
+    assert "uses secure aggregation mode 'committee'" in local
     assert "the weakest of 4 sites' ledgers" in local
     with (tmp_path / "metrics.csv").open() as file:
         assert {row["num_sites"] for row in csv.DictReader(file)} == {"4"}

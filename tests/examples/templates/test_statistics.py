@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 import tomllib
+from contextlib import closing
 from pathlib import Path
 
 import foedus
@@ -16,7 +17,9 @@ import numpy as np
 import pandas as pd
 import pytest
 from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.examples.templates.cli import create_project
+from foedus.simulations.approvals import Approver
 from readme_commands import run_readme
 from services import reserve_port
 
@@ -177,7 +180,8 @@ def test_every_method_of_the_guide_gives_the_same_result_in_a_federation_and_a_s
     create_project(tmp_path, "statistics")
     query, tables = write_all_methods(tmp_path), tmp_path / "tables.toml"
     columns = list(tomllib.loads(query.read_text())["dictionary"])
-    with foedus.local_federation(tables=tables, columns=columns, allow_exact=True) as federation:
+    policy = runpy.run_path(tmp_path / "local.py")["POLICY"]
+    with foedus.local_federation(tables=tables, columns=columns, allow_exact=True, policy=policy) as federation:
         real = federation.client.analyse(query)
     assert len({result.method for result in real.results if result.tables}) == 8
     assert real.results == foedus.simulate_analysis(query, tables).results
@@ -197,11 +201,17 @@ def start(tmp_path):
     assert [process.wait(60) for process in running] == [0] * len(running)
 
 
-def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_path, start):
+@pytest.fixture
+def approver():
+    with closing(Approver()) as approver:
+        yield approver
+
+
+def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_path, start, approver):
     create_project(tmp_path, "statistics")
     simulated = json.loads(run(f"foedus simulate {write_all_methods(tmp_path)} --tables tables.toml --json", tmp_path))
     readme = (tmp_path / "README.md").read_text().replace("HOST:8443", f"127.0.0.1:{reserve_port()}")
-    (init, server_up), (invite,), site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
+    (init, server_up), invite_admin, invite, site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
     run(init, tmp_path)
     with (tmp_path / "foedus-server" / "server.toml").open("a") as settings:
         settings.write(f'web = "127.0.0.1:{reserve_port()}"\n')
@@ -209,7 +219,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     deadline = time.monotonic() + 120
     while run("foedus server status > /dev/null || echo down", tmp_path):
         assert time.monotonic() < deadline, (tmp_path / "up.log").read_text()
-    run(invite, tmp_path)
+    run("\n".join(invite_admin + invite), tmp_path)
 
     join, columns, *registrations, site_up = site_lines
     for site, register in zip(SITES, registrations, strict=True):
@@ -217,11 +227,12 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
         for path in (tmp_path / "data").glob(f"{site}.*"):  # each site has only its own file
             path.rename(folder / path.name)
         run("\n".join([join.replace("SITE", f"../{site}"), columns, register]), folder.parent)
-        start(site_up, folder.parent)
+        start(site_up.removesuffix(" --dashboard"), folder.parent)  # the dashboards would share a port
+        approver.watch(SiteHome(folder.parent / "foedus-site"))
     run("\n".join(analyse), tmp_path, answer="y\n")
     check_report(tmp_path)
 
     for site in SITES:
         run("foedus site data allow-exact expressions", tmp_path / site)
-    real = json.loads(run("foedus analytics run all.toml --json", tmp_path))
+    real = json.loads(run("foedus analytics run all.toml --operator admin --json", tmp_path))
     assert real["data"]["results"]["results"] == simulated["data"]["results"]["results"]

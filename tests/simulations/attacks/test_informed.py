@@ -61,7 +61,9 @@ def test_an_attacker_with_wrong_labels_steers_only_the_mean():
 @pytest.mark.parametrize(("scale", "named"), [(1, []), (-2, ["s4"])])
 def test_a_simulation_names_the_site_that_loses_weight(tmp_path, fleet, scale, named):
     tasks = {f"s{i}": committee_task.make(i, tmp_path, scale if i == 4 else 1) for i in range(5)}
-    history = foedus.simulate(tasks, rounds=5, aggregator={"name": "agreement", "f": 1}, fleet=fleet)
+    history = foedus.simulate(
+        tasks, rounds=5, training={"epochs": 1}, aggregator={"name": "agreement", "f": 1}, fleet=fleet
+    )
     assert list_named(history) == named
 
 

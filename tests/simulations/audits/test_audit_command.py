@@ -24,7 +24,6 @@ steps = 5
 unit = "example"
 noise_multiplier = 4.0
 """
-QUICKSTART = 'protection = "auto"\naggregator.name = "robust"\nprivacy.target_epsilon = 8.0'
 
 
 @pytest.fixture
@@ -53,7 +52,7 @@ def test_leakage_above_accounted_epsilon_exits_with_1(plan: str, monkeypatch: py
 
 def audit_quickstart(tmp_path):
     path = tmp_path / "plan.toml"
-    path.write_text(f'name = "p"\ntask = "t"\n{QUICKSTART}')
+    path.write_text('name = "p"\ntask = "t"\n')
     done = CliRunner().invoke(audit, ["privacy", str(path), "--examples", "300", "--json"], catch_exceptions=False)
     return done.exit_code, [finding["verdict"] for finding in json.loads(done.output)["data"]]
 

@@ -11,15 +11,17 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 from foedus.client_sdk.dpsgd import mechanism
 from foedus.client_sdk.dpsgd.tuning import measurement
+from foedus.errors import ConfigError
 from foedus.simulations.flower import FoedusStrategy, arrays_of, client_app, model_of
 from foedus.simulations.flower.grid import InProcessGrid
 from foedus.simulations.flower.records import EXTRAS
 from foedus.simulations.scenarios.flower_engine import run_in_flower
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import build_sites
+from opt_outs import PLAIN
 from tiny_task import make_task
 
-PLAN = {"name": "study", "task": "sweep", "rounds": 4, "protection": "auto", "privacy": {"target_epsilon": 8.0}}
+PLAN = PLAIN | {"name": "study", "task": "sweep", "rounds": 4, "privacy": {"target_epsilon": 8.0}}
 PLAN["training"] = {"steps": 3}
 
 
@@ -62,7 +64,7 @@ def test_engine_and_strategy_match_the_simulation(keys):
 
 
 @pytest.mark.parametrize(
-    "plan", [PLAN | {"task": "wards"}, {"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}}]
+    "plan", [PLAN | {"task": "wards"}, PLAIN | {"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}}]
 )
 def test_strategy_measures_the_columns(plan):
     task = raw_columns.make_task()
@@ -70,6 +72,12 @@ def test_strategy_measures_the_columns(plan):
     grid = make_grid(strategy.plan, list(raw_columns.make_tasks(3).values()))
     result = strategy.start(grid, arrays_of(task.initial(0)), strategy.plan.rounds)
     raw_columns.check_model(model_of(result.arrays, task.layout()), margin=0.1)
+
+
+def test_strategy_refuses_the_default_secure_aggregation():
+    with pytest.raises(ConfigError, match="reads each node's update") as refusal:
+        FoedusStrategy.from_plan({}, make_task(), 4)
+    assert 'protection = "none"' in refusal.value.hint
 
 
 @pytest.fixture

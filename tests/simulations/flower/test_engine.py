@@ -19,9 +19,10 @@ from foedus.simulations.scenarios.flower_engine import run_in_flower
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import build_sites
 from foedus.simulations.simulation import run
+from opt_outs import PLAIN
 from tiny_task import make_task
 
-PLAN = {
+PLAN = PLAIN | {
     "name": "same",
     "task": "same",
     "rounds": 3,

@@ -149,7 +149,9 @@ def assert_same_model(history, expected):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_client_matches_flowers_fedavg(form):
-    history = foedus.simulate(FORMS[form](config={"lr": 0.05}), sites=len(SIZES), rounds=3, seed=4)
+    history = foedus.simulate(
+        FORMS[form](config={"lr": 0.05}), sites=len(SIZES), rounds=3, training={"epochs": 1}, seed=4
+    )
     expected = run_flower(4)
     assert_same_model(history, expected)
     loss = expected.evaluate_metrics_clientapp[3]["eval_loss"]
@@ -161,7 +163,7 @@ def test_client_objects_match_flowers_fedavg_and_start_each_run_afresh():
     clients = [TorchClient(types.SimpleNamespace(node_config={"partition-id": part})) for part in range(len(SIZES))]
     tasks = {f"site-{i}": foedus.from_flower(one, config={"lr": 0.05}) for i, one in enumerate(clients)}
     for _ in range(2):
-        assert_same_model(foedus.simulate(tasks, rounds=3), run_flower(4))
+        assert_same_model(foedus.simulate(tasks, rounds=3, training={"epochs": 1}), run_flower(4))
     with pytest.raises(ConfigError, match="one Flower client object"):
         foedus.simulate(tasks["site-0"], sites=3)
 
@@ -194,13 +196,15 @@ def test_state_lasts_for_one_run_and_reaches_evaluation(fleet):
 
     task = wrap(train, evaluate)
     for _ in range(2):
-        history = foedus.simulate(task, sites=2, rounds=3, fleet=fleet)
+        history = foedus.simulate(task, sites=2, rounds=3, training={"epochs": 1}, fleet=fleet)
         assert [(one.metrics["at"], one.metrics["loss"]) for one in history.rounds] == [(1, 1), (2, 3), (3, 6)]
 
 
 def test_client_without_state_runs_under_gossip():
     task = wrap(lambda message, _: reply(message, [message.content["arrays"]["0"].numpy() + 1]))
-    history = foedus.simulate(task, sites=3, rounds=2, coordinator="gossip", gossip={"topology": "ring"})
+    history = foedus.simulate(
+        task, sites=3, rounds=2, training={"epochs": 1}, coordinator="gossip", gossip={"topology": "ring"}
+    )
     np.testing.assert_allclose(history.model.trainable_D, 2, rtol=1e-6)
 
 
@@ -282,14 +286,14 @@ def test_noise_that_a_client_draws_does_not_follow_from_the_jobs_seed():
 @pytest.mark.parametrize(
     ("keys", "cause"),
     [
-        ({"privacy": {"unit": "example", "clip_norm": 1.0, "target_epsilon": 3.0}}, "cannot vouch.*TorchTask"),
+        ({"privacy": {"unit": "example", "clip_norm": 1.0, "target_epsilon": 3.0}}, "a Flower client cannot use it"),
         ({"algorithm": {"name": "fedprox"}}, "corrects gradients.*proximal_mu"),
         ({"algorithm": {"name": "fednova"}}, "number of optimizer steps"),
     ],
 )
 def test_plans_that_need_the_training_loop_are_refused(keys, cause):
     with pytest.raises(ConfigError, match=cause):
-        foedus.simulate(wrap(echo), sites=3, rounds=1, **keys)
+        foedus.simulate(wrap(echo), sites=3, rounds=1, training={"epochs": 1}, **keys)
 
 
 @pytest.mark.parametrize(
@@ -370,7 +374,7 @@ def test_plans_rounds_replace_the_apps(fleet):
 
     own = {"run_config": {"num-server-rounds": 2, "warmup-rounds": 1}, "config": {"total_rounds": 2}}
     task = foedus.from_flower(make_app(train, evaluate), initial=[np.zeros(2)], **own)
-    foedus.simulate({"a": task}, rounds=4, fleet=fleet)
+    foedus.simulate({"a": task}, rounds=4, training={"epochs": 1}, fleet=fleet)
     assert seen == {("train", 4, 4), ("evaluate", 4, 1)}
 
 

@@ -13,12 +13,14 @@ from foedus.examples.porting import flower_client
 pytestmark = pytest.mark.slow
 
 SITES = {f"site-{part}": {"partition-id": part, "num-partitions": 5} for part in range(5)}
-PLAN = {"name": "digits", "task": "flower", "rounds": 3, "training": {"epochs": 1}, "protection": "auto"}
+PLAN = {"name": "digits", "task": "flower", "rounds": 3, "training": {"epochs": 1}, "privacy": None}
 
 
 @pytest.fixture(scope="module")
 def operator():
-    with foedus.local_federation(f"{flower_client.__file__}:task", sites=SITES) as federation:
+    with foedus.local_federation(
+        f"{flower_client.__file__}:task", sites=SITES, policy={"max_epsilon": "none"}
+    ) as federation:
         yield federation.client
 
 

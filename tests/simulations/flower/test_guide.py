@@ -20,7 +20,7 @@ PAGE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "flower.md"
 @pytest.mark.slow
 def test_examples_train_the_client(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    Path("plan.toml").write_text('name = "study"\nprivacy.target_epsilon = 8')
+    Path("plan.toml").write_text('name = "study"\nprotection = "none"')
     monkeypatch.setitem(sys.modules, "my_app.client_app", flower_client)
     monkeypatch.setitem(sys.modules, "my_app.task", SimpleNamespace(Net=flower_client.build_model))
     names = {"torch_task": make_task()}

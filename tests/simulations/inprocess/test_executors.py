@@ -3,10 +3,11 @@
 import numpy as np
 import pytest
 from foedus.examples.heart.baseline import run_fedavg
-from foedus.plan import Evaluation, LocalTraining, Plan
+from foedus.plan import Evaluation, LocalTraining
 from foedus.simulations.datasets.synthetic import devices
 from foedus.simulations.inprocess.loop import run_rounds
 from foedus.simulations.simulation import run
+from plain_runs import plain_plan
 from reference_loop import run_reference
 
 TASKS = devices(count=4)
@@ -28,7 +29,7 @@ class SummingExecutor:
 
 
 def make_plan(**keys):
-    return Plan(name="test", task="synthetic", rounds=3, training=TRAINING, seed=5, **keys)
+    return plain_plan(name="test", task="synthetic", rounds=3, training=TRAINING, seed=5, **keys)
 
 
 @pytest.mark.parametrize(("target", "totals"), [(None, [None, 3, None, 10, 15]), (5, [None, 3, None, 10])])

@@ -12,7 +12,6 @@ import torch
 from foedus.client_sdk.task import TrainingJob
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.simulations.inprocess.vectorised import train_vectorised
-from foedus.simulations.simulation import ONE_EPOCH
 from foedus.simulations.virtual.fleet import Fleet
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
@@ -85,7 +84,9 @@ def test_sites_come_to_the_same_together_and_alone(training: dict[str, Any]) -> 
 @pytest.mark.parametrize("options", [{}, {"coordinator": "gossip", "gossip": {"topology": "ring"}}], ids=str)
 def test_a_run_is_vectorised_if_one_asks_for_it(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     def trained(*, vectorised: bool) -> Any:
-        return foedus.simulate(site(40), sites=6, rounds=3, vectorised=vectorised, **options).model.trainable_D
+        return foedus.simulate(
+            site(40), sites=6, rounds=3, training={"epochs": 1}, vectorised=vectorised, **options
+        ).model.trainable_D
 
     alone = trained(vectorised=False)
     monkeypatch.setattr(foedus.TorchTask, "train", None)  # nobody is trained one by one
@@ -147,7 +148,8 @@ class Moved(Network):
 def test_what_cannot_be_vectorised_is_left(changes: dict[str, Any], job: dict[str, Any]) -> None:
     def left(task: foedus.TorchTask, **job: Any) -> bool:
         jobs = {
-            name: TrainingJob(**{"training": ONE_EPOCH, **job}, run="", round=1, site=name, seed=0) for name in "abc"
+            name: TrainingJob(**{"training": LocalTraining(epochs=1), **job}, run="", round=1, site=name, seed=0)
+            for name in "abc"
         }
         return not train_vectorised(dict.fromkeys("abc", task), dict.fromkeys("abc", task.initial(0)), jobs)
 
@@ -157,7 +159,7 @@ def test_what_cannot_be_vectorised_is_left(changes: dict[str, Any], job: dict[st
 
 @pytest.mark.parametrize("options", [{"task": replace(site(12), train_function=by_hand)}, {"fleet": Fleet()}])
 def test_sites_that_are_left_are_trained_one_by_one(options: dict[str, Any]) -> None:
-    options = {"task": site(12), "sites": 3, "rounds": 2} | options
+    options = {"task": site(12), "sites": 3, "rounds": 2, "training": {"epochs": 1}} | options
     asked, not_asked = (foedus.simulate(**options, vectorised=vectorised) for vectorised in (True, False))
     assert np.array_equal(asked.model.trainable_D, not_asked.model.trainable_D)
 

@@ -23,6 +23,8 @@ stragglers = 0.2
 lines = [{ down_bytes_per_second = 1e6, up_bytes_per_second = 2.5e5, latency_seconds = 0.05, loss = 0.05 }]
 
 [plan]
+privacy = "none"
+protection = "none"
 rounds = 4
 training = { epochs = 2, batch_size = 10, learning_rate = 0.1 }
 aggregator = { name = "median" }

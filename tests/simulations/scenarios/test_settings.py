@@ -16,6 +16,8 @@ task = "own.py:task"
 sites = 4
 
 [plan]
+privacy = "none"
+protection = "none"
 rounds = 5
 training = { epochs = 1 }
 

@@ -28,6 +28,8 @@ partition.sites = 5
 comparisons = [{ case = "hopeless", to = "easy", by = "ratio", published = 5 }]
 
 [plan]
+privacy = "none"
+protection = "none"
 rounds = 20
 training = { epochs = 1, batch_size = 10, learning_rate = 0.1 }
 evaluation = { metric = "accuracy", target = 0.5 }

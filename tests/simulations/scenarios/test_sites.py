@@ -16,6 +16,7 @@ from foedus.simulations.attacks import Malicious
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import add_stragglers, build_sites
 from foedus.simulations.task_wrapper import TaskWrapper
+from opt_outs import PLAIN
 
 
 def case(**changes: Any) -> Case:
@@ -23,7 +24,7 @@ def case(**changes: Any) -> Case:
         "task": "foedus.simulations.datasets.classifier:classifier",
         "parameters": {"source": "digits", "hidden": [4]},
         "partition": {"sites": 10},
-        "plan": {"name": "case", "task": "images", "rounds": 1, "seed": 7, "training": {"steps": 1}},
+        "plan": PLAIN | {"name": "case", "task": "images", "rounds": 1, "seed": 7, "training": {"steps": 1}},
     }
     return Case.model_validate(given | changes)
 

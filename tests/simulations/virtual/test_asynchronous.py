@@ -9,11 +9,12 @@ import pytest
 from foedus.examples.heart.data import HOSPITALS, pool_patients
 from foedus.examples.heart.logistic import load_part, logistic_task
 from foedus.examples.heart.scaling import expected_scaling
-from foedus.plan import Buffer, Evaluation, FedAdam, LocalTraining, Plan
+from foedus.plan import Buffer, Evaluation, FedAdam, LocalTraining
 from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import run_in_time
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.timed_run import TimedRun
+from plain_runs import plain_plan
 from pulls import pull, pulling, pulls
 
 INFINITE = float("inf")
@@ -40,7 +41,7 @@ def test_one_slow_hospital_costs_little_time(slow: str) -> None:
     fleet = Fleet(Machine(step_seconds=1.0), named={slow: Machine(step_seconds=10.0)})
 
     def seconds(seed: int, **coordinator: object) -> float:
-        plan = Plan(
+        plan = plain_plan(
             name="heart",
             task="heart",
             rounds=200,

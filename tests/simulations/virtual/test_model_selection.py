@@ -11,13 +11,13 @@ from collections import Counter
 import numpy as np
 import pytest
 from foedus import ArrayTask, simulate
-from foedus.plan import Plan
 from foedus.server.services.extension import Extension, extend_run
 from foedus.server.storage.records import RunState
 from foedus.server.storage.run_sites import remove_site
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.loop import run_virtually
+from plain_runs import plain_plan
 
 pytestmark = pytest.mark.slow
 
@@ -66,8 +66,9 @@ def fails(when):
 
 def make_plan(rounds, target=None, evaluation=(), **settings):
     evaluation = {"target": target, **dict(evaluation)}
-    return Plan.model_validate(
-        {"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}, "evaluation": evaluation} | settings
+    return plain_plan(
+        **{"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}, "evaluation": evaluation}
+        | settings
     )
 
 
