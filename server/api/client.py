@@ -65,6 +65,7 @@ EvaluatedModel = RunSummary | Model | str | os.PathLike[str]
 
 DEFAULT_HOME = "foedus-server/operator"
 RECONNECT_SECONDS = 600.0
+APPROVAL_SECONDS = 10.0
 RETRY_SECONDS = 1.0  # between attempts to reconnect
 
 
@@ -371,10 +372,11 @@ class Client:
 
         async def follow(notify: Callable[[], None]) -> None:
             nonlocal shown
-            with suppress(TimeoutError):
+            with suppress(TimeoutError), closing(_ApprovalReminder(warn)) as reminder:
                 events = self._follow(id, reconnect_seconds, notify, log.warning)
                 async with asyncio.timeout(timeout), aclosing(events):
                     async for event in events:
+                        reminder.update(event.run)
                         state, line = event.run.state, _describe_hold(event.run)
                         shown = {state: shown.get(state, {""})}
                         if line not in shown[state]:
@@ -675,13 +677,27 @@ def _describe_hold(run: RunSummary) -> str:
     """Return why a run cannot go on until a person acts, or ""."""
     if run.state == "paused":
         return f"run {run.id} is paused: {run.reason}"
-    if run.ended:
-        return ""
-    if NOTHING_SPENT in run.reason:
-        return f"run {run.id} is {run.reason}"
-    if awaits_approval(run.reason):
-        return f"run {run.id} waits for approvals, as 'foedus run show {run.id}' lists. {HOW_TO_APPROVE}"
-    return ""
+    return f"run {run.id} is {run.reason}" if NOTHING_SPENT in run.reason and not run.ended else ""
+
+
+class _ApprovalReminder:
+    """Warns once if a run has waited ``APPROVAL_SECONDS`` for approvals. A site that approves by itself is faster."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._timer: asyncio.TimerHandle | None = None
+
+    def update(self, run: RunSummary) -> None:
+        if run.ended or not awaits_approval(run.reason):
+            self.close()
+        elif self._timer is None:
+            line = f"run {run.id} waits for approvals, as 'foedus run show {run.id}' lists. {HOW_TO_APPROVE}"
+            self._timer = asyncio.get_running_loop().call_later(APPROVAL_SECONDS, self._warn, line)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
 
 
 def raise_if_failed(run: RunSummary) -> None:

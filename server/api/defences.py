@@ -8,8 +8,7 @@ from typing import Any
 
 from ...errors import ConfigError
 from ...plan import Plan
-from ...planning.defences import list_missing_defences, refuse_without_dp_sgd
-from ...planning.ported_training import describe_ported
+from ...planning.defences import describe_non_private, list_missing_defences, refuse_without_dp_sgd
 from ...stored_plans import read_stored_plan
 
 
@@ -26,10 +25,5 @@ def require_dp_sgd_support(plan: Plan, task: Any) -> None:
     """Raise ConfigError if a plan trains with DP-SGD and the task cannot. The sites judge anything that is no task."""
     if plan.example_privacy is None or not plan.trains or not hasattr(task, "train"):
         return
-    ported = describe_ported(task)
-    if ported is not None and ported.has_own_loop:
-        raise refuse_without_dp_sgd(f"the Flower client {task.name!r}")
-    if not hasattr(task, "train_privately"):
-        raise refuse_without_dp_sgd(f"task {task.name!r}")
-    if getattr(getattr(task, "task", task), "train_function", None) is not None:
-        raise refuse_without_dp_sgd(f"the train_function of task {task.name!r}")
+    if kind := describe_non_private(task):
+        raise refuse_without_dp_sgd(kind)
