@@ -42,8 +42,7 @@ def judge_reviews(
     refusing = {site: review for site, review in reviews.items() if refuses(review)}
     waiting = {site: review for site, review in reviews.items() if not review.accepts and site not in refusing}
     willing = set(sites) - refusing.keys()
-    wants_all = waits_for_all or states_no_size(plan.cohort)
-    obstacle = _find_obstacle(plan, reviews, willing, refusing.keys(), is_starting=is_starting, wants_all=wants_all)
+    obstacle = _find_obstacle(plan, reviews, willing, refusing.keys(), is_starting, waits_for_all)
     if obstacle:
         return Verdict("refused", f"{obstacle}: {format_objections(reviews)}")
     if not waiting:
@@ -144,9 +143,8 @@ def _find_obstacle(
     reviews: Mapping[str, StudyReview],
     willing: Collection[str],
     refusing: Collection[str],
-    *,
     is_starting: bool,
-    wants_all: bool,
+    waits_for_all: bool,
 ) -> str:
     total, needed = len(willing) + len(refusing), count_sites_to_answer(plan)
     # A federation that is too small anyway waits for more sites.
@@ -158,10 +156,12 @@ def _find_obstacle(
         return ""
     accepted = {site: review for site, review in reviews.items() if site in willing}
     spends_budget = any(review.has_budget for review in accepted.values())
-    # A budget is spent for good. A plan that states no size was not written to lose a tenth of its sites.
+    # A budget is spent for good. A plan that states no size was not written to lose a tenth of its sites, and one
+    # that only states a minimum of 1 was not written to lose half.
     # Nor should it lose a site to a question about class numbers, which one line answers.
     has_question = any(one.rule == LABELS_CONFLICT for site in refusing for one in reviews[site].objections)
-    if spends_budget and wants_all and (has_question or 10 * len(refusing) >= total):
+    are_too_many = (10 if waits_for_all else 2) * len(refusing) >= total
+    if spends_budget and (waits_for_all or states_no_size(plan.cohort)) and (has_question or are_too_many):
         return (
             f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
             "on without them, remove them from the run"
