@@ -54,12 +54,13 @@ class RecordsEntry(Settings):
         entry: A function, written like a task's entry, that is called for each query. It returns columns by name, as
             lists or 1-d arrays of equal length.
         parameters: Keyword arguments for the function.
-        person: The column with each record's person ID. If unset, each record counts as a different person.
+        person: The column with each record's person ID, or false to protect single records. If it is unset and a
+            column of IDs repeats, noisy queries are refused.
     """
 
     entry: Annotated[str, Field(pattern=r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$")]
     parameters: dict[str, Any] = Field(default_factory=dict)
-    person: str | None = None
+    person: str | Literal[False] | None = None
 
 
 class LedgerSettings(Settings):
@@ -219,7 +220,7 @@ def format_records_toml(entry: RecordsEntry) -> str:
     """Return a ``[records]`` table to append to ``site.toml``."""
     lines = ["", "[records]", f"entry = {quote_toml(entry.entry)}"]
     if entry.person is not None:
-        lines.append(f"person = {quote_toml(entry.person)}")
+        lines.append(f"person = {format_toml_value(entry.person)}")
     if entry.parameters:
         lines.append(f"parameters = {format_toml_value(entry.parameters)}")
     return "\n".join(lines) + "\n"

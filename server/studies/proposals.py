@@ -15,6 +15,7 @@ from ...core import extensions
 from ...core.class_names import format_names
 from ...core.configuration import validate_json
 from ...errors import FoedusError
+from ...plan import STORED
 from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.features import describe_missing_features
@@ -57,7 +58,7 @@ def repeat_proposals(fed: Federation) -> None:
 def validate_tabular(tabular_json: str) -> None:
     """Check the tabular plan that accompanies a submission, if any. Raises ``ConfigError`` or ``ProtocolError``."""
     if require_size(tabular_json.encode(), MAX_QUERY_BYTES, "the tabular plan"):
-        validate_json(extensions.no_code.TabularPlan, tabular_json, "the tabular plan")
+        validate_json(extensions.no_code.TabularPlan, tabular_json, "the tabular plan", STORED)
 
 
 def propose_run(fed: Federation, id: str) -> None:
