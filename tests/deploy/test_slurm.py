@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from foedus.errors import ConfigError
+from opt_outs import OPEN_FLAGS
 from safetensors.numpy import load
 from slurm_cluster import explain_unavailable, slurm_cluster
 
@@ -25,6 +26,8 @@ name = "slurm"
 task = "{task}"
 rounds = 1
 seed = 5
+privacy = "none"
+protection = "none"
 cohort = {{ minimum = 1 }}
 training = {{ steps = {steps}, batch_size = 8, optimizer = "adam", learning_rate = 0.01 }}
 """
@@ -37,15 +40,14 @@ class Deployment:
         self.slurm, self.folder = slurm, slurm.folder
         self.home, self.notes = self.folder / "site", self.folder / "notes"
         self._references = {}
-        self.foedus("server", "init", "--federation=trial", "--address=127.0.0.1:8443", "--listen=127.0.0.1:8443")
+        self.foedus("server", "init", "--federation=trial", "--address=127.0.0.1:8443")
         slurm.start("server", "foedus", "server", "up")
         slurm.wait_until(lambda: "server_started" in (self.folder / "server.log").read_text())
         (self.folder / "invitation").write_text(slurm.run("foedus", "server", "invite", "st-anna", "--approved"))
         (self.folder / "code").mkdir()
         code = shutil.copy(ROOT / "tests/support/slurm_task.py", self.folder / "code")
-        slurm.run(
-            "foedus", "site", "join", "invitation", "--home=site", f"--task={code}:single", f"--task={code}:parallel"
-        )
+        tasks = f"--task={code}:single", f"--task={code}:parallel"
+        slurm.run("foedus", "site", "join", "invitation", "--home=site", *tasks, *OPEN_FLAGS)
         self.foedus("task", "init", f"{code}:single", "initial.safetensors")
         config = (self.home / "site.toml").read_text()
         config = config.replace('[tasks."parallel"]', '[tasks."parallel"]\nlayout = { dp = 2 }')

@@ -28,14 +28,15 @@ CLUSTER = """layout = { dp = 2 }
 [cluster]
 sbatch = ["--exclusive", "--time=60"]
 machines = 2
+address = "127.0.0.1:0"
 checkpoint_seconds = 3600
 max_restarts = 0
 """
 POLICY = """protections = ["masks", "committee"]
+approve_studies = false
+max_epsilon = 40.0
 [tasks.private]
 {code}
-[datasets.private]
-max_epsilon = 40.0
 """
 FIXED_STEPS = f"""rounds = 1
 training = {{ steps = {STEPS}, batch_size = 8, learning_rate = 0.05 }}
@@ -44,6 +45,7 @@ privacy = {{ unit = "example", target_epsilon = 3 }}
 COMMITTEE = f'protection = "committee"\naggregator.name = "robust"\n{FIXED_STEPS}'
 MASKS = """rounds = 3
 protection = "masks"
+aggregator = "mean"
 privacy = { unit = "example", tune = "auto", target_epsilon = 8 }
 """
 DASHBOARD = """
@@ -61,15 +63,14 @@ class Deployment:
     def __init__(self, slurm):
         self.slurm, self.folder, self.notes = slurm, slurm.folder, slurm.folder / "notes"
         self.sites, self.seeds = {}, itertools.count()
-        self.foedus("server", "init", "--federation=trial", "--address=127.0.0.1:8443", "--listen=127.0.0.1:8443")
+        self.foedus("server", "init", "--federation=trial", "--address=127.0.0.1:8443")
         slurm.start("server", "foedus", "server", "up")
         self.wait_for_log("server", "server_started")
-        self.foedus("roster", "key", "--file=roster.key")
         self.notes.mkdir()
         (self.folder / "code").mkdir()
         self.task = shutil.copy(Path(__file__).parents[1] / "support/slurm_private_task.py", self.folder / "code")
         for site in SITES:
-            invite = ["env", "FOEDUS_ROSTER_KEY=roster.key", "foedus", "server", "invite", site, "--approved"]
+            invite = ["foedus", "server", "invite", site, "--approved"]
             (self.folder / "invitation").write_text(slurm.run(*invite))
             slurm.run("foedus", "site", "join", "invitation", f"--home={site}", f"--task={self.task}:task")
             policy = self.folder / site / "policy.toml"
@@ -77,7 +78,7 @@ class Deployment:
             policy.write_text(POLICY.format(code=code))
         with (self.folder / "anna/site.toml").open("a") as file:
             file.write(CLUSTER)
-        self.foedus("roster", "sign", "--yes", "--file=roster.key")
+        self.foedus("roster", "sign", "--yes")
         for site in SITES:
             self.start(site)
 

@@ -14,7 +14,7 @@ TOY_JOB = Path(__file__).parents[1] / "support/cluster/cluster_jobs.py"
 IMPORTS = """
 import sys
 from pathlib import Path
-from foedus.extensions.slurm import address as slurm_address, jobs as slurm
+from foedus.extensions.slurm import jobs as slurm
 from foedus.client_sdk.config.cluster import ClusterSettings
 settings = ClusterSettings(sbatch=tuple(sys.argv[1:]))
 """
@@ -24,7 +24,6 @@ try:
 except slurm.SlurmError as error:
     print("temporary" if error.is_temporary else "permanent")
 """
-ADDRESS = f"{IMPORTS}print(slurm_address.choose_address(settings, Path(), lambda: False))"
 
 
 @pytest.fixture
@@ -68,12 +67,6 @@ def test_neither_variables_nor_a_repeated_submission_start_a_second_job(slurm):
     assert slurm.show(second)["Reason"] == "Dependency"
 
 
-def test_store_stays_on_loopback_if_no_other_machine_needs_it(slurm):
-    slurm.run("scontrol", "create", "PartitionName=here", "Nodes=node1")
-    assert slurm.run("python", "-c", ADDRESS, "--partition=here").strip() == "node1:0"
-    assert slurm.run("python", "-c", ADDRESS).strip() == "192.0.2.1:0"
-
-
 def test_job_trains_on_both_hosts_after_an_outage_and_a_drained_partition(slurm):
     config, log = slurm.folder / "slurm.conf", slurm.folder / "site.log"
     (controller,) = (process for process in slurm.processes if "slurmctld" in process.args)
@@ -81,7 +74,8 @@ def test_job_trains_on_both_hosts_after_an_outage_and_a_drained_partition(slurm)
     slurm.run("scontrol", "shutdown", "slurmctld")
     controller.wait()
     config.write_text(config.read_text().replace("Default=YES", "Default=YES State=DRAIN"))
-    slurm.start("site", "python", TOY_JOB, slurm.folder, json.dumps({"settings": {"sbatch": [], "machines": 2}}))
+    settings = {"sbatch": [], "machines": 2, "address": "192.0.2.1:0"}  # node1, in the cluster's own network namespace
+    slurm.start("site", "python", TOY_JOB, slurm.folder, json.dumps({"settings": settings}))
     site = slurm.processes[-1]
     slurm.wait_until(lambda: "slurm_failed" in log.read_text())
     assert scan_records(slurm.folder)

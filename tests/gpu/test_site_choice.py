@@ -5,8 +5,8 @@ import sys
 
 import pytest
 from foedus.examples.heart.task import task_for
-from foedus.plan import Cohort, LocalTraining, Plan
-from foedus.simulations.local import LocalFederation
+from foedus.plan import Cohort, LocalTraining
+from plain_runs import OpenFederation, plain_plan
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -52,14 +52,14 @@ def test_code_for_cpus_is_refused_where_its_failure_would_be_silent(worker, tmp_
 def test_the_operator_sees_each_sites_device(worker, tmp_path):
     worker.require_emulator()
     sites = {"cleveland": "devices = [2]\n", "hungary": ""}
-    with LocalFederation(tmp_path) as federation:
+    with OpenFederation(tmp_path) as federation:
         federation.start_server()
         federation.environment = {name: worker.environment[name] for name in ("PYTHONPATH", "EMULATED_GPU_LIBRARY")}
         for name, line in sites.items():
             home = federation.add_site(name, "foedus.examples.heart.task:task_for", {"hospital": name})
             home.config.write_text(line + home.config.read_text())
             federation.start_site(name)
-        plan = Plan(
+        plan = plain_plan(
             name="devices",
             task="heart",
             rounds=1,

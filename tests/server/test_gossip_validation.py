@@ -7,6 +7,7 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
+from plain_runs import plain_keys
 
 GOSSIP = {
     "name": "heart",
@@ -19,7 +20,7 @@ GOSSIP = {
 
 
 def test_a_plain_one_is_taken():
-    validate_plan(validate(Plan, GOSSIP, "a test"))
+    validate_plan(validate(Plan, plain_keys(GOSSIP), "a test"))
 
 
 @pytest.mark.parametrize(
@@ -35,7 +36,7 @@ def test_a_plain_one_is_taken():
 )
 def test_what_needs_a_model_at_the_server_is_refused(changes, told):
     with pytest.raises(ConfigError, match=told):
-        validate_plan(validate(Plan, {**GOSSIP, **changes}, "a test"))
+        validate_plan(validate(Plan, plain_keys(GOSSIP | changes), "a test"))
 
 
 @pytest.mark.parametrize(
@@ -46,4 +47,4 @@ def test_what_needs_a_model_at_the_server_is_refused(changes, told):
 )
 def test_gossip_table_and_coordinator_require_each_other(changes, reason):
     with pytest.raises(ConfigError, match=f"^a test: {reason}"):
-        validate(Plan, {**GOSSIP, **changes}, "a test")
+        validate(Plan, plain_keys(GOSSIP | changes), "a test")

@@ -17,8 +17,8 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.supervision import process_tree
-from foedus.plan import Cohort, ExamplePrivacy, LocalTraining, Plan
-from foedus.simulations.local import LocalFederation
+from foedus.plan import Cohort, ExamplePrivacy, LocalTraining
+from plain_runs import OpenFederation, plain_plan
 
 pytestmark = pytest.mark.slow
 
@@ -141,7 +141,7 @@ def site(tmp_path):
     notes.mkdir()
     (notes / "shift").write_text("0")
     parameters = {"notes": str(notes)}
-    with LocalFederation(tmp_path) as federation:
+    with OpenFederation(tmp_path) as federation:
         federation.start_server()
         federation.add_site("a", entry, parameters, layout=LAYOUTS["dp"], cluster={"micro_batch_size": 2})
         federation.start_site("a")
@@ -151,7 +151,7 @@ def site(tmp_path):
 def make_plan(rounds, offset=0):
     training = ADAMW.model_copy(update={"parameters": {"offset": offset}})
     cohort = Cohort(minimum=1, deadline_seconds=240)
-    return Plan(name=f"offset-{offset}", task="resident", rounds=rounds, cohort=cohort, training=training)
+    return plain_plan(name=f"offset-{offset}", task="resident", rounds=rounds, cohort=cohort, training=training)
 
 
 def test_a_site_starts_its_ranks_once_in_a_run_and_ends_them_with_it(site):

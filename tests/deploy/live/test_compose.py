@@ -61,7 +61,7 @@ def guest(tmp_path_factory):
         guest.run(f"docker load --input /image.tar\n{MOUNT_STORAGE}")
         guest.run(f"cd\n{SERVE}")
         guest.run(f"{AS_OPERATOR} server invite north --approved > /root/north.invitation")
-        guest.run(f"cd\n{JOIN}")
+        guest.run("cd\n" + JOIN.replace("--task", "--max-epsilon none --task"))  # a NumPy task has no DP-SGD
         wait_for_log(guest, SERVER, "site_connected")
         yield guest
     shutil.rmtree(folder)
@@ -104,7 +104,7 @@ def test_the_folders_are_optional(guest):
 
 
 def test_the_running_site_answers_the_doctor(guest):
-    report = guest.run(f"set +e\n{IN_HOSPITAL}{INSPECT}")  # the doctor objects to a NumPy task under a privacy budget
+    report = guest.run(f"set +e\n{IN_HOSPITAL}{INSPECT}")
     assert "running site" in report
     assert "connected: yes" in report
     assert f"127.0.0.1:{read_dashboard_port(guest)}" in report

@@ -8,7 +8,10 @@ import zipfile
 import foedus
 import pytest
 from debian import CHECKOUT, NO_NETWORK, Root, build_base, copy_checkout, unpack
+from opt_outs import OPEN_TOML, PLAIN_TOML
 from release import V0_4
+
+OPT_OUT_POLICY, OPT_OUT_PLAN = (text.replace("\n", "\\n") for text in (OPEN_TOML, PLAIN_TOML))  # for sed
 
 pytestmark = [pytest.mark.no_fork, pytest.mark.timeout(3600)]
 
@@ -115,6 +118,7 @@ def test_the_homes_of_the_last_release_work_after_an_upgrade(hospital):
     hospital.run(f"cd /wheels; {INSTALL}")
     assert foedus.__version__ in hospital.run("foedus --version")
     hospital.run("/opt/foedus/bin/python", answer=CHECK_PACKAGES)
+    hospital.run(f"cd /srv; sed -i '1i {OPT_OUT_POLICY}' north/policy.toml; sed -i '1i {OPT_OUT_PLAN}' plan.toml")
     hospital.run(f"cd /srv; {START_SERVER} foedus run fetch count; foedus site doctor --home north {train}")
     assert (hospital.path / "srv/model.safetensors").exists()
 

@@ -139,19 +139,6 @@ def test_variables_cannot_set_reserved_options():
     assert slurm.filter_environment(kept | removed) == kept
 
 
-def test_job_can_be_cancelled_while_the_nodes_cannot_be_listed(queue, tmp_path, monkeypatch):
-    def cancel(_steps):
-        assert scan_records(tmp_path)
-        raise InterruptedError
-
-    monkeypatch.setattr("socket.gethostname", lambda: "localhost")
-    queue.error = "Unable to contact slurm controller"
-    local = LOCAL.model_copy(update={"job": JOB.model_copy(update={"settings": ClusterSettings(sbatch=())})})
-    with job_folder(tmp_path / "jobs") as folder, pytest.raises(InterruptedError):
-        RankPool().run(local, folder, tmp_path, report=cancel, should_stop=lambda: False)
-    assert not scan_records(tmp_path)
-
-
 def test_site_cancels_the_job_of_a_dead_worker_once_slurm_answers(queue, tmp_path):
     record = SlurmRecord(tmp_path)
     record.mark(queued=True)
@@ -211,5 +198,13 @@ def test_abbreviation_of_a_reserved_option_is_refused(option):
 
 @pytest.mark.parametrize(("layout", "processes"), [("auto", None), (ParallelLayout(tp=4), 2)])
 def test_layout_must_fit_the_request(layout, processes):
-    with pytest.raises(ConfigError):
-        validate_slurm_layout("t", layout, ClusterSettings(sbatch=(), processes_per_machine=processes))
+    with pytest.raises(ConfigError, match="task 't'"):
+        validate_slurm_layout("t", layout, SETTINGS.model_copy(update={"processes_per_machine": processes}))
+
+
+def test_sbatch_needs_an_address_that_the_nodes_can_reach():
+    validate_slurm_layout("t", ParallelLayout(), SETTINGS)
+    with pytest.raises(ConfigError, match=r"sbatch needs cluster\.address"):
+        validate_slurm_layout("t", ParallelLayout(), ClusterSettings(sbatch=()))
+    with pytest.raises(ConfigError, match="resolves to loopback"):  # like a host's own name on Debian
+        validate_slurm_layout("t", ParallelLayout(), ClusterSettings(sbatch=(), address="127.1:0"))

@@ -13,6 +13,7 @@ from foedus.client_sdk.training.conversion import load_model
 from foedus.errors import FoedusError
 from foedus.models.modelfile import ModelFile
 from foedus.server.commands.plan import plan as plan_command
+from opt_outs import PLAIN_TOML
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +68,9 @@ def test_plan_check_counts_the_values_of_a_checkpoint(tmp_path, form):
         safetensors.torch.save_model(model.bfloat16(), source := tmp_path / "model.safetensors")
     elif form == "task-init":
         source = init("gpt2+lora", source)[0].path
-    (plan := tmp_path / "plan.toml").write_text('name = "a"\ntask = "a"\nrounds = 2\n[training]\nsteps = 1\n')
+    (plan := tmp_path / "plan.toml").write_text(
+        PLAIN_TOML + 'name = "a"\ntask = "a"\nrounds = 2\n[training]\nsteps = 1\n'
+    )
     command = ["check", str(plan), "--sites", "5", "--model", str(source), "--json"]
     result = CliRunner().invoke(plan_command, command, catch_exceptions=False)
     assert result.exit_code == 0, result.output

@@ -11,14 +11,15 @@ import pytest
 from foedus.errors import ConfigError, ConnectionFailed, NotFound, PolicyRefused, RoundFailed, ServerUnreachable
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import Plan
+from opt_outs import PLAIN, PLAIN_TOML
 from query_federation import ages_of, query_trial
 from real_sites import TASK, serving
 from safetensors.numpy import save_file
 from services import reserve_port
 from threaded_federation import load_toy, serve
 
-PLAN = {"rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 2}, "evaluation": {"metric": "auc"}}
-TOML = 'name = "toy"\ntask = "toy"\nrounds = 3\n[training]\nsteps = 1\n[cohort]\nminimum = 2\n'
+PLAN = PLAIN | {"rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 2}, "evaluation": {"metric": "auc"}}
+TOML = PLAIN_TOML + 'name = "toy"\ntask = "toy"\nrounds = 3\n[training]\nsteps = 1\n[cohort]\nminimum = 2\n'
 WAITING = PLAN | {"cohort": {"minimum": 3}}  # there are only two sites
 
 

@@ -129,7 +129,7 @@ async def test_the_server_cannot_return_to_an_earlier_roster(server):
 async def test_a_later_roster_cannot_drop_the_names(server):
     await server.submit()
     server.roster = server.sign(3, has_members=False)
-    with pytest.raises(ConfigError, match="does not name its members, although roster 2 did"):
+    with pytest.raises(ConfigError, match="does not name its members"):
         await server.submit("ba9876543210")
 
 
@@ -141,8 +141,7 @@ async def test_the_server_cannot_have_a_roster_signed_without_the_names(server):
     assert roles == ROLES | {"unlisted": Role.SITE}  # from the operator's own copy
 
 
-async def test_a_roster_without_names_works_with_a_warning(server, caplog):
+async def test_a_roster_without_names_is_refused(server):
     server.roster = server.sign(1, has_members=False)
-    server.sites["host"].without_data = server.sites["worker"].without_data = True
-    assert list_holders(await server.submit(exclude=("c",))) == ["a", "b"]
-    assert "run 'foedus roster sign'" in caplog.text
+    with pytest.raises(ConfigError, match="does not name its members"):
+        await server.submit()

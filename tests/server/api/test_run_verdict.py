@@ -1,6 +1,7 @@
 """The verdict on a run, and its display in the terminal, the report and the dashboard."""
 
 import asyncio
+import html
 import json
 
 import foedus
@@ -12,14 +13,17 @@ from foedus.cli import root
 from foedus.core.metrics import CONSENSUS_DISTANCE
 from foedus.core.parameters import STATISTICS
 from foedus.plan import Plan
+from foedus.planning.resolver import resolve
+from foedus.server.api.card import build_card
 from foedus.server.api.operator import show
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.commands.report import render
 from foedus.server.dashboard.pages.settings import hide_internals, list_settings
 from histories import store_run
 from loopback import loopback, plan
+from plain_runs import plain_plan
 
-TUNED = Plan(name="toy", task="toy", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
+TUNED = plain_plan(name="toy", task="toy", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
 PLAIN = plan(evaluation={"every": 1})
 
 
@@ -154,11 +158,31 @@ def test_missing_and_unbounded_epsilons_are_not_understated():
     assert "Not reported by b" in verdict.privacy
 
 
+@pytest.mark.parametrize(
+    ("keys", "missing"),
+    [
+        ({}, []),
+        ({"protection": "none"}, ["secure aggregation"]),
+        ({"privacy": None}, ["differential privacy", "robust aggregation"]),
+        ({"aggregator": "mean"}, ["robust aggregation"]),
+    ],
+)
+def test_the_verdict_names_each_defence_that_was_off(keys, missing):
+    settings = resolve(Plan(name="toy", task="toy", **keys), 4, calibrate=False).plan
+    assert list(decide_verdict(make_run([0.7, 0.3], settings)).missing_defences) == missing
+
+
+def test_ledgers_without_a_guarantee_do_not_repeat_that_privacy_was_off():
+    report = {"training_epsilon": None, "held_out_epsilon": None, "delta": 1e-5}
+    assert not decide_verdict(make_run([0.7], PLAIN, privacy_by_site={"a": report})).privacy
+
+
 def test_settings_omit_defaults_and_internals():
     stored = TUNED.model_dump(mode="json")
     assert Plan.model_validate(hide_internals(stored)).model_dump(mode="json") == stored
     assert dict(list_settings(stored)) == {
         "rounds": "6",
+        "protection": "none",
         "privacy.target_epsilon": "8.0",
         "privacy.tune": "auto",
     }
@@ -184,3 +208,8 @@ async def test_every_view_has_the_same_verdict(tmp_path, rounds, tone):
         assert run.verdict.result in await invoke("watch")
         assert json.loads(await invoke("watch", "--json"))["verdict"] == run.verdict.to_json()
         assert json.loads(await invoke("show", "--json"))["data"]["verdict"] == run.verdict.to_json()
+        assert len(run.verdict.missing_defences) == 3
+        card = build_card(run.to_json(), run.last_sha256).render()
+        views = render(run.to_json()), await dashboard.view(f"runs/{id}/overview"), await invoke("watch"), card
+        for view in (*views, await invoke("show")):
+            assert all(sentence in html.unescape(view) for sentence in run.verdict.missing_defences.values())

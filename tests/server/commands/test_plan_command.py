@@ -21,6 +21,7 @@ task = "toy"
 rounds = 3
 model = "initial.safetensors"
 protection = "{protection}"
+privacy = "none"
 training = {{ epochs = 1 }}
 aggregator = {{ name = "{rule}", f = 1 }}
 cohort = {{ minimum = 5 }}

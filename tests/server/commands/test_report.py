@@ -91,7 +91,7 @@ def test_report_summarises_run():
     assert "SiteVeto no" in text
     assert reader.tags.count("polyline") == 1
     assert "0.6 0.62 0.64 0.66 0.68 0.7 1 2 Round Evaluation auc" in text  # the axes
-    order = ["Finished after", "Latest auc 0.7", "No differential privacy", "Learning curves", "a" * 64]
+    order = ["Finished after", "Differential privacy is off", "Latest auc 0.7", "Learning curves", "a" * 64]
     assert sorted(order, key=text.index) == order
     assert text.endswith("best none")
 

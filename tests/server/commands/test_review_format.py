@@ -2,11 +2,11 @@
 
 import pytest
 from foedus.errors import Objection
-from foedus.plan import Plan
 from foedus.server.api.results import RunReview, SiteReview
 from foedus.server.commands.review_format import format_review, get_exit_status
+from plain_runs import plain_plan
 
-PLAN = Plan(name="study", task="toy", rounds=1, training={"epochs": 1}).model_dump(mode="json")
+PLAN = plain_plan(name="study", task="toy", rounds=1, training={"epochs": 1}).model_dump(mode="json")
 PLAIN = Objection("policy/protection", "it requires secure aggregation", "protections", 'set protection = "auto"')
 FEW = Objection("policy/size", "the round is too small", "smallest_cohort", "add sites", "sites", 6)
 APPROVAL = Objection("study/approval", "the study awaits approval", remedy="approval")

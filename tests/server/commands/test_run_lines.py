@@ -38,7 +38,9 @@ def test_private_metrics_are_marked_as_noisy():
 def test_a_shrinking_wait_is_printed_at_its_start_and_for_the_last_site():
     reasons = [f"waiting for {sites} (approval pending)" for sites in ("a, b, c", "a, b", "a")]
     reasons.append("waiting for a (reviewing the study)")
-    assert format_events({"name": "run_waiting", "detail": reason} for reason in reasons) == [reasons[0], reasons[2]]
+    first, advice, last = format_events({"name": "run_waiting", "detail": reason} for reason in reasons)
+    assert (first, last) == (reasons[0], reasons[2])
+    assert "foedus site studies approve" in advice
 
 
 def test_problems_are_printed_once_and_notes_never():
@@ -48,7 +50,7 @@ def test_problems_are_printed_once_and_notes_never():
         {"name": "work_refused", "site": "a", "detail": "SiteVeto: no"},
     ]
     notices = [{"code": "x", "level": "info", "text": "fine"}, {"code": "y", "level": "warning", "text": "act\nnow"}]
-    waiting, warning, refusal = format_events(2 * events, notices)
+    waiting, _, warning, refusal = format_events(2 * events, notices)
     assert (waiting, warning) == ("waiting for b (approval pending)", r"warning: act\nnow")
     assert refusal.endswith("work refused  a  SiteVeto: no")
 

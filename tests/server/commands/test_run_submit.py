@@ -10,12 +10,13 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import NotFound
 from foedus.server.commands.run_summary import format_summary
+from opt_outs import PLAIN, PLAIN_TOML
 from real_sites import TASK
 from threaded_federation import load_toy, serve
 
 FACTORY = f'def make(name="toy"):\n{indent(TASK, "    ")}\n    return toy\n'.replace('"toy",', "name,")
 SUBMIT = "run submit plan.toml --task task.py:make"
-WAITING = {"rounds": 1, "training": {"steps": 1}, "cohort": {"minimum": 3}}  # there are only two sites
+WAITING = PLAIN | {"rounds": 1, "training": {"steps": 1}, "cohort": {"minimum": 3}}  # there are only two sites
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +33,7 @@ def project(client, tmp_path, monkeypatch):
 
 
 def write_plan(name, more=""):
-    Path("plan.toml").write_text(f'name = "{name}"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\n{more}')
+    Path("plan.toml").write_text(f'name = "{name}"\ntask = "toy"\nrounds = 1\ntraining.steps = 1\n{PLAIN_TOML}{more}')
 
 
 def invoke(line, *, fails=False):
@@ -48,6 +49,7 @@ def test_a_study_needs_neither_a_model_file_nor_an_id(client):
     invoke("task init task.py:make expected")
     invoke("run fetch study initial fetched")
     assert Path("fetched").read_bytes() == Path("expected").read_bytes()
+    assert {Path(name).stat().st_mode & 0o777 for name in ("fetched", "expected")} == {0o600}
     invoke("run extend study --rounds 1")
     invoke("run watch study")
     assert client.show("study").round == 2

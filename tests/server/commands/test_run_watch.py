@@ -133,7 +133,7 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
             first = piped.stdout.readline()
             read_until("2/4 rounds")
             gate.touch()
-            shown = read_until(r"(?s)\x1b\[\?25h.*no differential privacy")
+            shown = read_until(r"(?s)\x1b\[\?25h.*ruin\s+the\s+model")
             assert "round 4/4  auc=4" in shown
             assert "\x1b[32m" in shown.rpartition("\x1b[?25h")[2]  # the verdict is green
             assert "update accepted" not in shown

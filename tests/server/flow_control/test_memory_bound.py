@@ -11,8 +11,8 @@ from foedus.client_sdk.storage.payload import UploadPayload
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.protos.wire import upload_header_from_pb
-from foedus.simulations.local import LocalFederation
 from loopback import RawSite, plan
+from plain_runs import OpenFederation
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +39,7 @@ def measure_growth(folder, budget):
     folder.mkdir()
     values = np.zeros(NUM_VALUES, np.float32)
     (update := folder / "update").write_bytes(data := values.tobytes())
-    with LocalFederation(folder, settings={"limits": {"transfer_memory_bytes": budget}}) as federation:
+    with OpenFederation(folder, settings={"limits": {"transfer_memory_bytes": budget}}) as federation:
         federation.start_server([sys.executable, "-c", SLOW_DISK])
         pid, homes = federation.processes["server"].pid, [federation.add_host(f"s{n}") for n in range(NUM_SITES)]
         cohort = {"count": NUM_SITES, "quorum": NUM_SITES, "deadline_seconds": 600}

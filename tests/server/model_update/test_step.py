@@ -12,13 +12,13 @@ from foedus.algorithms.interface import Algorithm
 from foedus.errors import RoundFailed
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.models.modelfile import Model, ModelFile, write_model
-from foedus.plan import Plan
 from foedus.server.model_update.aggregate import StepContext
 from foedus.server.model_update.algorithm_state import AlgorithmState
 from foedus.server.model_update.central_dp import CentralDpRound
 from foedus.server.model_update.plain import SiteUpdate, aggregate_by_rule, aggregate_clipped
 from foedus.server.model_update.step import advance_model
 from foedus.server.model_update.update_file import UpdateFile
+from plain_runs import plain_plan
 
 D = 40_000
 LAYOUT = Layout(
@@ -52,7 +52,7 @@ def context(tmp_path):
 
 
 def make_plan(**keys):
-    return Plan(name="p", task="toy", rounds=3, training={"steps": 1}, **keys)
+    return plain_plan(name="p", task="toy", rounds=3, training={"steps": 1}, **keys)
 
 
 def make_private(context, privacy=(), **keys):

@@ -5,6 +5,7 @@ from foedus.plan import AggregatorPlan, Plan
 from foedus.server.monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
 from foedus.server.rounds.comparison import Score
 from foedus.server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
+from plain_runs import plain_keys
 
 
 def name_sites(weights, **parameters):
@@ -36,7 +37,11 @@ def test_a_longer_run_needs_more_low_weights(rounds, needed):
 def test_a_forged_masked_sum_cannot_keep_the_untrained_model(rule, best, ends, later):
     evaluation = {"protection": "masks", "metric": "accuracy", "target": 0.9}
     values = {"name": "t", "task": "t", "rounds": 3, "aggregator": {"name": rule, "f": 1}, "evaluation": evaluation}
-    plan, sites, selection = Plan.model_validate(values | {"training": {"steps": 1}}), frozenset("abcde"), Selection()
+    plan, sites, selection = (
+        Plan.model_validate(plain_keys(values | {"training": {"steps": 1}})),
+        frozenset("abcde"),
+        Selection(),
+    )
     for number, value in enumerate([1.0, later, later], 1):
         selection = update_selection(plan, selection, Score(number, value, sites), Attendance(sites, sites)).selection
     assert (selection.best.round, has_reached_target(plan, selection)) == (best, ends)
@@ -44,7 +49,7 @@ def test_a_forged_masked_sum_cannot_keep_the_untrained_model(rule, best, ends, l
 
 @pytest.mark.parametrize(("error", "last", "best"), [(0.0, 0.05, 1), (0.03, 0.05, 3), (0.03, 0.5, 2)])
 def test_a_lucky_draw_of_noise_does_not_keep_an_early_model_the_best(error, last, best):
-    plan = Plan.model_validate({"name": "t", "task": "t", "rounds": 3, "training": {"steps": 1}})
+    plan = Plan.model_validate(plain_keys({"name": "t", "task": "t", "rounds": 3, "training": {"steps": 1}}))
     sites, selection = frozenset("abcd"), Selection()
     for number, value in enumerate([0.0, 0.06, last], 1):
         score = Score(number, value, sites, dict.fromkeys(sites, (50, value)), error=error)

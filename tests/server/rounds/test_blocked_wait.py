@@ -6,7 +6,7 @@ import pytest
 from committee_federation import SkippingClock
 from foedus.core.clock import ManualClock
 from foedus.errors import Objection
-from foedus.plan import Cohort, Plan
+from foedus.plan import Cohort
 from foedus.planning.effects import list_stated_keys
 from foedus.protos.messages import STUDY_APPROVAL, StudyDecision, StudyProposal, StudyReview
 from foedus.protos.objections import hash_review
@@ -14,6 +14,7 @@ from foedus.protos.wire import site_message_to_pb
 from foedus.server.collection import Collector
 from foedus.server.rounds.required_sites import list_required
 from loopback import TASK, loopback, plan, until
+from plain_runs import plain_plan
 
 
 class Sites:
@@ -63,8 +64,8 @@ async def sites(tmp_path):
 @pytest.mark.parametrize(
     ("rule", "options"),
     [
-        ("policy/protection", {}),
-        ("budget/total", {}),
+        ("policy/protection", {"minimum": 2}),
+        ("budget/total", {"minimum": 2}),
         ("review/failed", {"minimum": 1}),
         ("review/failed", {"minimum": 2}),
         ("budget/reserved", {"quorum": 2}),
@@ -74,6 +75,24 @@ async def sites(tmp_path):
 async def test_the_run_starts_without_the_site(sites, rule, options):
     run = await sites.submit(rule, **options)
     assert sorted(sites.local.fed.rounds.last(run).available) == ["anna", "bert"]
+
+
+@pytest.mark.parametrize("rule", ["policy/protection", "budget/total"])
+async def test_no_budget_is_spent_without_a_site_that_refuses(sites, rule):
+    sites.objections = (Objection(rule, "no"),)
+    await sites.connect()
+    run = await sites.local.ended(await sites.local.submit(plan(cohort=Cohort())))
+    assert (run.state, len(run.rounds)) == ("failed", 0)
+    assert "would spend the others' privacy budgets" in run.reason
+
+
+@pytest.mark.parametrize("exclude", [(), ("dora",)])
+async def test_no_budget_is_spent_without_a_site_that_lacks_the_task(sites, exclude):
+    await sites.connect()
+    await sites.local.site("dora").connect("another")
+    fed, run = sites.local.fed, await sites.local.submit(plan(cohort=Cohort(exclude=exclude)))
+    await until(lambda: fed.rounds.last(run) or "is missing at dora" in fed.runs.find(run).reason)
+    assert bool(fed.rounds.last(run)) == bool(exclude)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +163,7 @@ async def test_a_run_with_a_quorum_waits_one_deadline_after_the_latest_review(si
 )
 async def test_which_runs_wait_for_all_sites_after_the_start(sites, cohort, options, waits):
     await sites.connect(**options)
-    defaults = Plan(name="toy", task=TASK, rounds=1, training={"steps": 1}, cohort=cohort)
+    defaults = plain_plan(name="toy", task=TASK, rounds=1, training={"steps": 1}, cohort=cohort)
     fed, run = sites.local.fed, await sites.local.submit(defaults)
     await until(lambda: fed.rounds.last(run))
     assert list_required(fed, fed.runs.find(run)) == ({"anna", "bert", "cleo"} if waits else set())

@@ -4,12 +4,12 @@ import random
 from itertools import combinations
 
 import pytest
-from foedus.plan import Plan
 from foedus.server.rounds.cohort_size import NEVER, CohortSize, choose_size, count_largest_round, select_compatible
+from plain_runs import plain_plan
 
 
 def make_plan(**changes):
-    return Plan(name="toy", task="toy", rounds=1, training={"steps": 1}, **changes)
+    return plain_plan(name="toy", task="toy", rounds=1, training={"steps": 1}, **changes)
 
 
 def choose(needs, present, possible, reference=None, **changes):

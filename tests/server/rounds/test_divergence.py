@@ -7,6 +7,7 @@ from foedus.plan import Plan
 from foedus.server.model_update.algorithm_step import ALGORITHM_ALARM
 from foedus.server.rounds.divergence import LOSS_DIVERGED, Reading, check_divergence, read_reports
 from foedus.server.rounds.pausing import describe_pause, find_cause
+from plain_runs import plain_keys
 
 ERRORS = {"anna": 0.6, "bert": 0.2, "carl": 0.05}
 
@@ -14,7 +15,7 @@ ERRORS = {"anna": 0.6, "bert": 0.2, "carl": 0.05}
 def make_plan(rule="mean", **keys):
     aggregator = {"name": rule, **({"f": 1} if rule == "trimmed-mean" else {})}
     plan = {"name": "p", "task": "t", "rounds": 6, "training": {"steps": 1}, "aggregator": aggregator}
-    return Plan.model_validate(plan | keys)
+    return Plan.model_validate(plain_keys(plan | keys))
 
 
 def draw(rng, loss, **forged):

@@ -9,9 +9,10 @@ from foedus.planning.resolver import resolve
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.comparison import is_within_noise
 from foedus.server.rounds.pooling.private import combine_private
+from plain_runs import plain_keys
 
 KEYS = {"name": "p", "task": "t", "rounds": 6, "privacy": {"target_epsilon": 8.0}, "aggregator": {"name": "robust"}}
-PLAN = resolve(Plan.model_validate(KEYS), 4).plan
+PLAN = resolve(Plan.model_validate(plain_keys(KEYS)), 4).plan
 BINARY = PooledMetrics("binary")
 NOISY = BINARY.layout.restrict(["auc"], noisy=True)
 

@@ -9,13 +9,14 @@ from foedus.plan import Plan
 from foedus.server.rounds.comparison import score_pooled, score_reports
 from foedus.server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
 from foedus.server.rounds.sampling import aggregate_metrics
+from plain_runs import plain_keys
 
 TRIMMED = {"name": "trimmed-mean", "f": 1}
 
 
 def make_plan(aggregator=None, **evaluation):
     settings = {"name": "toy", "task": "toy", "rounds": 99, "training": {"steps": 1}, "evaluation": evaluation}
-    return Plan.model_validate(settings | ({"aggregator": aggregator} if aggregator else {}))
+    return Plan.model_validate(plain_keys(settings | ({"aggregator": aggregator} if aggregator else {})))
 
 
 def score(plan, number, losses):

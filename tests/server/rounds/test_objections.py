@@ -9,6 +9,7 @@ from foedus.errors import Objection
 from foedus.protos.messages import Phase, Refusal, Work
 from foedus.server.rounds import objections
 from foedus.server.rounds.objections import count_sites_needed, describe_refusal, is_permanent
+from opt_outs import OPEN_POLICY
 
 CODE = "ab" * 32
 REQUEST = WorkRequest(task="toy", code_sha256=CODE, cohort_size=3, rounds_done=2, rounds=5, local_time=time(12))
@@ -30,7 +31,9 @@ def refuse(code, reason="", *fields):
     ],
 )
 def test_a_policys_objections_say_what_ends_its_refusal(policy, changes, permanent, size):
-    error = check(Policy(tasks={"toy": {"code_sha256": CODE}}, **policy), replace(REQUEST, **changes)).error
+    error = check(
+        Policy(tasks={"toy": {"code_sha256": CODE}}, **OPEN_POLICY | policy), replace(REQUEST, **changes)
+    ).error
     refusal = refuse(error.code, "", *error.objections)
     assert (is_permanent(refusal), count_sites_needed(refusal)) == (permanent, size)
 

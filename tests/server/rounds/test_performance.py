@@ -14,11 +14,11 @@ from foedus.core.counts.ranks import COARSE_EDGES
 from foedus.core.counts.risks import compare_rates, estimate_slope
 from foedus.core.counts.skill import Skill, assess_skill
 from foedus.core.counts.summary import summarise
-from foedus.plan import Plan
 from foedus.privacy.evaluation import compute_count_noise
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.pooling.outcome import combine_reports
 from foedus.server.rounds.pooling.performance import find_failing
+from plain_runs import plain_plan
 from scipy.special import expit
 from scipy.stats import binomtest, norm
 from sklearn.linear_model import LogisticRegression
@@ -27,8 +27,8 @@ from sklearn.metrics import log_loss, recall_score, roc_auc_score
 BINARY = PooledMetrics("binary")
 NOISY = BINARY.layout.restrict(["auc"], noisy=True)
 PRIVATE = {"privacy": {"bounds": {"loss": [0, 3], "auc": [0, 1]}, "noise_multiplier": 0.69}}
-EXACT = Plan(name="toy", task="toy", rounds=2, training={"steps": 1})
-ROBUST = Plan(
+EXACT = plain_plan(name="toy", task="toy", rounds=2, training={"steps": 1})
+ROBUST = plain_plan(
     name="toy", task="toy", rounds=2, training={"steps": 1}, aggregator={"name": "median"}, evaluation=PRIVATE
 )
 

@@ -13,9 +13,10 @@ from foedus.plan import Plan
 from foedus.protos.bounds import filter_counts
 from foedus.server.rounds.comparison import Comparison, compare_scores
 from foedus.server.rounds.pooling.outcome import combine_reports
+from plain_runs import plain_keys
 
 VALUES = {"name": "p", "task": "p", "model": "", "rounds": 1, "training": {"steps": 1}, "evaluation": {"metric": "auc"}}
-PLAN = validate(Plan, VALUES, "the plan")
+PLAN = validate(Plan, plain_keys(VALUES), "the plan")
 POOLED = PooledMetrics("binary")
 LAYOUT = POOLED.layout
 OWN = POOLED.compute([-2.0, 1.0, -1.0, 2.0], [0, 0, 1, 1])
@@ -61,7 +62,7 @@ def test_oversized_or_unstorable_text_is_dropped_on_receipt():
 
 
 def test_max_examples_caps_the_weight_of_counts():
-    plan = validate(Plan, VALUES | {"aggregator": {"max_examples": 4}}, "the plan")
+    plan = validate(Plan, plain_keys(VALUES | {"aggregator": {"max_examples": 4}}), "the plan")
     perfect = POOLED.compute(np.tile([-9.0, 9.0], 500), np.tile([0, 1], 500))  # it still states four examples
     assert combine({"a": OWN, "b": perfect}, plan).metrics["accuracy"] == pytest.approx(0.75)
 

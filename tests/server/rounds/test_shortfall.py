@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 from foedus.plan import Plan
+from plain_runs import plain_keys
 
-PLAN = {"name": "toy", "task": "toy", "rounds": 1, "training": {"steps": 1}}
+PLAN = plain_keys({"name": "toy", "task": "toy", "rounds": 1, "training": {"steps": 1}})
 
 
 @pytest.mark.parametrize(("given", "limits"), [({}, False), ({"max_failed_rounds": 3}, True)])

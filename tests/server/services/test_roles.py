@@ -114,7 +114,7 @@ async def test_only_an_administrator_ends_an_administrators_pause(tmp_path):
 async def test_the_role_comes_from_the_invitation_and_survives_renewal(tmp_path):
     async with loopback(tmp_path) as local:
         first, key = local.home.operator, certificates.new_key_pem()
-        for name, options in (("root", ["--as-operator"]), ("ada", ["--role", "researcher"])):
+        for name, options in (("root", ["--role", "administrator"]), ("ada", ["--role", "researcher"])):
             invitation = (await read_json(first, "server", "invite", name, "--approved", *options))["invitation"]
             certificate = (await join(local, invitation, key)).certificate_pem.encode()
         roles = {one["name"]: one["operator_role"] for one in await read_json(first, "server", "sites", "ls")}

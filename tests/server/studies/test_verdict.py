@@ -7,6 +7,7 @@ from foedus.privacy.secagg.client.model_reuse import object_to_reuse
 from foedus.protos.messages import StudyReview
 from foedus.protos.wire import site_message_from_pb, site_message_to_pb
 from foedus.server.studies.verdict import find_exposure, judge_reviews, list_possible
+from plain_runs import plain_keys
 
 SHA256 = "ab" * 32
 NO_METRICS = Objection("evaluation/not-private", "exact metrics", scope="evaluation")
@@ -24,7 +25,9 @@ REVIEWS = {
 
 def judge(answers, keys=(), **options):
     """Each letter is a site's review, and "?" stands for a site without one."""
-    plan = Plan.model_validate({"name": "p", "task": "t", "rounds": 2, "training": {"steps": 1}, **dict(keys)})
+    plan = Plan.model_validate(
+        plain_keys({"name": "p", "task": "t", "rounds": 2, "training": {"steps": 1}, **dict(keys)})
+    )
     sites = {f"s{index}": letter for index, letter in enumerate(answers)}
     return judge_reviews(plan, {site: REVIEWS[one] for site, one in sites.items() if one != "?"}, sites, **options)
 
@@ -59,6 +62,12 @@ def judge(answers, keys=(), **options):
 )
 def test_verdict(answers, cohort, state):
     assert judge(answers, {"cohort": cohort}).state == state
+
+
+@pytest.mark.parametrize(("num_sites", "state"), [(5, "refused"), (10, "refused"), (11, "accepted")])
+def test_a_plan_without_a_stated_size_does_not_lose_a_tenth_of_its_sites(num_sites, state):
+    fitted = {"cohort": {"minimum": 4}}  # as by secure aggregation
+    assert judge("n".ljust(num_sites, "b"), fitted, waits_for_all=True).state == state
 
 
 def test_a_run_under_way_goes_on_without_metrics_or_half_of_its_sites():

@@ -9,6 +9,7 @@ from committee_task import assert_close, follow
 from foedus.core.configuration import validate
 from foedus.plan import Plan
 from foedus.planning.check.verdict import check_plan
+from plain_runs import plain_keys
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,7 @@ RULES = {
 def make_values(rule, **changes):
     aggregator = {"name": rule} | {"mean": {"weighting": "uniform"}, "median": {}}.get(rule, {"f": 1})
     values = {"name": "toy", "task": "toy", "rounds": 1, "training": {"steps": 1}}
-    return values | {"protection": "auto", "aggregator": aggregator} | changes
+    return plain_keys(values | {"protection": "auto", "aggregator": aggregator} | changes)
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.protection.committee import jobs, substitution
 from foedus.server.protection.committee.candidates import describe_missing_committee
+from opt_outs import set_policy
 from real_sites import sign_roster
 
 pytestmark = pytest.mark.slow
@@ -33,8 +34,7 @@ def before_job(monkeypatch):
 
 def make_strict(world, indices):
     for index in indices:
-        policy = world.homes[f"s{index}"].policy
-        policy.write_text(STRICT + policy.read_text())
+        set_policy(world.homes[f"s{index}"], STRICT)
 
 
 async def revoke(world, index):

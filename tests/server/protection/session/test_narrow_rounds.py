@@ -11,6 +11,8 @@ from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import amend
 from foedus.server.progress import describe_progress
+from opt_outs import set_policy
+from plain_runs import plain_keys
 
 pytestmark = pytest.mark.slow
 
@@ -28,8 +30,7 @@ async def set_up(group, count, policy=""):
     await enrol(group, count, size=SIZE)
     if policy:
         for home in group.homes.values():
-            lines = [line for line in home.policy.read_text().splitlines() if not line.startswith("protections")]
-            home.policy.write_text("\n".join(['protections = ["masks"]', *lines, policy]))
+            set_policy(home, {"protections": ["masks"]}, policy)
     group.sign()
     await group.start(range(count))
 
@@ -37,7 +38,7 @@ async def set_up(group, count, policy=""):
 async def submit(group, rounds, sites, **keys):
     values = {"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}, "protection": "auto"}
     values |= {"cohort": {"minimum": sites}, "evaluation": {"every": 0}}
-    return await group.local.submit(validate(Plan, values | keys, "a test"), make(size=SIZE).initial(0))
+    return await group.local.submit(validate(Plan, plain_keys(values | keys), "a test"), make(size=SIZE).initial(0))
 
 
 async def until_ready(group, run, count, round=1):

@@ -4,7 +4,6 @@ from contextlib import closing
 
 import pytest
 from foedus.core.clock import ManualClock
-from foedus.plan import Plan
 from foedus.protos.messages import Phase, Work
 from foedus.server.storage.audit_log import append_event, read_head, verify_audit_log
 from foedus.server.storage.database import Store
@@ -14,6 +13,7 @@ from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.records import RunState, UpdateScore, Verdict
 from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
+from plain_runs import plain_plan
 
 SITES, DIGEST, CLOCK = ["a", "b", "c"], "0" * 64, ManualClock()
 WORK = Work("r", 1, Phase.TRAIN)
@@ -23,7 +23,7 @@ WORK = Work("r", 1, Phase.TRAIN)
 def store(tmp_path):
     with closing(Store(tmp_path / "foedus.db")) as store:
         store.cache.enabled = True
-        RunRecords(store, CLOCK).create(Plan(name="p", task="t", rounds=2, training={"steps": 1}), DIGEST, "r")
+        RunRecords(store, CLOCK).create(plain_plan(name="p", task="t", rounds=2, training={"steps": 1}), DIGEST, "r")
         yield store
 
 
