@@ -54,6 +54,7 @@ def test_notebook_runs_and_an_interrupt_ends_only_the_wait(tmp_path, monkeypatch
 
     InterruptingClient(notebook, timeout=200, resources={"metadata": {"path": str(tmp_path)}}).execute()
     assert [cell.outputs[-1].ename for cell in waits] == ["KeyboardInterrupt"] * len(waits)
-    (warning,) = [output for cell in cells for output in cell.get("outputs", ()) if output.get("name") == "stderr"]
-    assert warning["text"].startswith("Secure aggregation may run with only 3 sites")  # logged by the simulation
+    errors = [output["text"] for cell in cells for output in cell.get("outputs", ()) if output.get("name") == "stderr"]
+    assert len(errors) == 1, errors
+    assert errors[0].startswith("Secure aggregation may run with only 3 sites")  # logged by the simulation
     assert len((tmp_path / "metrics.csv").read_text().splitlines()) == 6

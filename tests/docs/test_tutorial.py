@@ -152,7 +152,7 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     assert "Committee, only for plans" in signing
     assert "ada (verified)" in output["foedus site studies --home homes/budapest"].stdout
     assert (run["state"], len(run["rounds"])) == ("finished", 50)
-    assert (run["plan"]["protection"], run["plan"]["evaluation"]["protection"]) == ("masks", "masks")
+    assert (run["plan"]["protection"], run["plan"]["evaluation"]["protection"]) == ("committee", "masks")
     for round in run["rounds"]:
         assert not round["training_metrics"]
         assert all(not site["metrics"] and not site["num_examples"] for site in round["participations"])
@@ -178,7 +178,7 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
         assert set(study["runs"]) == {*queries, run["id"]}
         assert study["budget_share"] == pytest.approx(total / 8)
         kinds = Counter(one["kind"] for one in study["disclosures"])
-        assert kinds == {"masked answer": len(queries), "masked update": 50, "masked metrics": 1}
+        assert kinds == {"masked answer": len(queries), "secret shares": 2 * 50, "masked metrics": 1}  # range, update
         report = (folder / f"{site}.html").read_text()
         assert all(text in report for text in (study["id"], "ada", *(one["sha256"] for one in study["disclosures"])))
 
