@@ -6,8 +6,10 @@ queries. All of these are the site's dataset, and their tables under ``[datasets
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping, MutableMapping
+from functools import cache
 from typing import Any, Final
 
 from pydantic import Field
@@ -17,6 +19,8 @@ from ...core.extensions import TABULAR_TASK
 from ...plan import Name
 from ...privacy.guarantee import DELTA
 from .ledger.settings import SITE_DATASET, DatasetSettings, Limit
+
+log = logging.getLogger(__name__)
 
 TABLES_DATASET: Final = "tables"  # stored policies and ledgers have this name for the registered tables
 _STORED_KEYS: Final = ("default_dataset", "data.dataset", "analytics.dataset", "analytics.max_epsilon")
@@ -66,6 +70,7 @@ class StoredKeys(Settings):
         if self.query_epsilon is not None:
             site = merge_limits({name: resolved[name] for name in own}, max_epsilon)
             limits = {"max_epsilon": min(self.query_epsilon, site.max_epsilon or math.inf)}
+            _warn_of_query_limit(limits["max_epsilon"], min(site.delta, DELTA))
             name = next(iter(own), SITE_DATASET)
             table = resolved.get(name, DatasetSettings())
             resolved[name] = table.model_copy(update=limits | {"delta": min(site.delta, DELTA)})
@@ -76,6 +81,16 @@ class StoredKeys(Settings):
         if task in tables:
             return task
         return TABLES_DATASET if task == TABULAR_TASK else self.default_dataset or task
+
+
+@cache  # a site reads its policy for every job
+def _warn_of_query_limit(max_epsilon: float, delta: float) -> None:
+    log.warning(
+        "policy.toml: analytics.max_epsilon now limits all studies together, to ε = %g at δ = %g; remove it to use "
+        "only the site's max_epsilon",
+        max_epsilon,
+        delta,
+    )
 
 
 def pop_stored_keys(document: MutableMapping[str, Any]) -> dict[str, Any]:

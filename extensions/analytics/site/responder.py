@@ -232,6 +232,13 @@ def require_allowed(policy: Policy, query: Query, cohort_size: int, local_time: 
         SiteVeto: with the first violated condition.
     """
     policy.analytics.require(query)
+    if query.analyses and query.noise is None and policy.small_sums and not policy.relaxed:
+        needed = policy.for_queries(query.columns, cohort_size).count_needed()
+        if cohort_size < needed:
+            raise SiteVeto(
+                f"an exact analysis needs {needed} sites, since fewer could infer this site's sums, but the query has "
+                f"{cohort_size}: add [noise], or each site accepts that with 'foedus site policy --profile open'"
+            )
     if policy.hours is not None and not is_within_hours(policy.hours, local_time):
         reason = f"it is {local_time:%H:%M} at the site, whose policy allows only the hours {policy.hours}"
         raise SiteVeto(reason, objections=[Objection("policy/hours", reason, "hours", remedy="time")])

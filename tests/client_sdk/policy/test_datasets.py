@@ -132,3 +132,10 @@ def test_an_edit_changes_nothing_else_in_a_stored_policy(read, tmp_path):
     assert "# ours" in home.policy.read_text()
     assert list_budgets(move_tasks(home, ["tabular"], "rows"), "tabular", "") == [("rows", 4)] * 2
     assert list_budgets(set_budget(home, 3), "heart", "lung", "") == [("new", 3), ("site", 3), ("rows", 3)]
+
+
+def test_a_stored_limit_on_queries_is_named_once(read, caplog):
+    for end in ("", "\n"):
+        read(f"[analytics]\nmax_epsilon = 1.375{end}")
+    (warning,) = caplog.messages
+    assert "limits all studies together, to ε = 1.375" in warning

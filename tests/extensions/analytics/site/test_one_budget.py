@@ -2,19 +2,21 @@
 
 import sqlite3
 from contextlib import closing
+from datetime import time
 from types import SimpleNamespace
 
 import pytest
-from analysis_site import TABLE, AnalysisSite
+from analysis_site import LINEAR, TABLE, AnalysisSite, at_step, make_query
 from dp_accounting import get_epsilon_gaussian
 from foedus.client_sdk.config import RecordsEntry, format_records_toml
 from foedus.client_sdk.connection.ledger_keeper import LedgerKeeper, open_recovery
 from foedus.client_sdk.policy import check_code
 from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.paid_records import add_paid, hash_records
-from foedus.errors import BudgetExhausted, ConfigError
+from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.site.preview_query import preview_query
+from foedus.extensions.analytics.site.responder import choose_source
 from foedus.extensions.no_code.site.rows import RegisteredRows
 from foedus.privacy.events import Gaussian, event_to_json
 from opt_outs import set_policy
@@ -108,3 +110,15 @@ async def test_queries_do_not_change_their_dataset_unconfirmed(site):
     assert "'foedus ledger new-dataset tabular next'" in await ask(site, "q2", "age", **NOISE)
     site.run("ledger", "new-dataset", "tabular", "next", "--yes")
     assert isinstance(await ask(site, "q3", "age", **NOISE), list)
+
+
+def test_an_exact_analysis_of_few_default_sites_is_refused_with_a_fix_that_works(site):
+    site.home.policy.write_text("")
+    site.add("--allow-exact")
+    query = at_step(make_query(LINEAR, min_sites=3))
+    choose_source(site.policy, None, query, 5, time())
+    with pytest.raises(SiteVeto, match="foedus site policy --profile open"):
+        choose_source(site.policy, None, query, 4, time())
+    site.run("site", "policy", "--profile", "open")
+    choose_source(site.policy, None, query, 3, time())
+    assert site.policy.for_queries(query.columns, 3).count_needed() == 3
