@@ -72,7 +72,7 @@ def describe_file(
         raise ConfigError("list the columns that may be used with --columns", hint=_suggest_columns(path, options))
     values = {"path": str(path.absolute()), "columns": columns, "person": person, "options": options}
     entry = validate(TableEntry, values, "the table")
-    check_option_columns(options, [*columns, *filter(None, [person])])
+    check_option_columns(options, [*columns, person] if person else columns)
     inputs = list_inputs(options, columns)
 
     def read_some(names: Sequence[str]) -> Table:

@@ -6,7 +6,7 @@ The evidence only ever refuses private work. It never groups or changes records.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -61,13 +61,14 @@ def _list_id_columns(source: Any) -> Iterator[tuple[str, Sequence[Any]]]:
     if has_class(source, "datasets.arrow_dataset", "Dataset"):
         for name in select(source.column_names):
             yield name, list(source.with_format(None)[name])
-    elif isinstance(source, list | tuple):
-        for name in select(source[0] if source and isinstance(source[0], Mapping) else ()):
-            yield name, [row.get(name) if isinstance(row, Mapping) else None for row in source]
+    elif type(source) in (list, tuple):  # a subclass may load its items
+        for name in select(source[0] if source and isinstance(source[0], dict) else ()):
+            yield name, [row.get(name) if isinstance(row, dict) else None for row in source]
     else:
         for name in select(getattr(source, "__dict__", ())):
             cells = getattr(source, name)
-            if (isinstance(cells, list | tuple) or getattr(cells, "ndim", 0)) and len(cells) == len(source):
+            is_column = isinstance(cells, list | tuple) or bool(getattr(cells, "shape", ()))
+            if is_column and len(cells) == len(source):
                 yield name, list(cells)
 
 

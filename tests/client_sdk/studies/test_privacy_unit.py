@@ -76,7 +76,7 @@ async def test_an_answered_query_keeps_its_unit(tmp_path):
     async with query_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
         assert (await trial.ask(NOISY_QUERY)).state == "answered"
     home = trial.homes[0]
-    home.config.write_text(home.config.read_text().replace("[records]\n", f"[records]\n{PERSON}"))
+    home.config.write_text(home.config.read_text().replace(DECLINED, PERSON))
     assert PERSON in home.config.read_text()
     assert [study.privacy_unit for study in list_studies(home)] == ["example"]
 
