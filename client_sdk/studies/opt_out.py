@@ -22,7 +22,8 @@ def await_opt_out(
     """
     flags = []
     if _exceeds_default_budget(policy, plan, budget):
-        flags.append("--max-epsilon none")
+        is_stated = not policy.has_default_budget(policy.dataset_of(plan.task))  # for another task, or for the tables
+        flags.append("--max-epsilon none" + " --loosen" * is_stated)
     if "protections" not in policy.model_fields_set and any(map(_is_due_to_protections, objections)):
         flags.append("--profile open")
     if not flags:
