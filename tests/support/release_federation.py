@@ -16,7 +16,7 @@ from foedus.cli import root
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
-from opt_outs import OPEN_POLICY, PLAIN_TOML, merge_policy, set_policy
+from opt_outs import OPEN_FLAGS, OPEN_POLICY, PLAIN_TOML, merge_policy, set_policy
 
 TASK = Path(__file__).with_name("release_task.py")
 QUERY = """
@@ -104,7 +104,7 @@ class Federation(LocalFederation):
         shutil.copy(task, home / "toy.py")
         invitation = self.json("server", "invite", home.name, "--approved")["invitation"]
         entry = f"{home.resolve()}/toy.py:task_for"
-        invoke("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}")
+        invoke("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}", *OPEN_FLAGS)
         config = home / "site.toml"
         config.write_text(config.read_text().replace(entry, "toy.py:task_for"))  # the home can now be moved
         set_policy(SiteHome(home), OPEN_POLICY, {"peers": {"*": "any"}}, policy)

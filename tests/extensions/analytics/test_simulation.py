@@ -14,6 +14,7 @@ from foedus.extensions.analytics.analyses.method import Records
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.simulation import simulate_records
 from foedus.simulations.scenarios.cli import simulate
+from opt_outs import OPEN_POLICY
 
 DICTIONARY = {"weight": {"type": "number", "unit": "kg"}, "pressure": {"type": "number"}}
 LINEAR = {"method": "linear", "outcome": "pressure", "predictors": ["weight"]}
@@ -153,7 +154,9 @@ def test_the_noise_allows_for_a_colluder():
 def test_epsilon_and_the_size_of_the_noise_are_those_of_a_real_run(tmp_path, kind):
     (path := tmp_path / "table.csv").write_text("a,b\n" + "0,0\n0,1\n1,0\n1,1\n" * 100)
     query, files = NOISY | {"noise": {"multiplier": 4, "kind": kind}, "min_sites": 4}, dict.fromkeys("abcde", path)
-    with foedus.local_federation(tables=files, columns=["a", "b"]) as federation:
+    with foedus.local_federation(
+        tables=files, columns=["a", "b"], policy=OPEN_POLICY | {"max_epsilon": 8}
+    ) as federation:
         real = federation.client.analyse(query)
     simulated = foedus.simulate_analysis(query, files)
     assert (simulated.epsilon, simulated.delta) == (real.epsilon, real.delta)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import numpy as np
@@ -10,8 +11,10 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.errors import FoedusError, RoundFailed
+from foedus.errors import FoedusError, RoundFailed, TooFewSites
 from foedus.extensions.analytics.query import Query
+from foedus.protos.v1 import operations_pb2
+from foedus.server.api.operator import ask
 from foedus.simulations.local import LocalFederation
 
 pytestmark = pytest.mark.slow
@@ -60,12 +63,21 @@ def test_private_statistics_on_registered_files(tmp_path, sites):
             (file,) = (tmp_path / site).iterdir()
             run_site_command(federation, site, "data", "add", file, "--columns", "age,ward", "--person", "id")
 
+        def count_hosts():
+            members = ask(federation.operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
+            return sum(one.role == "site" and (one.without_data or not one.connected) for one in members)
+
+        wait_until(lambda: not count_hosts())  # the sites have told the server of their tables
+
         def ask_when_known(asked):
             while True:
                 try:
                     return federation.ask(asked)
-                except RoundFailed as error:  # retry until the sites have told the server of their tables
-                    if "can answer" not in str(error) or "refused" in str(error):
+                except (
+                    RoundFailed,
+                    TooFewSites,
+                ) as error:  # retry until the sites have told the server of their tables
+                    if not re.search("can answer|the query asks", str(error)) or "refused" in str(error):
                         raise
                     time.sleep(0.5)
 
