@@ -177,7 +177,7 @@ async def test_members(tmp_path):
         assert [(s["name"], s["role"], s["state"]) for s in listen] == [("operator", "operator", "active")]
 
         # A further operator: invited, approved, joined, at work.
-        invited = await shell.json("server", "invite", "ada", "--role", "admin", "--expires", "30m")
+        invited = await shell.json("server", "invite", "ada", "--role", "administrator", "--expires", "30m")
         joining = asyncio.create_task(
             join(
                 local.invitation(invited["invitation"]),

@@ -10,7 +10,7 @@ from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.server.storage.bases import hash_as_stored, split_model
 from foedus.server.storage.blobs import WrittenFile
-from opt_outs import PLAIN
+from opt_outs import PLAIN, set_policy
 from tabular_data import FEATURES, make_patients, make_plan, write_sites
 from validated_sites import BUDGET, SIZES, TRAINED, give_all, open_sites
 
@@ -78,9 +78,11 @@ async def test_an_evaluation_shows_each_sites_metrics_and_approvals_are_no_failu
     policies = {"anna": ("", BUDGET), "bert": ("approve_studies = true\n", ""), "dora": ("evaluate = false\n", "")}
     async with open_sites(tmp_path, policies) as sites:
         review = await sites.call("evaluate", sites.model, "toy", dry_run=True)
-        assert review.state == "waiting"
+        assert (review.state, review.reason.startswith("1 of 3 sites refused")) == ("refused", True)
         answers = {one.site: (one.metrics, one.has_budget) for one in review.sites}
         assert answers == {"anna": ("private", True), "bert": ("exact", False), "dora": ("none", False)}
+        set_policy(sites.homes["dora"], {"evaluate": True})
+        assert (await sites.call("evaluate", sites.model, "toy", dry_run=True)).state == "waiting"
         printed = await sites.command("evaluate", sites.model, "--task", "toy", "--dry-run")
         print(printed.output)
         assert printed.exit_code == 0

@@ -53,7 +53,7 @@ def read_metrics(text):
 def test_an_export_has_the_metrics_of_its_model(study):
     text = (foedus.export_model(study.fetched["last"], study.folder / "out", study.task) / "README.md").read_text()
     assert read_metrics(text)["auc"] == pytest.approx(roc_auc_score(study.y, study.scores), abs=0.005)
-    for fact in ("Triage of scans", "north", "benign", "self-reported", "No differential", study.run.last_sha256):
+    for fact in ("Triage of scans", "north", "benign", "self-reported", "privacy is off", study.run.last_sha256):
         assert fact in text
 
 
