@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from .review import require_acceptance, review_tabular
     from .simulation import simulate_tabular
     from .site.learner import TabularLearner
-    from .site.rows import prepare_rows
+    from .site.rows import prepare_rows, read_keys
     from .site.scoring import predict
     from .site.statistics import complete_counters, find_target
     from .site.task import TabularTask
