@@ -53,8 +53,10 @@ def evaluate(arrays):
 
 toy = ArrayTask(name="toy", initial=lambda seed: {"w": np.zeros(4, np.float32)}, train=train, evaluate=evaluate)
 """
-PLAN = PLAIN_TOML + (
-    'name = "toy"\ntask = "toy"\nrounds = 1\n[training]\nsteps = 1\n[cohort]\ncount = 1\n[evaluation]\nevery = 0\n'
+PLAN = (
+    PLAIN_TOML
+    + 'aggregator = "mean"\n'
+    + ('name = "toy"\ntask = "toy"\nrounds = 1\n[training]\nsteps = 1\n[cohort]\ncount = 1\n[evaluation]\nevery = 0\n')
 )
 
 

@@ -58,6 +58,7 @@ async def test_approve_withdraw_and_decline(tmp_path):
 
 async def test_the_first_screen_suffices_and_prints_with_the_decision(tmp_path):
     site = StudiedSite(tmp_path)
+    site.home.roster_key.write_text("ab" * 32)
     site.propose("a", {"protection": "auto", "aggregator": {"name": "robust"}, "evaluation": {"every": 5}})
     async with site.open_dashboard() as dashboard, open_page() as page:
         await page.set_viewport_size({"width": 1280, "height": 800})
@@ -122,7 +123,7 @@ async def test_markup_in_every_string_stays_text_at_the_site(tmp_path):
 
     async with site.open_dashboard() as dashboard, open_page() as page:
         await page.goto(dashboard.link)
-        await check(page, 12)
+        await check(page, 10)
         await page.get_by_role("region", name="Running studies").get_by_role("link").click()
         await page.get_by_label("Reason").fill(MARKUP)
         await page.get_by_role("button", name="Withdraw").click()
