@@ -20,7 +20,7 @@ NOT_FOR_USERS = ("docs/design/", "docs/results/", "docs/audit.md")
 FENCED = re.compile(r"^ *```.*?^ *```", re.DOTALL | re.MULTILINE)
 FOREIGN = {  # names in other programs
     *("datasets.Dataset", "foedus.run_id", "grpc_pass", "load_in_8bit", "num_malicious_nodes"),
-    *("pad_packed_sequence", "remote_apply", "target_delta"),
+    *("pad_packed_sequence", "remote_apply", "subject_id", "target_delta"),
 }
 
 
