@@ -19,9 +19,7 @@ BARE = {"name": "toy", "task": TASK}
 
 
 def make_torch_task(**options):
-    return foedus.TorchTask(
-        name=TASK, model=lambda: torch.nn.Linear(2, 2), loss=foedus.ClassificationLoss(), train_data=list, **options
-    )
+    return foedus.TorchTask(name=TASK, model=lambda: torch.nn.Linear(2, 2), loss=print, train_data=list, **options)
 
 
 def make_flower_task():
