@@ -40,7 +40,7 @@ def test_the_kept_ledgers_and_report_give_the_statement_of_the_run(tmp_path, cap
     assert statement in (homes / "report.html").read_text()
     for home in (homes / hospital for hospital in HOSPITALS):
         assert "secure" not in tomllib.loads((home / "policy.toml").read_text())
-        assert f"heart: {statement}\n" in CliRunner().invoke(root, ["ledger", "show", "--home", str(home)]).stdout
+        assert f"site: {statement}\n" in CliRunner().invoke(root, ["ledger", "show", "--home", str(home)]).stdout
 
 
 def test_command_reads_environment_and_combines_attack_with_privacy(monkeypatch) -> None:

@@ -17,9 +17,7 @@ from scipy.stats import binomtest
 
 def test_the_plan_leaves_the_settings_to_foedus():
     plan = tomllib.loads(Path(hospitals.__file__).with_name("plan.toml").read_text())
-    assert (plan["protection"], plan["aggregator"]) == ("auto", {"name": "robust"})
-    assert plan["privacy"] == {"tune": "auto", "target_epsilon": 8.0}
-    assert "training" not in plan
+    assert plan.keys() == {"name", "task", "cohort"}
 
 
 @pytest.mark.parametrize("num_correct", [0, 46, 198, 250])
