@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("flwr", reason="make flower installs it beside")
 
 import foedus
-from foedus.errors import RoundFailed
+from foedus.errors import ConfigError, RoundFailed
 from foedus.examples.porting import flower_client
 
 pytestmark = pytest.mark.slow
@@ -34,5 +34,8 @@ def test_client_learns_with_secure_aggregation_and_a_trimmed_mean(operator):
 
 def test_dp_sgd_is_refused_with_cause_and_fix(operator):
     plan = PLAN | {"privacy": {"unit": "example", "clip_norm": 1.0, "target_epsilon": 3.0}}
-    with pytest.raises(RoundFailed, match=r"cannot use DP-SGD.*ledger cannot vouch.*TorchTask.*central DP"):
-        operator.wait(operator.submit(plan, flower_client.task), timeout=60)
+    with pytest.raises(ConfigError, match="a Flower client cannot use it") as refusal:
+        operator.submit(plan, flower_client.task)
+    assert 'privacy = "none"' in refusal.value.hint
+    with pytest.raises(RoundFailed, match=r"DP-SGD.*TorchTask"):  # with only a model, the sites refuse
+        operator.wait(operator.submit(plan, flower_client.task.initial(0)), timeout=60)
