@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import (
     ConfigDict,
     Field,
+    ModelWrapValidatorHandler,
     PositiveInt,
     PrivateAttr,
     SerializerFunctionWrapHandler,
@@ -69,6 +70,11 @@ _AUTO: Any = "auto"
 AGREEMENT = "agreement"  # the rule for updates with DP-SGD noise
 ROBUST = "robust"  # the aggregator.name that submission replaces by a rule
 DEFAULT_EPSILON = 8.0  # of a plan without [privacy], and the default budget of a site
+UNSTATED_PRIVACY = (
+    "a plan with [training] or an algorithm must say whether it has differential privacy. For DP-SGD, add "
+    f"privacy = {{ target_epsilon = {DEFAULT_EPSILON:g} }} above the first table. To train without it, add "
+    'privacy = "none" (privacy=None in Python)'
+)
 SEED_LIMIT = 1 << 63
 UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · rounds modulo an epoch, varies by round
 DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
@@ -1239,7 +1245,7 @@ class Plan(_AdaptiveSettings):
     @model_validator(mode="before")
     @classmethod
     def _add_default_defences(cls, values: Any) -> Any:
-        """Read the opt-out of DP, and add DP-SGD if the plan is silent. Defined last, so that it runs first."""
+        """Read the opt-out of DP, and add DP-SGD if the plan is silent. It runs before the validators above."""
         if not isinstance(values, dict):
             return values
         listed, rule = values.get("defaulted"), values.get("aggregator")
@@ -1265,11 +1271,7 @@ class Plan(_AdaptiveSettings):
     def _require_choice_of_privacy(self) -> Plan:
         """Settings that were tuned without DP-SGD must not get its noise by surprise."""
         if "privacy" not in self.model_fields_set:
-            raise ValueError(
-                "a plan with [training] or an algorithm must say whether it has differential privacy. For DP-SGD, add "
-                f"privacy = {{ target_epsilon = {DEFAULT_EPSILON:g} }} above the first table. To train without it, add "
-                'privacy = "none" (privacy=None in Python)'
-            )
+            raise ValueError(UNSTATED_PRIVACY)
         return self
 
     @field_validator("rounds", mode="before")
@@ -1369,6 +1371,17 @@ class Plan(_AdaptiveSettings):
             object.__setattr__(self, "protection", self._auto_choice)
         object.__setattr__(self, "secure", self.resolve_secure_defaults())
         return self
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _unset_derived_keys(cls, values: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
+        """Keep track of what the author has set, so that the other keys follow a later change. Defined last."""
+        plan = handler(values)
+        if isinstance(values, dict):
+            plan.model_fields_set.difference_update(
+                {"privacy", "rounds", "training", "algorithm", "evaluation"} - values.keys()
+            )
+        return plan
 
     @model_serializer(mode="wrap")
     def _list_defaulted(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:

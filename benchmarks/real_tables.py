@@ -3,9 +3,9 @@
     python benchmarks/real_tables.py FOLDER --split validation --sizes small --tasks gusto --models linear --epsilons 8
 
 "network" is a user's own MLP under the quickstart's plan, and "linear" is one nn.Linear. Without DP, the plan just has
-no [privacy]. They take raw columns through foedus.Standardize. With --scalers exact, the numbers are instead imputed
-and scaled by the pooled training records, at no privacy cost. "alone-tuned" is each site's own ridge regression with a
-cross-validated penalty. The no-code models, boosting and "alone-tuned" have no survival loss.
+privacy = "none". They take raw columns through foedus.Standardize. With --scalers exact, the numbers are instead
+imputed and scaled by the pooled training records, at no privacy cost. "alone-tuned" is each site's own ridge regression
+with a cross-validated penalty. The no-code models, boosting and "alone-tuned" have no survival loss.
 
 Each run's verdict is checked against the exact figures of the records that its sites evaluated. At ε = 8, the models in
 --adapt are also adapted at every site. The tables show the mean of the runs and, in parentheses, the worst.
@@ -69,7 +69,9 @@ def list_variants(model: str, options: argparse.Namespace) -> dict[str, Predicto
     if model in ("network", "linear"):
         predict = partial(federated.prepare_network, aggregator=options.aggregator, is_linear=model == "linear")
         return {f"{model}, {scaler}": partial(predict, scaler=scaler) for scaler in options.scalers}
-    return {model: partial(federated.prepare_no_code, is_linear=model == "no-code-linear")}
+    return {
+        model: partial(federated.prepare_no_code, aggregator=options.aggregator, is_linear=model == "no-code-linear")
+    }
 
 
 def list_runs(task: Task, options: argparse.Namespace) -> Iterator[tuple[str, list[Predictor], bool]]:
@@ -161,7 +163,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 1, math.inf], help="inf trains without DP")
     parser.add_argument("--seeds", type=int, default=5, help="runs of each federated model")
     parser.add_argument("--scalers", nargs="+", choices=("layer", "exact"), default=["layer"], help="for the network")
-    parser.add_argument("--aggregator", default="robust", help="the network's aggregation rule")
+    parser.add_argument(
+        "--aggregator", default="robust", help="the aggregation rule; no-code models without DP use the mean"
+    )
     parser.add_argument("--adapt", nargs="*", choices=MODELS, default=[], help="the models to adapt")
     options = parser.parse_args()
     tasks = HELD_OUT if options.held_out else TASKS

@@ -110,7 +110,9 @@ API = {
 DERIVED = {
     "Scenario": ("name", "command"),
     "ExamplePrivacy": ("tune",),
-    "Plan": ("rounds",),
+    "Plan": ("rounds", "privacy"),
+    "TabularPlan": ("privacy",),
+    "AggregatorPlan": ("name",),
     **dict.fromkeys(("Sum", "Mean", "Variance"), ("scale",)),
 }
 RULE_OPTIONS: dict[str, dict[str, Any]] = {"fltrust": {"reference": "site"}, "centered-clipping": {"clip": 1.0}}

@@ -13,13 +13,12 @@ from dataclasses import dataclass, replace
 
 from ..core.rounding import round_up
 from ..errors import Objection, SiteVeto
-from ..plan import MIN_MASKED_SITES, PROTECTIONS, Protection
+from ..plan import DEFAULT_EPSILON, MIN_MASKED_SITES, PROTECTIONS, Protection
 from ..privacy.committee.limits import describe_unequal_weights, is_weighted
 from ..privacy.committee.upload_limits import RoundShape, UploadLimits, merge_limits
 from ..privacy.secagg.client.policy import SumPolicy, describe_cause
 from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, NO_DP, PLAIN, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
 
-DEFAULT_MAX_EPSILON = 8.0
 DEFAULT_MODES: tuple[Protection, ...] = ("masks", "committee")
 DP_SGD_EPSILON = 10.0  # by default, the largest ε with which DP-SGD replaces a consent
 _SIZE_LIMITS = ("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but")
@@ -83,7 +82,7 @@ class Requirements:
     sum_epsilon: float = DP_SGD_EPSILON
     committee_epsilon: float = DP_SGD_EPSILON
     repeats_dp_sgd: bool = False
-    max_epsilon: float = DEFAULT_MAX_EPSILON
+    max_epsilon: float = DEFAULT_EPSILON
     small_sums: bool = True
     has_peers: bool = False
     approves_studies: bool = True
@@ -110,7 +109,7 @@ class Requirements:
     def _relies_on_budget(self) -> bool:
         """Whether the budget replaces consents under DP-SGD. Beside stated limits, only a stated budget does."""
         if self.has_default_budget:
-            return self.has_budget and not self._states_limits and not self.limits_exposure
+            return self.max_epsilon <= DP_SGD_EPSILON and not self._states_limits and not self.limits_exposure
         return self.has_budget
 
     def trusts_own_noise(self, epsilon: float) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..core.conflict import Conflict, raise_conflicts
+from ..core.extensions import TABULAR_TASK
 from ..core.notice import Notice
 from ..core.protections import Access
 from ..plan import AGREEMENT, ROBUST, Plan
@@ -79,7 +80,7 @@ def _select_for_dp_sgd(plan: Plan) -> tuple[dict[str, Any], str]:
 
 def _explain_agreement(plan: Plan) -> str:
     reason = "It clips the noisy updates, and lowers the weight of up to f sites that keep opposing the others."
-    if not plan.is_tuned:
+    if not plan.is_tuned and plan.task != TABULAR_TASK:
         reason += ' Without privacy.tune = "auto", an attacker who knows the rule can still ruin the model.'
     else:
         reason += " With few sites and much noise, an attacker can still do great harm: simulate one first."

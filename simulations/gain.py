@@ -152,7 +152,7 @@ def simulate_gain(
             with show_stage(f"ε = {epsilon:g} ({number} of {len(epsilons)})"):
                 federated[epsilon] = simulate(sites, settings, model=initial, privacy=keys).model
         gain = compare_models(sites, pooled, initial, federated, metric)
-        linear = {name: one for name, site in sites.items() if (one := make_linear(site, initial))}
+        linear = {name: made for name, site in sites.items() if (made := make_linear(site, initial))}
         for epsilon in federated if len(linear) == len(sites) else ():
             # A plan that names layers of the network is refused.
             with suppress(FoedusError), show_stage(f"a linear model at ε = {epsilon:g}"):

@@ -435,7 +435,7 @@ def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     from ..config import SiteConfig
     from ..policy.ledger.balance import list_events
     from ..policy.ledger.entries import Charge
-    from ..policy.ledger.ledger import open_ledger
+    from ..policy.site_ledger import open_ledger
     from ..storage.secagg_store import SecAggStore
 
     if not home.sums.exists():  # the folder of the secure aggregation state

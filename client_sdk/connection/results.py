@@ -31,7 +31,7 @@ from ...planning.summary import summarise_plan
 from ...protos.bounds import require_digest
 from ...protos.v1 import transfer_pb2, transfer_pb2_grpc
 from ..config import SiteConfig
-from ..policy.ledger.ledger import open_ledger
+from ..policy.site_ledger import open_ledger
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.download import CALL_SECONDS, UNPACED_CALLS
 from ..rounds.gossip.model_store import GossipStore

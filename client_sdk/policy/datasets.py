@@ -59,12 +59,13 @@ class StoredKeys(Settings):
         own = [name for name in tables if name == SITE_DATASET or name not in datasets.values()]
         sharing = [task for task, dataset in datasets.items() if dataset in (None, SITE_DATASET)]
         names = {self.find_name(task, tables) if tasks[task] is None else tasks[task] for task in sharing}
+        is_site_stored = self.default_dataset == SITE_DATASET or SITE_DATASET in tasks
         for name in own:
-            is_stored = name != SITE_DATASET or self.default_dataset == SITE_DATASET
+            is_stored = name != SITE_DATASET or is_site_stored
             table = tables[name]
             if is_stored and table.split == "disjoint" and names - {name, SITE_DATASET}:  # it was said of fewer tasks
                 table = table.model_copy(update={"split": "check"})
-            if self.default_dataset == SITE_DATASET and len(own) > 1:  # see ``merge_limits``
+            if is_site_stored and len(own) > 1:  # see ``merge_limits``
                 table = table.model_copy(update=table.model_dump(include={"delta", "metrics", "split"}))
             resolved[name] = table
         if self.query_epsilon is not None:

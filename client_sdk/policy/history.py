@@ -14,8 +14,8 @@ from ..storage.home import SiteHome
 from ..storage.secagg_store import SecAggStore
 from .ledger.chain import Chain
 from .ledger.entries import Charge
-from .ledger.ledger import open_ledger
 from .ledger.split_change import list_secret_runs
+from .site_ledger import open_ledger
 
 
 def read_model_uses(home: SiteHome, model_sha256: str, run: str) -> tuple[ModelUse, ...]:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import (
     BeforeValidator,
@@ -30,6 +30,7 @@ from ...core.protections import RETIRED_MODES
 from ...core.retired_keys import Retired, UserInput, note_ignored
 from ...errors import SiteVeto
 from ...plan import (
+    DEFAULT_EPSILON,
     MIN_MASKED_SITES,
     Evaluation,
     Name,
@@ -38,7 +39,7 @@ from ...plan import (
 )
 from ...planning.consents import CONSENTS, GOSSIP
 from ...planning.exposures import list_exposures
-from ...planning.requirements import DEFAULT_MAX_EPSILON, DEFAULT_MODES, DP_SGD_EPSILON, Requirements, require_sites
+from ...planning.requirements import DEFAULT_MODES, DP_SGD_EPSILON, Requirements, require_sites
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.committee.roster import NUM_MEMBERS, Candidate
 from ...privacy.evaluation import calibrate, count_releases
@@ -65,8 +66,8 @@ class QuerySettings(Settings):
             allow "profile", "summary", "crosstab" and "kaplan-meier".
         exact_methods: The methods of analyses that may be answered without noise, from registered tables. No ε covers
             their results, which can reveal single records. They are recorded, but are exempt from every budget.
-        min_sites: The minimum number of sites in a result. For registered tables, and with ``small_sums``, it applies
-            only if set.
+        min_sites: The minimum number of sites in a result. For registered tables, and for noisy queries under the
+            default ``protections``, it applies only if set.
         min_records: The site refuses a query if a statistic or an analysis has fewer local records. With noise,
             it counts all of the site's people, whether or not they have a value.
         min_cell_size: The site refuses an exact analysis that describes a group of fewer local records, unless the
@@ -292,9 +293,7 @@ class SecAggSettings(Settings):
 
     @model_validator(mode="wrap")
     @classmethod
-    def _keep_strictness(
-        cls, values: Any, handler: ModelWrapValidatorHandler[SecAggSettings], info: ValidationInfo
-    ) -> SecAggSettings:
+    def _keep_strictness(cls, values: Any, handler: ModelWrapValidatorHandler[Self], info: ValidationInfo) -> Self:
         settings = handler(values)
         if isinstance(values, Mapping) and isinstance(info.context, UserInput):
             settings._retired = frozenset(cls.retired_keys.keys() & values.keys())
@@ -429,7 +428,7 @@ class Policy(Settings):
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
     datasets: dict[Name, DatasetSettings] = Field(default_factory=dict)
-    max_epsilon: Budget = DEFAULT_MAX_EPSILON
+    max_epsilon: Budget = DEFAULT_EPSILON
     approve_studies: bool = True
     hours: str | None = None
     smallest_cohort: PositiveInt = 1
@@ -657,7 +656,7 @@ class Policy(Settings):
         """Return the policy for a query. A registered table supplies the keys of ``[analytics]`` that are not set."""
         own, given = self.analytics, self.analytics.model_fields_set
         if not self.uses_table(columns):
-            if self.relaxed or not self.small_sums or "min_sites" in given:
+            if self.relaxed or not self._has_default_sums or "min_sites" in given:
                 return self
             return self.model_copy(update={"analytics": own.model_copy(update={"min_sites": MIN_MASKED_SITES})})
         if "columns" in given and own.columns != "any":
@@ -666,6 +665,11 @@ class Policy(Settings):
         kinds = own.kinds if "kinds" in given else (*KINDS, *NOISY_METHODS)
         analytics = own.model_copy(update={"columns": tuple(columns), "kinds": kinds, "min_sites": min_sites})
         return self.model_copy(update={"analytics": analytics})
+
+    @property
+    def _has_default_sums(self) -> bool:
+        """Whether small sums also cover queries on ``[records]``. The stated key covers only tasks and tables."""
+        return self.small_sums and "small_sums" not in self.model_fields_set
 
     def limit_task(self, limits: SumPolicy, task: str) -> SumPolicy:
         """Return the limits of the site as a whole, tightened to those of a task."""
@@ -702,7 +706,7 @@ class Policy(Settings):
             limits = require_sites(limits, self.for_columns(columns).analytics.min_sites, "data.min_sites")
             return require_sites(limits, self.smallest_cohort, "smallest_cohort")
         if not self.relaxed:
-            if not noisy or num_sites >= limits.count_needed():
+            if not (noisy and self._has_default_sums) or num_sites >= limits.count_needed():
                 return limits
             fewest = self.for_columns(columns).analytics.min_sites
             limits = require_sites(site.for_noisy_queries(), min(fewest, limits.min_sites), "analytics.min_sites")
@@ -753,7 +757,7 @@ class Policy(Settings):
 
     @model_validator(mode="wrap")
     @classmethod
-    def _resolve_datasets(cls, values: Any, handler: ModelWrapValidatorHandler[Policy]) -> Policy:
+    def _resolve_datasets(cls, values: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
         if not isinstance(values, Mapping):
             return handler(values)
         values = {key: dict(value) if isinstance(value, Mapping) else value for key, value in values.items()}

@@ -30,11 +30,11 @@ from ..policy.ledger.balance import RunStatement, Share, find_budget_unit, group
 from ..policy.ledger.entries import Charge, Purpose, Use
 from ..policy.ledger.forecast import choose_metrics_epsilon
 from ..policy.ledger.ledger import Ledger
-from ..policy.ledger.ledger import open_ledger as open_ledger
 from ..policy.ledger.new_budgets import require_unshared
 from ..policy.ledger.paid_records import Records, add_paid, read_records
 from ..policy.ledger.settings import DatasetSettings
 from ..policy.ledger.units import convert_uses, find_unit
+from ..policy.site_ledger import open_ledger as open_ledger
 from ..storage.evaluations import EvaluationStore
 from ..storage.home import SiteHome
 from ..studies.cost import EXACT_BUFFERS

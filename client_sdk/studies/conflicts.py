@@ -14,7 +14,7 @@ from ..policy.history import read_model_uses
 from ..policy.ledger.balance import Share, is_disjoint
 from ..policy.ledger.entries import Entry
 from ..policy.ledger.forecast import read_budget
-from ..policy.ledger.ledger import open_ledger
+from ..policy.site_ledger import open_ledger
 from ..storage.home import SiteHome
 from .entries import Proposal
 from .history import History

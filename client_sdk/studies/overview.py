@@ -27,8 +27,8 @@ from ..policy import Policy
 from ..policy.code_approval import load_policy
 from ..policy.ledger.balance import compute_spent, is_disjoint, list_uses
 from ..policy.ledger.entries import Charge, Released
-from ..policy.ledger.ledger import open_ledger
 from ..policy.ledger.settings import SITE_DATASET
+from ..policy.site_ledger import open_ledger
 from ..storage.columns import ColumnRecord, ColumnStore
 from ..storage.home import SiteHome
 from ..storage.run_labels import LabelStore

@@ -10,8 +10,8 @@ from ...privacy.accounting.accountant import Accountant
 from ...privacy.accounting.remainder import as_gaussian, find_remainder
 from ..policy.ledger.balance import compose_use, list_uses
 from ..policy.ledger.entries import Use
-from ..policy.ledger.ledger import open_ledger
 from ..policy.ledger.reservations import list_reserved
+from ..policy.site_ledger import open_ledger
 from .conflicts import SiteFiles
 
 _TOLERANCE = 1.005  # of the accountant's discretisation

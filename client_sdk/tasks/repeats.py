@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ...errors import ConfigError
+from ..data.people.repeats import refuse_repeats
 from ..task import Task
 from .placement import find_torch_task
-
-PERSON_FIX = "set person= in the task to the ID of each example's patient, or person=False to protect single examples"
 
 
 def find_repeats(task: Task, *, held_out: bool) -> str:
@@ -27,8 +25,3 @@ def require_person(task: Task, *, training: bool = True, held_out: bool = True) 
     for is_private, is_held_out in ((training, False), (held_out, True)):
         if is_private and (evidence := find_repeats(task, held_out=is_held_out)):
             raise refuse_repeats(task.name, evidence)
-
-
-def refuse_repeats(task: str, evidence: str = "") -> ConfigError:
-    """Return the refusal. Its message may go to the server, so only its hint has the evidence."""
-    return ConfigError(f"task {task!r} must name its person for differential privacy: {PERSON_FIX}", hint=evidence)

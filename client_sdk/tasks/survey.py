@@ -14,6 +14,7 @@ from ..config.data_rules import DataNotes, EqualRows
 from ..data.held_out.records import resolve_subsets
 from ..data.held_out.seed import split_seed
 from ..data.people.copies import choose_row_rule, count_equal_rows, has_likely_copies
+from ..data.people.repeats import PERSON_FIX
 from ..task import Task, no_check, outline_evaluation
 from ..training.class_numbering import TaskClasses, choose_labels, read_classes
 from .class_notes import describe_numbering
@@ -21,7 +22,7 @@ from .column_check import describe_padding, list_column_names
 from .layer_report import survey_layers
 from .layer_sizes import LayerSizes
 from .placement import find_torch_task
-from .repeats import PERSON_FIX, find_repeats
+from .repeats import find_repeats
 
 if TYPE_CHECKING:
     from ..training.trainer import Examples

@@ -19,6 +19,7 @@ from ...planning.defences import refuse_without_dp_sgd
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..config.data_rules import DataNotes, get_data_rules
 from ..data.people.identifiers import People
+from ..data.people.repeats import refuse_repeats
 from ..dpsgd.batching.physical_batch import BatchSearch
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
@@ -43,7 +44,6 @@ from ..training.trainer import (
     Batches,
 )
 from .recipe import apply_settings
-from .repeats import refuse_repeats
 from .torch_data import TaskData
 from .torch_interface import TaskInterface
 from .torch_rehearsal import take_step

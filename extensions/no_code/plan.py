@@ -16,6 +16,7 @@ from ...plan import (
     ROBUST,
     SEED_LIMIT,
     STORED,
+    UNSTATED_PRIVACY,
     AlgorithmPlan,
     ApprovalReference,
     ClipNorm,
@@ -214,11 +215,7 @@ def _choose_privacy(values: Mapping[str, Any]) -> Any:
         if _has_distributed_noise(values):
             return None
         if values.keys() & {"training", "algorithm"}:
-            raise ValueError(
-                "a plan with [training] or an algorithm must say whether it has differential privacy. For DP-SGD, add "
-                f"privacy = {{ target_epsilon = {DEFAULT_EPSILON:g} }} above the first table. To train without it, add "
-                'privacy = "none" (privacy=None in Python)'
-            )
+            raise ValueError(UNSTATED_PRIVACY)
     privacy = values.get("privacy", {})
     if isinstance(privacy, dict):
         return {"target_epsilon": DEFAULT_EPSILON} | privacy

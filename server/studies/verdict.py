@@ -164,7 +164,7 @@ def _find_obstacle(
     if spends_budget and (waits_for_all or states_no_size(plan.cohort)) and (has_question or are_too_many):
         return (
             f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
-            "on without them, remove them from the run"
+            "on without them, list them in the plan's cohort.exclude"
         )
     needs_metrics = spends_budget or plan.evaluation.privacy is not None or not plan.trains
     if needs_metrics and _yields_no_metrics(plan, accepted, willing):

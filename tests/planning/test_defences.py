@@ -99,6 +99,20 @@ def test_hand_tuned_training_gets_no_noise_by_surprise(keys):
     assert fit(4, rounds=3, privacy="none", **keys).plan.privacy is None
 
 
+@pytest.mark.parametrize(
+    ("keys", "overrides"),
+    [({}, {"privacy": None}), ({}, {"rounds": 5}), ({"privacy": None}, {"privacy": {"target_epsilon": 2}})],
+)
+def test_an_object_follows_a_replaced_key_like_a_dictionary(keys, overrides):
+    from_object, from_keys = (load_plan(one, overrides=overrides)[0] for one in (Plan(**BARE | keys), BARE | keys))
+    assert from_object.model_dump() == from_keys.model_dump()
+
+
+def test_training_that_is_added_to_an_object_gets_no_noise_by_surprise():
+    with pytest.raises(ConfigError, match="must say whether"):
+        load_plan(Plan(**BARE), overrides={"rounds": 3, "training": {"epochs": 1}})
+
+
 def test_a_misspelt_opt_out_is_named():
     with pytest.raises(ConfigError, match="privcy is not a known key"):
         fit(4, rounds=3, training={"epochs": 1}, privcy="none")

@@ -470,7 +470,9 @@ MUTATIONS = {
         "stage.descriptor.stage is Stage.UPDATE",
         "False",
     ),
-    "no-profile": Mutation("profiles.apply_profile", "test_profile_tightens_a_new_policy_and_is_never_weakened"),
+    "no-profile": Mutation(
+        "profiles.apply_profile", "test_a_profile_weakens_the_default_but_a_stated_one_only_on_request"
+    ),
     "lenient-task": Mutation("Policy.for_task", "test_strictness_is_decided_per_task", "modes is None", "True"),
     "unequal-weights": Mutation("SumPolicy.require_equal_weights", "test_strict_site_refuses_every_unequal_weighting"),
     "colluders-invited-first": Mutation(
@@ -876,7 +878,7 @@ MUTATIONS = {
     "repeat-without-budget": Mutation(
         "Requirements.allows_repeats",
         "test_only_budgeted_dp_sgd_repeats_a_start_by_default",
-        "dp_sgd and self.has_budget",
+        "dp_sgd and self._relies_on_budget",
         "dp_sgd",
     ),
     "stated-limit-relaxed": Mutation(
@@ -972,7 +974,9 @@ MUTATIONS = {
     ),
     "other-unit-trains": Mutation("ColumnCheck.require", "test_only_an_approval_ends_the_wait"),
     "missing-data-is-charged": Mutation("HealthCheck.require_data", "test_a_set_that_is_mostly_unreadable_fails"),
-    "new-budget-for-earlier-patients": Mutation("NewBudgets.require_unshared", "test_only_new_people_get_a_new_budget"),
+    "new-budget-for-earlier-patients": Mutation(
+        "new_budgets.require_unshared", "test_only_new_people_get_a_new_budget"
+    ),
     "whole-table-passes-for-twins": Mutation(
         "Records.overlaps", "test_a_whole_table_is_no_set_of_twins", "< CHANCE", "< 0"
     ),
@@ -991,18 +995,6 @@ MUTATIONS = {
         "name != task",
         "False",
     ),
-    "default-dataset-stays": Mutation(
-        "consent.move_tasks",
-        "test_the_tasks_of_a_dataset_and_later_ones_share_its_new_budget",
-        "policy.default_dataset == current",
-        "False",
-    ),
-    "exclusion-in-one-direction": Mutation(
-        "NewBudgets.require_unshared",
-        "test_the_first_of_two_budgets_to_pay_for_a_patient_excludes_the_other",
-        "self.is_exclusive(paid.dataset)",
-        "False",
-    ),
     "exclusion-needs-split-check": Mutation(
         "PrivacyBudgets.check_records", "test_the_first_of_two_budgets_to_pay_for_a_patient_excludes_the_other"
     ),
@@ -1018,14 +1010,8 @@ MUTATIONS = {
     "released-records-forgotten": Mutation(
         "paid_records.keep_paid", "test_patients_are_remembered_after_their_split_is_deleted"
     ),
-    "released-exclusion-ignored": Mutation(
-        "NewBudgets.is_exclusive", "test_a_new_dataset_of_release_0_6_excludes_in_both_directions", "is_marked or ", ""
-    ),
     "unconfirmed-task-gets-new-budget": Mutation(
         "NewBudgets.require_comparable", "test_a_task_that_cannot_recognise_people_needs_its_own_confirmation"
-    ),
-    "earlier-studies-unnamed": Mutation(
-        "data_survey._note_keys", "test_the_approval_page_names_earlier_studies_of_the_same_records"
     ),
     "review-times-first-record": Mutation(
         "torch_timing.estimate_training_seconds", "test_a_review_does_not_show_the_first_record", "indices[:1]", "[0]"
@@ -1223,10 +1209,13 @@ MUTATIONS = {
         "strict=True",
     ),
     "exact-query-reads-under-a-budget": Mutation(
-        "require_exact_allowed", "test_only_a_site_without_a_budget_reports_a_misfit"
+        "require_query_budget", "test_only_a_site_without_a_budget_reports_a_misfit"
     ),
     "reserve-gets-a-strict-check": Mutation(
-        "prepares_exact_release", "test_only_a_site_without_a_budget_reports_a_misfit", "return False", "pass"
+        "prepares_exact_release",
+        "test_only_a_site_without_a_budget_reports_a_misfit",
+        " and (not policy.limits_of(policy.dataset_of('')).limited)",
+        "",
     ),
     "dictionary-hides-an-edit": Mutation(
         "RecordsCache._load",
@@ -1351,11 +1340,113 @@ MUTATIONS = {
     "state-of-ended-session": Mutation(
         "LedgerKeeper._send_in", "test_a_state_of_an_ended_session_is_not_sent", "session is self._session", "True"
     ),
-    "recovered-answers-ignored": Mutation(
-        "recovery.list_recovered_answers",
-        "test_a_recovered_answer_counts_once_for_its_federation",
-        "answers |= charged",
+    "datasets-not-composed": Mutation(
+        "Composition._compose_use", "test_undeclared_datasets_spend_one_budget_and_the_chain_is_unchanged"
+    ),
+    "composed-splits-merged": Mutation(
+        "Composition._compose_use",
+        "test_two_datasets_with_one_first_split_may_have_moved_apart",
+        "not is_own_split",
+        "False",
+    ),
+    "stored-answers-uncharged": Mutation(
+        "charge_stored_answers", "test_stored_answers_without_a_charge_are_charged_once"
+    ),
+    "queries-change-their-dataset": Mutation(
+        "NewBudgets.require_confirmed_queries", "test_queries_do_not_change_their_dataset_unconfirmed"
+    ),
+    "stored-split-not-continued": Mutation(
+        "members.move_members", "test_a_stored_site_continues_its_split_and_keeps_its_paid_records"
+    ),
+    "stored-query-limit-dropped": Mutation(
+        "StoredKeys.resolve_tables",
+        "test_a_stored_limit_on_queries_limits_the_site",
+        "self.query_epsilon is not None",
+        "False",
+    ),
+    "repeated-patients-trained": Mutation(
+        "TaskDpSgd.calibrate",
+        "test_dp_sgd_is_refused_if_patients_repeat",
+        "raise refuse_repeats(self.task.name, evidence)",
         "pass",
+    ),
+    "repeated-ids-answered": Mutation(
+        "require_table_person",
+        "test_ids_that_repeat_after_the_registration_refuse_only_private_work",
+        "if evidence:",
+        "if False:",
+    ),
+    "stored-tabular-plan-takes-defaults": Mutation(
+        "TabularPlan._add_default_defences",
+        "test_a_stored_plan_keeps_its_meaning_and_its_text",
+        "info.context is STORED or ",
+        "",
+    ),
+    "exact-metrics-under-dp-sgd": Mutation(
+        "DatasetSettings.needs_noisy_metrics",
+        "test_dp_sgd_brings_noisy_metrics_without_a_budget",
+        "self.limited or dp_sgd",
+        "self.limited",
+    ),
+    "plain-update-without-consent": Mutation(
+        "Requirements._check_plain", "test_consent_is_explicit_and_covers_one_study", "PLAIN in self.accepted", "True"
+    ),
+    "strict-site-asked-for-plain-updates": Mutation(
+        "exposures._list_plain",
+        "test_a_default_site_asks_about_the_default_plan_of_a_small_federation",
+        "not site.small_sums",
+        "False",
+    ),
+    "default-budget-lifts-stated-limits": Mutation(
+        "Requirements._relies_on_budget",
+        "test_only_a_stated_budget_replaces_consent_beside_a_stated_limit",
+        "self.has_default_budget",
+        "False",
+    ),
+    "changed-code-run-locally": Mutation(
+        "code_approval.require_approved", "test_changed_code_is_not_run", "task in list_changed_tasks(home)", "False"
+    ),
+    "roster-key-beside-the-server": Mutation(
+        "roster_signing.require_other_machine",
+        "test_a_real_server_does_not_create_the_roster_key",
+        "not is_loopback(address)",
+        "False",
+    ),
+    "database-not-verified": Mutation(
+        "postgres_connection.connect",
+        "test_another_machine_is_verified_unless_a_mode_is_stated",
+        "_needs_verified_tls(parameters)",
+        "False",
+    ),
+    "budget-spent-without-a-site": Mutation(
+        "studies.verdict._find_obstacle",
+        "test_a_plan_without_a_stated_size_does_not_lose_a_tenth_of_its_sites",
+        "10 if waits_for_all else 2",
+        "2",
+    ),
+    "sbatch-without-address": Mutation(
+        "checks._validate_address",
+        "test_sbatch_needs_an_address_that_the_nodes_can_reach",
+        "address == LOCAL_ADDRESS",
+        "False",
+    ),
+    "repeated-patients-simulated": Mutation(
+        "require_private_tasks",
+        "test_repeated_patients_refuse_only_private_simulations_until_they_are_declined",
+        "require_person(task, training=trains, held_out=evaluates)",
+        "pass",
+    ),
+    "noise-by-surprise": Mutation(
+        "Plan._require_choice_of_privacy",
+        "test_hand_tuned_training_gets_no_noise_by_surprise",
+        "'privacy' not in self.model_fields_set",
+        "False",
+    ),
+    "two-sites-drop-stated-masks": Mutation(
+        "defences._leaves_masks_open",
+        "test_two_sites_never_drop_a_stated_defence",
+        "not plan.leaves_protection_open",
+        "False",
     ),
     "copy-replaces-session": Mutation("copies.refuse_copy", "test_a_session_that_answers_is_kept"),
     "reported-epsilon-falls": Mutation(

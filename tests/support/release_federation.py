@@ -37,7 +37,6 @@ INTERRUPTED = {"committee": {"settings": COMMITTEE, "seed": 9}, "scaffold": SCAF
 TABULAR = """
 name = "costs"
 tabular = { target = "cost", features = ["days", "ward"], model = "linear" }
-privacy = { target_epsilon = 3.0 }
 """
 
 
@@ -123,8 +122,10 @@ class Federation(LocalFederation):
         for path in home.glob("*.toml"):  # the home can now be moved
             path.write_text(path.read_text().replace(f"{home.resolve()}/", ""))
 
-    def submit_tabular(self, rounds=3):
-        (plan := self.folder / "tabular.toml").write_text(f"rounds = {rounds}{TABULAR}")
+    def submit_tabular(self, rounds=3, epsilon=3.0):
+        (plan := self.folder / "tabular.toml").write_text(
+            f"rounds = {rounds}\nprivacy.target_epsilon = {epsilon}{TABULAR}"
+        )
         return self.json("run", "submit", plan)["id"]
 
     def predict(self, run):

@@ -11,8 +11,8 @@ from dashboards import Dashboard
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.diagnostics.pages.app import serve_site_dashboard
 from foedus.client_sdk.policy.ledger.entries import Use
-from foedus.client_sdk.policy.ledger.ledger import open_ledger
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
+from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.entries import Disclosure, Ending, Proposal

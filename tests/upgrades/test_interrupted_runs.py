@@ -166,7 +166,7 @@ def test_unbounded_ledger_refuses_a_private_run_until_the_budget_is_lifted(feder
     federation.wait_for_sites(len(SITES))
     ledgers = read_ledgers(federation)
     with pytest.raises(FoedusError, match="a past release had no noise") as refusal:
-        federation.submit_tabular()
+        federation.submit_tabular(epsilon=2.0)  # the recorded plan would reuse its statistics
     assert all(fix in f"{refusal.value} {refusal.value.hint}" for fix in ("--max-epsilon none", "ledger new-dataset"))
     assert read_ledgers(federation) == ledgers
 

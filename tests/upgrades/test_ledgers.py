@@ -9,7 +9,7 @@ import dp_accounting
 import pytest
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.connection.ledger_keeper import open_recovery
-from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
 from release import V0_7, each_release
 from release_federation import invoke

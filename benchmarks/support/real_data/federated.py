@@ -105,7 +105,9 @@ def prepare_network(
     return Study(task.kind, simulate, sites, held_out, predict)
 
 
-def prepare_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool) -> Study:
+def prepare_no_code(
+    task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, aggregator: str, is_linear: bool
+) -> Study:
     """Return a study with a tabular plan, which holds out a fifth of the rows for its own evaluation."""
     features = [*task.numbers, *task.categories]
     tabular = {"target": "y", "features": features, "model": "linear"}
@@ -115,9 +117,9 @@ def prepare_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, 
         output = "probability_1"
     if not is_linear:
         tabular["model"] = "mlp"
-    plan = {"name": "study", "seed": seed, "tabular": tabular, "privacy": None, "aggregator": "mean"}
+    plan = {"name": "study", "seed": seed, "tabular": tabular, "privacy": None}
     if math.isfinite(epsilon):
-        plan["privacy"] = {"target_epsilon": epsilon}
+        plan |= {"privacy": {"target_epsilon": epsilon}, "aggregator": aggregator}
     sites, held_out = {}, []
     tables = dict(list(train.groupby(name_sites(train))))
 

@@ -27,6 +27,7 @@ from ....privacy.accounting.accountant import epsilon
 from ....protos.messages import LayerReport, ReviewRequest, StudyProposal, StudyReview
 from ....protos.objections import AWAITS_APPROVAL, hash_review
 from ....stored_plans import read_stored_plan
+from ...data.people.repeats import refuse_repeats
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
 from ...policy.history import read_model_uses
@@ -53,7 +54,6 @@ from ...studies.review_notes import ReviewNotes, read_notes, save_notes
 from ...studies.secret_runs import review_initial_model
 from ...studies.size import PublicTerms, round_use
 from ...studies.surveys import SurveyStore, needs_survey
-from ...tasks.repeats import refuse_repeats
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
@@ -404,7 +404,8 @@ class Assessor:
         survey = SurveyStore(self.budgets.home).read(plan.task, task.code_sha256)
         if survey is None or not survey.repeats or plan.example_privacy is None or plan.training.parameters:
             return []
-        return [Objection("task/person", str(refuse_repeats(plan.task)), code=ConfigError.__name__)]
+        fix = f"after a change to the code or the data, the site runs 'foedus site approve {plan.task}'"
+        return [Objection("task/person", str(refuse_repeats(plan.task)), fix=fix, code=ConfigError.__name__)]
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         self.budgets.studies.request_consent(run)

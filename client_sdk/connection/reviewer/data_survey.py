@@ -18,8 +18,9 @@ from ...config import SiteConfig
 from ...config.data_rules import DataNotes
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
-from ...policy.ledger.ledger import Ledger, open_ledger
+from ...policy.ledger.ledger import Ledger
 from ...policy.ledger.paid_records import Records, read_records
+from ...policy.site_ledger import open_ledger
 from ...rounds.columns import compare_exactly
 from ...rounds.isolation.call import NO_CONTROL, Call, Control, Interrupted
 from ...rounds.isolation.pool import WorkerPool

@@ -11,15 +11,22 @@ from typing import Any
 
 import numpy as np
 
+from ....errors import ConfigError
 from ..held_out.keyed_splits import KeyedSplit, list_splits_of
 from ..held_out.records import has_class
 from .contents import locate_examples
 from .identifiers import People, spell_id
 
+PERSON_FIX = "set person= in the task to the ID of each example's patient, or person=False to protect single examples"
 _PERSON = r"pat|patient|patienten|person|subj|subject|participant"
 _CERTAIN_NAME = re.compile(rf"mrn|usubjid|({_PERSON})id|(pat|patient|patienten)(no|nr|nbr|num|number)")
 _POSSIBLE_NAME = re.compile(rf"id|pid|recordid|studyid|({_PERSON})(no|nr|nbr|num|number)?")
 _MAX_CATEGORIES = 20
+
+
+def refuse_repeats(task: str, evidence: str = "") -> ConfigError:
+    """Return the refusal. Its message may go to the server, so only its hint has the evidence."""
+    return ConfigError(f"task {task!r} must name its person for differential privacy: {PERSON_FIX}", hint=evidence)
 
 
 def is_id_name(name: str, *, certain: bool = False) -> bool:

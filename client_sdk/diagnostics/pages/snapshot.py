@@ -8,7 +8,7 @@ from pathlib import Path
 from ....core.configuration import load
 from ...config import SiteConfig
 from ...policy import Policy
-from ...policy.ledger.ledger import open_ledger
+from ...policy.site_ledger import open_ledger
 from ...storage.home import SiteHome
 from ...studies.members import locate_members
 from ...studies.messages import SentMessages

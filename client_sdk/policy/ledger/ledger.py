@@ -10,19 +10,13 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-from ....core.clock import Clock, SystemClock
+from ....core.clock import Clock
 from ....core.files import storage_errors, write_private
 from ....errors import SiteVeto
 from ....privacy.accounting.accountant import PrivacyLoss
 from ....privacy.events import NoiselessRelease
-from ...config import LedgerSettings
-from ...storage.home import SiteHome
-from ...storage.mounts import MountRecord
-from ..current import open_policy
-from ..schema import Policy
 from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
 from .chain import Chain
-from .composition import Composition
 from .entries import Charge, Entry, Recovered, Released, Use
 from .members import move_members
 from .new_budgets import NewBudgets
@@ -307,29 +301,6 @@ class Ledger:
         own = (one for one in reservations if (one.federation, one.run) == (use.federation, use.run))
         if not any(one.covers(entries, use) for one in own):
             require_unreserved(entries, use, limits, list_reserved(reservations, entries, use))
-
-
-def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
-    """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
-    for path in (f"{place.folder}/records.key", place.counter):  # an empty mount point is not an unused budget
-        MountRecord(home.path, path).require()
-    folder, file = home.path / place.folder, open_policy(home)
-
-    def read_policy() -> Policy:
-        return file.read() if home.policy.exists() else Policy()
-
-    def resolve(name: str) -> str:
-        if name == SITE_DATASET or name in (policy := read_policy()).declared_datasets:
-            return name
-        has_ended = name not in policy.datasets and NewBudgets(folder).has_created(name)  # its tasks have moved on
-        return name if has_ended else SITE_DATASET
-
-    def is_covered(name: str) -> bool:
-        if name == SITE_DATASET or (policy := read_policy()).limits_of(SITE_DATASET).split != "disjoint":
-            return True
-        return any(policy.datasets[one].split == "disjoint" for one in (SITE_DATASET, name) if one in policy.datasets)
-
-    return Ledger(Chain(folder / "ledger", home.path / place.counter, Composition(resolve, is_covered)), SystemClock())
 
 
 def _require_again(entries: Sequence[Entry], index: int, limits: DatasetSettings, share: Share | None) -> PrivacyLoss:

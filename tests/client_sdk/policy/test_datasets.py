@@ -139,3 +139,21 @@ def test_a_stored_limit_on_queries_is_named_once(read, caplog):
         read(f"[analytics]\nmax_epsilon = 1.375{end}")
     (warning,) = caplog.messages
     assert "limits all studies together, to ε = 1.375" in warning
+
+
+def test_the_stored_profile_secure_still_needs_five_sites_for_a_query_on_records(read):
+    columns = '[analytics]\ncolumns = ["age"]\n'
+    profile = 'protections = ["masks", "committee"]\nsmall_sums = true\n'
+    needed = [read(text + columns).for_queries(["age"], 3, noisy=True).count_needed() for text in ("", profile)]
+    assert needed == [3, 5]
+
+
+@pytest.mark.parametrize(("budget", "is_replaced"), [(8, True), (50, False)])
+def test_a_large_budget_of_the_tables_replaces_no_consent_of_a_task(read, budget, is_replaced):
+    policy = read(f"{HEART}[datasets.tables]\nmax_epsilon = {budget}\n")
+    assert policy.derive_requirements("heart").dp_sgd_replaces_consent(40) == is_replaced
+
+
+def test_the_exact_metrics_of_a_task_named_site_do_not_spread(read):
+    tables = '[datasets.site]\nmetrics = "non-private"\n[datasets.heart]\nmax_epsilon = 8\n'
+    assert read(f'{HEART}[tasks.site]\ncode_sha256 = "any"\n{tables}').limits_of("site").forbids_exact_metrics

@@ -9,7 +9,7 @@ import pytest
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.connection.worker import SiteWorker
 from foedus.client_sdk.policy.ledger.entries import Charge
-from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.site import Site
 from foedus.plan import Plan
 from foedus.server.commands.report import render

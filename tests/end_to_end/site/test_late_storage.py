@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.policy.ledger.entries import Charge
-from foedus.client_sdk.policy.ledger.ledger import open_ledger
+from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.storage import mounts
 from foedus.errors import ConfigError
 from loopback import loopback, plan, until

@@ -14,9 +14,10 @@ from foedus.client_sdk.policy.ledger.balance import compute_spent, list_uses
 from foedus.client_sdk.policy.ledger.chain import Chain
 from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.forecast import find_overrun, read_budget
-from foedus.client_sdk.policy.ledger.ledger import Ledger, open_ledger
+from foedus.client_sdk.policy.ledger.ledger import Ledger
 from foedus.client_sdk.policy.ledger.reservations import PlannedUse, Reservation
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
+from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.overview import list_budgets
 from foedus.core.clock import SystemClock

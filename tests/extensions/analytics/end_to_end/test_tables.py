@@ -97,7 +97,7 @@ def test_private_statistics_on_registered_files(tmp_path, sites):
                 ask_when_known(refused)
             return str(federation.client.show_query(federation.client.queries()[-1]).to_json())
 
-        assert "add [noise]" in list_refusals(exact)
+        assert "the query needs [noise]" in list_refusals(exact)
         secret = Query.model_validate(query.model_dump() | {"questions": [{"kind": "count", "column": "secret"}]})
         assert "does not allow the column 'secret'" in list_refusals(secret)
 
