@@ -99,6 +99,7 @@ def make_linear(task: TorchTask, model: Model) -> TorchTask | None:
         test_data=lambda: data[1],
         person=False if task.person is None else 2,
         equal_rows=task.equal_rows,
+        public_class_weights=task.public_class_weights,
     )
 
 

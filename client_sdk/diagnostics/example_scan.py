@@ -18,7 +18,6 @@ from torch import nn
 from ..dpsgd.checks.learnability import GUARD_MEANS
 from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.gradients.model_state import ModelState, frozen_statistics
-from ..dpsgd.loss.losses import Losses
 from ..dpsgd.paths.clipper import SingleExampleClipper
 from ..dpsgd.paths.clipping import ClipBound
 from ..dpsgd.precision import AutocastRunner
@@ -99,7 +98,7 @@ def scan_training_set(
     data = task.batches(task.train_data(), 1, CPU)
     if module is None:
         return _scan(data, None, seconds, limit)
-    device, losses = task.checked_device, Losses(task.loss, task.example_losses)
+    device, losses = task.checked_device, task.private_losses
     runner, clipper = AutocastRunner(module.to(device), task.precision, device), SingleExampleClipper(module)
     with module_mode(module, training=True), frozen_statistics(module):
         state = ModelState(module, losses.loss, losses.example_losses)

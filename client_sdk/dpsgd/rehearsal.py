@@ -33,10 +33,9 @@ from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
 from .checks.stale_state import require_current_state
-from .checks.weighting import require_usable_weights
+from .checks.weighting import expects_weights, require_usable_weights
 from .loading.failures import collect_failures
 from .loss.losses import Losses
-from .loss.weight_rules import WeightRules
 from .paths.clipper import Clipper, trainable_parameters
 
 log = logging.getLogger(__name__)
@@ -202,15 +201,14 @@ def _identify(job: TrainingJob) -> tuple[str, str]:
 
 def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], Any] | None:
     """Diagnose the model and the loss, and return the result of ``find_working_example``."""
-    seen: list[Tensor] = []
-    passes = open_passes(runner, replace(losses, weights=WeightRules(seen=seen)), data)
+    seen: list[Tensor | None] = []
+    passes = open_passes(runner, replace(losses, weights=replace(losses.weights, clips_by_class=True, seen=seen)), data)
     require_learnable(passes)
     load = find_working_example(passes)
     if load is not None:
         require_current_state(passes, load)
     passes.state.verify()
-    written = losses.weights.written
-    if runner.any(bool(seen or written.values or written.has_others)):
+    if runner.any(bool(seen)) or expects_weights(losses.weights):
         require_usable_weights(runner, losses, data)
     unused = [name for name in trainable_parameters(runner.model) if name not in passes.reached]
     if passes.reached and unused:

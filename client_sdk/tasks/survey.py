@@ -96,7 +96,11 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
     notes = unnamed + padding
-    if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
+    if hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
+        from ..dpsgd.checks.weighting import describe_declaration
+
+        notes += describe_declaration(is_public=torch_task.public_class_weights)
+    else:
         for subject, describe in (
             ("class weights", torch_task.describe_class_weights),
             ("metrics", partial(describe_metrics, task)),

@@ -23,7 +23,9 @@ from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ..dpsgd.checks.logging_watch import LoggingWatch
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.gradients.provenance import force_eager
 from ..dpsgd.loading.unpadded import evaluate_unpadded
+from ..dpsgd.loss.class_weights import PublicWeights
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.losses import NEEDS_BATCH
 from ..dpsgd.paths.clipping import disable_tf32
@@ -61,6 +63,8 @@ class EvaluatedTask(Protocol):
     def metrics(self) -> Metrics | None: ...
     @property
     def precision(self) -> Precision: ...
+    @property
+    def public_class_weights(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +75,7 @@ class Evaluator:
         name: The task's name.
         loss: The loss of a held-out batch, or None to report only the metrics.
         loss_is_optional: Whether the metrics are reported alone if the loss raises.
+        public_class_weights: Whether private evaluation may use the task's own class weights.
     """
 
     name: str
@@ -78,13 +83,15 @@ class Evaluator:
     metrics: Metrics | None
     precision: Precision
     loss_is_optional: bool
+    public_class_weights: bool
 
     @staticmethod
     def for_task(task: EvaluatedTask) -> Evaluator:
         """Return the evaluator of a task. The training loss need not accept held-out batches if there are metrics."""
         own = task.evaluation_loss
         is_optional = own is None and task.metrics is not None
-        return Evaluator(task.name, task.loss if own is None else own, task.metrics, task.precision, is_optional)
+        loss = task.loss if own is None else own
+        return Evaluator(task.name, loss, task.metrics, task.precision, is_optional, task.public_class_weights)
 
     def evaluate(self, model: Callable[..., Any], batches: Batches, replicas: Replicas | None = None) -> Measurement:
         """Evaluate a module in evaluation mode, or an equivalent callable, on batches that ``replicas`` divide."""
@@ -269,8 +276,12 @@ class SeparateEvaluation:
             self._state.restore()
 
     def _run_pass(self, measure: Callable[[nn.Module], T]) -> T:
+        def measure_publicly(module: nn.Module) -> T:
+            with force_eager(), PublicWeights():
+                return measure(module)
+
         with disable_tf32(self._batches.device), check_indices(self._batches.device):
-            return self.call(measure)
+            return self.call(measure if self.evaluator.public_class_weights else measure_publicly)
 
     def call(self, measure: Callable[[nn.Module], T]) -> T:
         """Return ``measure(module)``. A cluster overrides this to run the module through its engine."""

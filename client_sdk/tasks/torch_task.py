@@ -158,13 +158,13 @@ class TorchTask:
             only if it can prove that this is right, and otherwise objects. See docs/guides/records.md.
         mean_metrics: The names of all of the task's own metrics that are means over examples. Private evaluation omits
             the others. By default, foedus tests the metrics on synthetic examples.
-        public_class_weights: Declares that the loss's class weights depend on no record. Without it, DP-SGD refuses
-            weights that the source counts, and warns of an unknown origin. If it is false, ε does not hold.
+        public_class_weights: Declares that the loss's class weights depend on no record; ε does not hold if they do.
+            Without it, DP-SGD replaces them with the plan's ``training.parameters.class_weights``, or refuses them.
         clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
             weights. By default it does so if they weight all or most of the loss.
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
             ``nn.Linear`` or a 1x1 convolution. By default, foedus observes which layer ends the model.
-        source_files: The files in which DP-SGD looks for class weights. Those that create the task are added.
+        source_files: The files whose calls of ``split_records`` belong to the task. Those that create it are added.
         declines_person: Set by ``person=False``, after which ``person`` is None.
     """
 
@@ -386,7 +386,7 @@ class TorchTask:
     @cached_property
     def private_losses(self) -> Losses:
         """The losses that DP-SGD trains on."""
-        weights = WeightRules(self.source_files, self.public_class_weights, self.clip_by_class)
+        weights = WeightRules(self.public_class_weights, self.clip_by_class)
         return Losses(self.loss, self.example_losses, weights)
 
     def describe_class_weights(self) -> DataNotes:

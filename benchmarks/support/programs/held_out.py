@@ -200,6 +200,6 @@ PROGRAMS = [
     Program("lora", build_lora_classifier, draw_subtype),
     Program("molecule-graph", GraphNetwork, draw_molecule, squared_error, R_SQUARED),
     Program("triplet", SignatureEncoder, draw_signatures, triplet_loss, AUC, verify_signatures),
-    Program("factorization-machine", FactorizationMachine, draw_payment, fraud_loss, AUC),
+    Program("factorization-machine", FactorizationMachine, draw_payment, fraud_loss, AUC, has_class_weights=True),
     Program("next-event", NextEvent, draw_admission, next_event_loss, predict=predict_events),
 ]

@@ -73,6 +73,7 @@ class Program:
         separable: Whether ``loss`` takes ``reduction="none"`` and nothing mixes the examples of a batch. The task then
             declares ``example_losses``, as the porting guide does.
         port: Builds the task from the training examples, if the program uses a framework's adapter.
+        has_class_weights: Whether ``loss`` has constant class weights, which the task then declares public.
     """
 
     name: str
@@ -84,6 +85,7 @@ class Program:
     collate: Callable[[list[Any]], Any] = default_collate
     separable: bool = True
     port: Callable[..., foedus.TorchTask] | None = None
+    has_class_weights: bool = False
 
     def draw(self, count: int, seed: int) -> list[Any]:
         with seeded(seed):
@@ -109,7 +111,9 @@ class Program:
 
     def task(self, examples: list[Any]) -> foedus.TorchTask:
         """Return the task of a site that trains on ``examples``."""
-        options = {"name": self.name, "example_losses": self.example_losses} if self.separable else {"name": self.name}
+        options: dict[str, Any] = {"name": self.name, "public_class_weights": self.has_class_weights}
+        if self.separable:
+            options["example_losses"] = self.example_losses
         if self.port:
             return self.port(examples, **options)
         return foedus.TorchTask(

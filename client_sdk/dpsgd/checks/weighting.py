@@ -6,7 +6,7 @@ The verdict holds for all examples of a round. If each batch had its own, one re
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
 
@@ -18,8 +18,9 @@ from ....errors import CannotLearn
 from ...config.data_rules import DataNotes
 from ...training.loading import Batches
 from ..loading.failures import collect_failures, log_locally
+from ..loss.class_weights import DECLARE, MAKE_PUBLIC
 from ..loss.losses import Losses
-from ..loss.weight_rules import WeightRules
+from ..loss.weight_rules import WeightRules, read_plan_weights
 from .doubts import note_doubts
 from .passes import Pass, open_passes, read_templates, trial_mode
 from .probe import Runner
@@ -32,23 +33,25 @@ _MAX_SHOWN = 20  # weights on the approval page
 _LARGE_SHARE = 0.8  # with larger shares, as of images with many pixels, both answers train alike
 
 # The server sees these texts, so they quote no weight.
-_COUNTED = (
-    "the task's source has class weights that are counted from the site's labels, so ε would not hold",
-    "write them as numbers, as in torch.tensor([1.0, 19.0]); if they depend on no record, give the task "
-    "public_class_weights=True",
+_NOT_PUBLIC = ("the loss has class weights that are not known to be public, so ε might not hold", MAKE_PUBLIC)
+_NOT_REPLACEABLE = (
+    "the plan's class_weights cannot replace those of the loss",
+    f"give as many numbers as the loss has weights, and call one weighted loss, outside checkpoint(); or, {DECLARE}",
 )
 _PER_BATCH = (
     "the class weights of example_losses are computed from the batch, so ε would not hold",
-    "write them as numbers, as in torch.tensor([1.0, 19.0])",
+    "use constants, as in torch.tensor([1.0, 19.0])",
 )
-_UNKNOWN_ORIGIN = (
-    "the class weights are assumed to depend on no record, and ε does not hold if they do",
-    "confirm this with public_class_weights=True in the task, or write them as numbers",
+_UNUSED = (
+    "the plan has class_weights, but no loss function got weights in a trial",
+    "pass weight= to cross_entropy or nll_loss, or pos_weight= to binary_cross_entropy_with_logits",
 )
 _NOT_WHOLE = (
     "the class weights may apply to only a part of the loss, so clipping either weakens them or biases the other part",
     "give the task clip_by_class=True to find the rare class, or clip_by_class=False to clip all examples alike",
 )
+_DECLARED = "The task declares that its class weights depend on no record. ε does not hold if they do."
+_FROM_PLAN = "They are the plan's, which replace the task's own."
 _BY_CLASS = "DP-SGD clips the examples of lighter classes to less, so that the class weights keep their effect."
 _ALIKE = "DP-SGD clips all examples alike, which weakens the class weights. clip_by_class=True changes that."
 
@@ -58,20 +61,24 @@ class _Trial:
     """The behaviour of a loss on synthetic examples.
 
     Attributes:
-        weights: The class weights that it used.
+        weights: The public class weights that it used.
+        has_private: It also has weights that are not public.
+        has_several: One example has several weighted losses.
         is_whole: Without its weighted terms, all examples have the same gradient. None if no values suit the task.
         is_main: The weighted terms give most of every example's gradient, and shares would make a difference.
         is_per_batch: The weights of a batch differ from those of an example in it.
     """
 
-    weights: list[Tensor]
+    weights: list[Tensor] = field(default_factory=list)
+    has_private: bool = False
+    has_several: bool = False
     is_whole: bool | None = None
     is_main: bool = False
     is_per_batch: bool = False
 
 
 def require_usable_weights(runner: Runner, losses: Losses, data: Batches) -> None:
-    """Raise CannotLearn if the class weights depend on the records, and warn of what is assumed. Collective."""
+    """Raise CannotLearn unless the class weights are public, and warn of what is assumed. Collective."""
     trial = _run_trial(runner, losses, data)
     if refusal := _find_refusal(runner, losses.weights, trial):
         raise CannotLearn(refusal[0], hint=refusal[1])
@@ -84,13 +91,22 @@ def describe_weights(runner: Runner, losses: Losses, data: Batches) -> DataNotes
     if refusal := _find_refusal(runner, losses.weights, trial):
         return DataNotes(questions=(f"DP-SGD refuses this task, because {refusal[0]}: {refusal[1]}.",))
     questions = tuple(f"Under DP-SGD, {cause}: {fix}." for cause, fix in _list_questions(losses.weights, trial))
-    if not trial.weights and not questions:
-        return DataNotes()
-    fact = _BY_CLASS if _clips_by_class(losses.weights, trial) else _ALIKE
-    if trial.weights:
-        shown = dict.fromkeys(map(_format_weights, trial.weights))
-        fact = f"The loss has the class weights {' and '.join(shown)}. {fact}"
-    return DataNotes((fact,), questions)
+    if not trial.weights:
+        return describe_declaration(is_public=losses.weights.is_public) + DataNotes(questions=questions)
+    shown = " and ".join(dict.fromkeys(map(_format_weights, trial.weights)))
+    origin = _DECLARED if losses.weights.is_public else _FROM_PLAN
+    clipping = _BY_CLASS if _clips_by_class(losses.weights, trial) else _ALIKE
+    return DataNotes((f"The loss has the class weights {shown}. {origin} {clipping}",), questions)
+
+
+def describe_declaration(*, is_public: bool) -> DataNotes:
+    """Return the task's declaration, for a loss whose weights cannot be shown."""
+    return DataNotes((_DECLARED,) if is_public else ())
+
+
+def expects_weights(rules: WeightRules) -> bool:
+    """Return whether the task or the plan says that there are class weights."""
+    return rules.is_public or bool(read_plan_weights())
 
 
 def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
@@ -99,9 +115,9 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
     if rules.clips_by_class is not None:
         return losses
     key = repr(current_parameters())
-    if _expects_weights(rules) and runner.any(key not in rules.trials):  # the rehearsal ran in another process
+    if expects_weights(rules) and runner.any(key not in rules.trials):  # the rehearsal ran in another process
         _run_trial(runner, losses, data)
-    trial = rules.trials.get(key, _Trial([]))
+    trial = rules.trials.get(key, _Trial())
     clips_by_class = _clips_by_class(rules, trial)
     if trial.weights and not trial.is_whole and not clips_by_class:
         log_locally(log, "dp_sgd_class_weights_partial", reason="the loss has unweighted terms", hint=_ALIKE)
@@ -111,18 +127,15 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
 def _find_refusal(runner: Runner, rules: WeightRules, trial: _Trial) -> tuple[str, str] | None:
     if trial.is_per_batch:
         return _PER_BATCH
-    if rules.is_public:
+    if rules.is_public or not runner.any(trial.has_private or trial.has_several):
         return None
-    is_counted = not all(map(rules.allows, trial.weights))  # even in a buffer, which the initial model publishes
-    if trial.is_whole is None and not trial.weights:  # only the source can tell
-        is_counted = rules.written.counts
-    return _COUNTED if runner.any(is_counted) else None
+    return _NOT_REPLACEABLE if read_plan_weights() else _NOT_PUBLIC
 
 
 def _list_questions(rules: WeightRules, trial: _Trial) -> list[tuple[str, str]]:
     questions = []
-    if _has_unknown_origin(rules, trial):
-        questions.append(_UNKNOWN_ORIGIN)
+    if read_plan_weights() and trial.is_whole is not None and not trial.weights:
+        questions.append(_UNUSED)
     is_open = _is_undecided(rules, trial)
     if trial.weights and not trial.is_whole:
         is_open |= _clips_by_class(rules, trial)
@@ -137,25 +150,11 @@ def _clips_by_class(rules: WeightRules, trial: _Trial) -> bool:
     return bool(trial.weights and trial.is_whole) or _is_undecided(rules, trial)
 
 
-def _has_unknown_origin(rules: WeightRules, trial: _Trial) -> bool:
-    if rules.is_public:
-        return False
-    if not trial.weights:
-        return rules.written.has_others and not rules.written.counts  # real records may reach another branch
-    if rules.written.reads_plan and not rules.written.has_others:
-        return False
-    return not all(map(rules.is_written, trial.weights))
-
-
 def _is_undecided(rules: WeightRules, trial: _Trial) -> bool:
     """Return whether the weights apply to most of the loss but not all, or no synthetic values can tell."""
     if trial.is_whole is None:
-        return bool(trial.weights) or _expects_weights(rules)
+        return bool(trial.weights) or expects_weights(rules)
     return trial.is_main and not trial.is_whole
-
-
-def _expects_weights(rules: WeightRules) -> bool:
-    return bool(rules.is_public or rules.written.values or rules.written.has_others)
 
 
 def _format_weights(weight: Tensor) -> str:
@@ -166,9 +165,9 @@ def _format_weights(weight: Tensor) -> str:
 
 
 def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
-    seen: list[Tensor] = []
-    trial = _Trial(seen)
-    rules = replace(losses.weights, is_public=True, clips_by_class=True, seen=seen)
+    seen: list[Tensor | None] = []
+    trial = _Trial()
+    rules = replace(losses.weights, clips_by_class=True, seen=seen)
     pairs: list[tuple[Pass, Pass]] = []
     with trial_mode(runner, data), collect_failures():
         passes = open_passes(runner, losses, data)
@@ -176,12 +175,13 @@ def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
         def run(load: partial[object], size: int = 1, factor: float | None = None) -> tuple[Pass, list[Tensor]]:
             start = len(seen)
             passes.losses = replace(losses, weights=replace(rules, factor=factor))
-            return passes.run(load, size), seen[start:]
+            return passes.run(load, size), [one for one in seen[start:] if one is not None]
 
         for source in (one for template in read_templates(data, runner.any) for one in template.list_sources()):
             for fill, seed in product(FILLS, range(2)):
                 load = partial(source.make_batch, fill, [seed])
                 full, alone = run(load)
+                trial.has_several |= len(alone) > 1
                 rest = full
                 if runner.any(bool(alone)):
                     rest = run(load, factor=0.0)[0]
@@ -192,6 +192,8 @@ def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
                     trial.is_per_batch |= runner.any(_differ(alone, together))
             if pairs:
                 break
+    trial.weights = [one for one in seen if one is not None]
+    trial.has_private = len(trial.weights) < len(seen)
     sketches = [
         (full.sketch, rest.sketch) for full, rest in pairs if full.sketch is not None and rest.sketch is not None
     ]

@@ -21,10 +21,12 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
+from ..gradients.fallback import is_checkpointed
 from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient
 from ..loading.failures import log_locally
 from ..vmap.group import ExampleGroup, get_group
-from .weight_rules import get_weight_rules
+from .losses import UnsupportedLoss
+from .weight_rules import WeightRules, get_weight_rules
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +35,9 @@ log = logging.getLogger(__name__)
 WEIGHTING = "share and scale of a record"
 MIN_SHARE = 1e-6
 MAX_OVER_MEDIAN = 10
+
+DECLARE = "if the loss's weights are not computed from the site's records, give the task public_class_weights=True"
+MAKE_PUBLIC = f"put weights in the plan, as in training.parameters.class_weights = [1.0, 19.0]; or, {DECLARE}"
 
 _WEIGHT_ARGUMENTS: dict[Callable[..., Tensor], str] = {
     functional.cross_entropy: "weight",
@@ -127,19 +132,25 @@ class ClassWeights(TorchFunctionMode):
 
     def run(self, func: Callable[..., Tensor], args: Any, kwargs: Mapping[str, Any]) -> Tensor:
         """Call a weighted loss function, without letting its mean cancel the weights."""
-        target, weight = args[1], kwargs[_WEIGHT_ARGUMENTS[func]]
-        rules = get_weight_rules()
-        weight = _to_plain(weight)
-        if rules.seen is not None:
-            rules.seen.append(weight.detach() if weight.grad_fn else weight)
-        if not rules.allows(weight):  # on a branch that the rehearsal did not reach; a refusal would reveal a record
-            _warn_of_ignored_weights()
-            return func(*args, **{**kwargs, _WEIGHT_ARGUMENTS[func]: None})
+        rules, name = get_weight_rules(), _WEIGHT_ARGUMENTS[func]
+        target, weight = args[1], rules.select(kwargs[name])
+        is_recomputed = not rules.is_public and _is_recomputed()
+        if weight is None or is_recomputed:
+            if rules.seen is None:  # on a branch that the rehearsal did not reach; a refusal would reveal a record
+                _warn_of_ignored_weights()
+            else:
+                rules.seen.append(None)
+            if is_recomputed:  # the backward pass would call the function again, with the loss's own weights
+                raise UnsupportedLoss("a checkpointed loss has class weights that are not declared public", DECLARE)
+            return func(*args, **{**kwargs, name: None})
+        kwargs, weight = {**kwargs, name: weight}, _to_plain(weight)
         is_mean = _is_mean(kwargs)
         divides_by_weights = is_mean and not target.is_floating_point()
         if divides_by_weights:
             kwargs = {**kwargs, "size_average": None, "reduce": None, "reduction": "sum"}
         loss = func(*args, **kwargs)
+        if rules.seen is not None:
+            rules.seen.append(weight.detach() if weight.grad_fn else weight)
         with torch.no_grad():
             target = _to_plain(target)
             weight = weight.to(torch.promote_types(weight.dtype, torch.float32))
@@ -183,6 +194,24 @@ class ClassWeights(TorchFunctionMode):
         return {WEIGHTING: DenseGradient(torch.where(weighting_B2[:, :1] > 0, weighting_B2 - 1, 0))}
 
 
+class PublicWeights(TorchFunctionMode):
+    """Gives undeclared weighted losses the plan's class weights, or none, in private evaluation."""
+
+    def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if not is_weighted_loss(func, kwargs):
+            return func(*args, **kwargs)
+        weight = WeightRules(is_public=False).select(kwargs[_WEIGHT_ARGUMENTS[func]])
+        if weight is None:
+            _warn_of_ignored_weights()
+        return func(*args, **{**kwargs, _WEIGHT_ARGUMENTS[func]: weight})
+
+
+def _is_recomputed() -> bool:
+    """Return whether a checkpoint is active. A reentrant one is an autograd function, which disables forward AD."""
+    return is_checkpointed() or not torch._C._is_fwd_grad_enabled()
+
+
 def _compare_norms(own_B: Tensor, reference_B: Tensor, plain_B: Tensor) -> Tensor:
     """Return each example's share and scale, [B, 2]. Both are 0 for an example without targets."""
     shares_B = (own_B / reference_B).sqrt().clamp(MIN_SHARE, 1.0)
@@ -192,9 +221,8 @@ def _compare_norms(own_B: Tensor, reference_B: Tensor, plain_B: Tensor) -> Tenso
 
 @cache
 def _warn_of_ignored_weights() -> None:
-    reason = "DP-SGD ignores class weights that the task's source counts from the data"
-    hint = "write them as numbers, or give the task public_class_weights=True if they depend on no record"
-    log_locally(log, "dp_sgd_class_weights_ignored", reason=reason, hint=hint)
+    reason = "a loss is computed without its class weights, because they are not known to be public"
+    log_locally(log, "dp_sgd_class_weights_ignored", reason=reason, hint=MAKE_PUBLIC)
 
 
 def _weigh_classes(target: Tensor, weight_C: Tensor, kwargs: Mapping[str, Any]) -> _Targets:

@@ -56,7 +56,7 @@ class Losses:
             UnsupportedLoss: the result has the wrong shape, or a normalization layer needs several examples.
         """
         try:
-            with keep_attention_masks(), self.weights.use(model):
+            with keep_attention_masks(), self.weights.use():
                 return self._compute(model, batch, size)
         except ValueError as error:
             if NEEDS_BATCH not in str(error):

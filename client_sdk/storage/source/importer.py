@@ -93,11 +93,6 @@ def import_code(code: TaskCode, home: Path, *, label: str, strict: bool) -> Modu
         return importlib.import_module(name)
 
 
-def find_loaded_code(file: Path) -> TaskCode | None:
-    """Return the code of the most recently imported task that has this file."""
-    return next((task.code for task in reversed(_TASKS.values()) if file in task.code.files), None)
-
-
 def _install(tasks: Mapping[str, _Imported]) -> _ChildHook:
     global _TASKS
     _TASKS = {name: task for name, task in _TASKS.items() if name not in tasks} | dict(tasks)

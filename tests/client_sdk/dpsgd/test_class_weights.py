@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import replace
+from functools import partial
 
 import foedus
 import numpy as np
@@ -19,6 +20,7 @@ from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.configuration import load
+from foedus.core.parameters import use_parameters
 from foedus.errors import CannotLearn
 from foedus.models.structure import find_structure
 from foedus.plan import ExamplePrivacy, LocalTraining
@@ -45,6 +47,7 @@ def make_task(loss=None, example_losses=None, **options):
         return function and (lambda model, batch: function(model(batch[0]), batch[1]))
 
     defaults = {"model": lambda: nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3)), "train_data": list}
+    defaults["public_class_weights"] = True
     losses = {"loss": adapt(loss or example_losses), "example_losses": adapt(example_losses)}
     return TorchTask(name="t", **losses, **(defaults | options))
 
@@ -230,9 +233,7 @@ def test_shares_are_not_taken_from_reordered_examples():
 @pytest.mark.parametrize("clipping", ["flat", "per-layer"])
 @pytest.mark.parametrize("weights", [[1e30, 1, 1], [-5, 1, 2], [0, 0, 0], [0, 1, 9], [np.nan, 1, 2], [np.inf, 1, 2]])
 def test_no_weights_exceed_the_clip_norm(weights, clipping):
-    task = make_task(
-        nn.CrossEntropyLoss(torch.tensor(weights, dtype=torch.float32)), public_class_weights=True, clip_by_class=True
-    )
+    task = make_task(nn.CrossEntropyLoss(torch.tensor(weights, dtype=torch.float32)), clip_by_class=True)
     for record in draw_records(3):
         assert np.linalg.norm(clipped_sum(task, [record], clipping=clipping)) <= TIGHT * (1 + 1e-4)
 
@@ -303,6 +304,16 @@ def test_automatic_settings_find_a_rare_class(noise):
     assert metrics["specificity"] > 0.72
 
 
+def assert_ported(port, train):
+    with pytest.raises(CannotLearn, match="not known to be public"):
+        train(port())
+    task = port(public_class_weights=True)
+    expected = reference(task, draw_records(), weigh_mean)
+    assert_close(train(task), expected)
+    with use_parameters({"class_weights": WEIGHTS.tolist()}):
+        assert_close(train(port()), expected)
+
+
 @pytest.mark.slow
 def test_lightning_keeps_the_weights():
     lightning = pytest.importorskip("lightning")
@@ -322,8 +333,8 @@ def test_lightning_keeps_the_weights():
             return torch.optim.SGD(self.parameters(), 0.1)
 
     records = draw_records()
-    task = foedus.from_lightning(Module, (DataLoader(records, 4), DataLoader(records, 4)))
-    assert_close(clipped_sum(task, records), reference(task, records, weigh_mean))
+    port = partial(foedus.from_lightning, Module, (DataLoader(records, 4), DataLoader(records, 4)))
+    assert_ported(port, lambda task: clipped_sum(task, records))
 
 
 @pytest.mark.slow
@@ -344,9 +355,11 @@ def test_a_trainer_keeps_the_weights(tmp_path):
         rows = [{"features": features, "labels": label} for features, label in draw_records()]
         return Trainer(Net(4, 3), arguments, train_dataset=rows)
 
-    task = foedus.from_trainer(build)
-    found = task.initial(0).trainable_D - task.train_privately(task.initial(0), make_job(12, TIGHT)).model.trainable_D
-    assert_close(found, reference(task, draw_records(), weigh_mean))
+    def train(task):
+        start = task.initial(0)
+        return start.trainable_D - task.train_privately(start, make_job(12, TIGHT)).model.trainable_D
+
+    assert_ported(partial(foedus.from_trainer, build), train)
 
 
 CLUSTER_TASK = """
@@ -364,6 +377,7 @@ def make():
         loss=ClassificationLoss(torch.tensor([1.0, 4.0, 20.0])),
         train_data=lambda: rows,
         person=2,
+        public_class_weights=True,
         tensor_parallel={"0": "colwise", "2": "rowwise"},
     )
 """
@@ -383,14 +397,37 @@ def test_a_cluster_keeps_the_weights(layout, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_cluster_refuses_counted_weights(tmp_path):
+def test_a_cluster_takes_undeclared_weights_from_the_plan_or_refuses(tmp_path):
     counted = "12 / torch.bincount(torch.tensor([row[1] for row in rows]))"
-    (tmp_path / "counted.py").write_text(CLUSTER_TASK.replace("torch.tensor([1.0, 4.0, 20.0])", counted))
+    source = CLUSTER_TASK.replace("torch.tensor([1.0, 4.0, 20.0])", counted).replace("weights=True", "weights=False")
+    (tmp_path / "counted.py").write_text(source)
     entry = 'tasks.t = { entry = "counted.py:make", layout = { dp = 2, shard = true } }'
     (tmp_path / "site.toml").write_text(f'name = "a"\nfederation = "f"\nserver = "localhost:1"\n{entry}')
     config = load(SiteConfig, tmp_path / "site.toml")
-    with pytest.raises(CannotLearn, match="counted"):
-        load_tasks(config.tasks, tmp_path, config.cluster)["t"].task.private_terms(make_job(5, TIGHT))
+    cluster, job = load_tasks(config.tasks, tmp_path, config.cluster)["t"].task, make_job(5, TIGHT)
+    with pytest.raises(CannotLearn, match="not known to be public"):
+        cluster.private_terms(job)
+    job = replace(job, training=job.training.model_copy(update={"parameters": {"class_weights": WEIGHTS.tolist()}}))
+    start = cluster.initial(0)
+    found = start.trainable_D - cluster.train_privately(start, job).model.trainable_D
+    assert_close(found, reference(cluster.task, cluster.task.train_data(), weigh_sum))
+
+
+@pytest.mark.parametrize("case", ["positional", "smoothed", "batched", "batched, several labels"])
+def test_the_weights_of_the_plan_replace_those_of_the_loss(case, monkeypatch):
+    losses, weigh = CASES[case]
+    task, records, public = make_task(**losses, public_class_weights=False), draw_records(), WEIGHTS.tolist()
+    expected = reference(task, records, weigh)
+    monkeypatch.setattr(WEIGHTS, "data", torch.tensor([7.0, 0.0, np.inf]))
+    with use_parameters({"class_weights": public}):
+        assert_close(clipped_sum(task, records), expected)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_a_checkpoint_cannot_bring_back_the_weights_that_the_plan_replaces(reentrant):
+    task = make_task(partial(checkpoint, weighted, use_reentrant=reentrant), public_class_weights=False)
+    with use_parameters({"class_weights": [1, 2, 3]}), pytest.raises(CannotLearn, match="checkpointed"):
+        clipped_sum(task, draw_records())
 
 
 def test_one_very_rare_class_leaves_the_others_a_useful_share():

@@ -24,6 +24,7 @@ from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.surveys import read_site_rules
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
+from foedus.core.parameters import use_parameters
 from foedus.errors import ConfigError
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
 from torch import nn
@@ -114,7 +115,7 @@ def read_audited_code():
 @pytest.mark.parametrize("name", TASKS)
 def test_only_the_audited_code_handles_records(name):
     task, (files, functions) = make_task(**TASKS[name]), read_audited_code()
-    with use_data_rules(REQUIRED):
+    with use_data_rules(REQUIRED), use_parameters({"class_weights": [1, 5]} if name == "class-weights" else {}):
         initial = task.initial(0)
         with trace_calls() as whole:  # with the rehearsal and the probe
             task.private_terms(JOB)
