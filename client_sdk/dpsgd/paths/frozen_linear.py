@@ -20,6 +20,7 @@ from torch.autograd import forward_ad
 from torch.nn import functional
 
 from ..gradients.fallback import is_checkpointed
+from ..vmap.products import mixes_rows
 
 LINEAR_FUNCTIONS = frozenset({functional.linear, torch.addmm})
 _MIN_PRODUCTS = 1 << 26  # smaller layers gain less than a custom backward pass costs
@@ -59,6 +60,8 @@ class FrozenLinears:
         if not (_is_ordinary(input) and input.requires_grad and all(map(_is_frozen, frozen)) and weight.dim() == 2):
             return None
         if input.shape[:-1].numel() * weight.numel() < _MIN_PRODUCTS or _is_transformed():
+            return None
+        if mixes_rows(input.device, input.dtype):
             return None
         weight_OI = weight if func is functional.linear else weight.T
         call, backpropagate = partial(func, *args), partial(self._backpropagate, self._calls)

@@ -25,6 +25,7 @@ from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, s
 from ..gradients.provenance import Origin, Provenance, force_eager, list_inputs
 from ..loss.class_weights import ClassWeights, is_weighted_loss
 from ..vmap.group import UnbatchableError as UnbatchableError
+from ..vmap.products import protect_rows
 from .clipping import full_precision
 from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
 
@@ -196,7 +197,7 @@ class Capture(TorchFunctionMode):
             elif func in LINEAR_FUNCTIONS:
                 result = self._frozen_linears.run(func, args, kwargs)
         if result is None:
-            result = func(*args, **kwargs)
+            result = self._protect_rows(func, args, kwargs)(*args, **kwargs)
         provenance.record(name, args, kwargs, inputs, origins, args[0] if name == "__setitem__" else result)
         return result
 
@@ -234,12 +235,19 @@ class Capture(TorchFunctionMode):
 
     def _run(self, func: Any, args: Any, kwargs: Any, inputs: Sequence[Tensor]) -> Any:
         """Run an operation that has a trainable weight, with taps. Return None if that is not possible."""
+        protected = self._protect_rows(func, args, kwargs)
         for call in match_rules(func, args, kwargs, self._size):
             if (rules := self._select_rules(call)) is not None:
-                return self._tap_output(func(*args, **kwargs), call.input, rules)
+                return self._tap_output(protected(*args, **kwargs), call.input, rules)
         if self._provenance is None or not all(map(self._view.is_local, inputs)):
             return None
-        return Fallback(self._size, self._provenance, self._tap_view).run(func, args, kwargs, inputs)
+        return Fallback(self._size, self._provenance, self._tap_view).run(protected, args, kwargs, inputs)
+
+    def _protect_rows(self, func: Any, args: Any, kwargs: Any) -> Any:
+        protected = func if self._size == 1 else protect_rows(func, args, kwargs)
+        if protected is not func and is_checkpointed():  # the backward pass would repeat the original call
+            raise UnbatchableError("this machine's kernels mix the rows of a block with activation checkpointing")
+        return protected
 
     def _select_rules(self, call: LayerCall) -> list[WeightRule] | None:
         """Return the rules of the call's trainable weights, or None unless they cover all of them."""

@@ -1,7 +1,8 @@
 """The functions that may run on a whole group. Any other function runs once for each example.
 
 PyTorch's batching rules are not written to keep rows apart under invalid input: that of ``index_fill`` lets the index
--1 write to the previous example. ``tests/client_sdk/dpsgd/test_operator_sweep.py`` tests every function named here.
+-1 write to the previous example. ``tests/client_sdk/dpsgd/test_operator_sweep.py`` tests every function named here, and
+each of its calls must also pass ``signature_check``.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-
-from .group import is_batched
 
 # Functions of torch and methods of Tensor.
 ELEMENTWISE = """
@@ -55,6 +54,7 @@ LOSSES = """
     binary_cross_entropy binary_cross_entropy_with_logits cross_entropy huber_loss kl_div l1_loss mse_loss nll_loss
     smooth_l1_loss triplet_margin_loss
 """
+_ASSIGNMENTS = frozenset({"__setitem__", "__iand__", "__ior__", "__ipow__"})
 _FUNCTIONS = (BuiltinFunctionType, FunctionType, MethodDescriptorType, WrapperDescriptorType)
 
 
@@ -72,7 +72,7 @@ del LISTED[torch.detach_], LISTED[Tensor.detach_]  # they fail under vmap
 _NAN_BY_POSITION = _find([functional], "celu elu hardswish hardtanh relu6 selu")
 
 
-def is_listed(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -> bool:
+def is_listed(func: Any, kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -> bool:
     """Return whether a call may run on the whole group. ``tensors`` are those among its arguments."""
     if func not in LISTED:
         return False
@@ -80,19 +80,20 @@ def is_listed(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], tensors
         return False
     if not all(map(_has_stock_kernels, tensors)):
         return False
-    return _has_safe_arguments(func, args, kwargs, tensors)
+    return not _has_misplaced_nan(func, tensors[0])
 
 
-def _has_safe_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -> bool:
-    if func is functional.embedding:  # an index out of range would read the next example's table
-        return not is_batched(args[1]) and kwargs["max_norm"] is None
-    if func is functional.batch_norm:  # like max_norm, running statistics are written in place
-        return args[1] is None or not kwargs["training"]
-    if func is functional.instance_norm:
-        return kwargs["running_mean"] is None or not kwargs["use_input_stats"]
-    if func in _NAN_BY_POSITION and tensors[0].is_cpu:
-        return not torch._C._functorch.get_unwrapped(tensors[0]).detach().sum().isnan()
-    return True
+def writes_in_place(name: str, kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a listed function writes to its first argument."""
+    if name.startswith("__"):
+        return name in _ASSIGNMENTS
+    return name.endswith("_") or bool(kwargs.get("inplace"))
+
+
+def _has_misplaced_nan(func: Any, tensor: Tensor) -> bool:
+    if func in _NAN_BY_POSITION and tensor.is_cpu:
+        return bool(torch._C._functorch.get_unwrapped(tensor).detach().sum().isnan())
+    return False
 
 
 def _has_stock_kernels(tensor: Tensor) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,8 +20,11 @@ from ...training.rng import read_generators
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.fallback import time_loop
 from ..gradients.provenance import list_tensors, read_version
-from .allow_list import is_listed
+from .allow_list import is_listed, writes_in_place
 from .group import ExampleGroup, is_batched, is_dense
+from .products import protect_rows
+from .signature_check import keeps_examples_apart
+from .signatures import Signature, describe_call
 
 METADATA = frozenset(
     {"size", "dim", "ndimension", "numel", "nelement", "__len__", "element_size", "get_device", "__hash__"}
@@ -32,14 +36,13 @@ _READS = frozenset({"__bool__", "__int__", "__index__", "__float__", "item", "to
 _FACTORIES = frozenset({"empty", "zeros", "ones", "full", "clone", "empty_like", "zeros_like", "new_zeros"})
 _AUTOGRAD = frozenset({"grad", "backward", "requires_grad_", "register_hook", "retain_grad", "custom_function_call"})
 _RECURRENT = frozenset({"lstm", "gru", "rnn_tanh", "rnn_relu"})
-_ASSIGNMENTS = frozenset({"__setitem__", "__iand__", "__ior__", "__ipow__"})
 _SHARED_WRITE = "writes to memory that the examples share, such as a buffer or a weight"
 
 _Rows = Mapping[int, Sequence[Tensor]]  # what each example gets in place of a tensor, by that tensor's ID
 
 
 class MappedOperations(TorchFunctionMode):
-    """The function mode next to ``vmap``. A call that is not listed, or fails there, runs once for each example."""
+    """The function mode next to ``vmap``. A call that is not listed, or fails its check, runs once for each example."""
 
     def __init__(self, group: ExampleGroup) -> None:
         super().__init__()
@@ -70,8 +73,16 @@ class MappedOperations(TorchFunctionMode):
             if not any(map(group.holds, tensors)):
                 return self._share(name, func(*args, **kwargs))
             group.require_innermost()
-            if name == "__get__" or is_listed(func, args, kwargs, tensors):
-                return self._run_listed(name, func, args, kwargs)
+            if name == "__get__" or is_listed(func, kwargs, tensors):
+                if writes_in_place(name, kwargs):
+                    self._require_writable(name, args[0])
+                if name in ("__getitem__", "__setitem__") and _is_mask(args[1], args[0]):
+                    return self._index_by_mask(func, *args)
+                if func is scaled_dot_product_attention and (args[4] if args[4:] else kwargs.get("dropout_p")):
+                    group.refuse("attention has dropout and a very long input")
+                protected = protect_rows(func, args, kwargs)
+                if (mapped := _choose_mapped_call(describe_call(func, args, kwargs))) is not None:
+                    return self._run_mapped(func, protected, *mapped.cast(args, kwargs))
             if name in _READS:
                 return func(self._read(name, args[0]))
             if name == "_is_all_true":  # torch.distributions checks its arguments with it
@@ -81,7 +92,7 @@ class MappedOperations(TorchFunctionMode):
         except Exception as error:  # noqa: BLE001  (the task must not see an error that another example has caused)
             if is_out_of_memory(error):
                 group.abandon(error)
-            if _writes(name, kwargs):  # it may have written a part
+            if writes_in_place(name, kwargs):  # it may have written a part
                 group.refuse(f"{name} cannot write in place for each example")
         with time_loop(name):
             return self._run_each(name, func, args, kwargs)
@@ -96,17 +107,14 @@ class MappedOperations(TorchFunctionMode):
         group.guard.share(result)
         return result
 
-    def _run_listed(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if _writes(name, kwargs):
-            self._require_writable(name, args[0])
-        if name in ("__getitem__", "__setitem__") and _is_mask(args[1], args[0]):
-            return self._index_by_mask(func, *args)
+    def _run_mapped(self, func: Any, protected: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run a call on the whole group. The substitutes are for common calls that would be slow or fail the check."""
         if func is one_hot:  # vmap would accept a class that is out of range
             return self._encode_one_hot(*args, **kwargs)
         if func is Tensor.squeeze_ and len(args) == 1 and not kwargs:  # vmap would also remove a group of one
             return func(args[0], tuple(range(args[0].dim())))
         if func is scaled_dot_product_attention:
-            return self._attend(*args, **kwargs)
+            return self._attend(protected, *args, **kwargs)
         if func in (cross_entropy, nll_loss) and _is_plain_class_loss(args, kwargs):
             return self._compute_class_loss(func, *args, **kwargs)
         if func is functional.batch_norm and _is_frozen_norm(args, kwargs):
@@ -115,7 +123,7 @@ class MappedOperations(TorchFunctionMode):
             return _compute_triplet_loss(*args, **kwargs)
         if func is Tensor.scatter_:  # only the form that returns a copy has a batching rule
             return args[0].copy_(Tensor.scatter(*args, **kwargs))
-        return func(*args, **kwargs)
+        return protected(*args, **kwargs)
 
     def _normalize(self, values: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         """Join the examples' rows for a fixed ``batch_norm``. ``vmap`` has no rule for some of cuDNN's inputs."""
@@ -152,11 +160,12 @@ class MappedOperations(TorchFunctionMode):
     def _index_by_mask(self, func: Any, tensor: Tensor, mask: Tensor, *assigned: Any) -> Any:
         group = self._group
         if assigned and isinstance(assigned[0], int | float):
-            tensor.masked_fill_(mask.reshape(*mask.shape, *[1] * (tensor.dim() - mask.dim())), assigned[0])
+            aligned = mask.reshape(*mask.shape, *[1] * (tensor.dim() - mask.dim()))
+            self._run("masked_fill_", Tensor.masked_fill_, (tensor, aligned, assigned[0]), {})
             return None
         count = int(self._read("item", mask.sum()))
         places_B = group.unwrap(mask).nonzero()[:, 1:].reshape(group.size, count, mask.dim())
-        return func(tensor, group.wrap(places_B).unbind(1), *assigned)
+        return self._run(func.__name__, func, (tensor, group.wrap(places_B).unbind(1), *assigned), {})
 
     def _encode_one_hot(self, tensor: Tensor, num_classes: int = -1) -> Tensor:
         if num_classes == -1:
@@ -179,6 +188,7 @@ class MappedOperations(TorchFunctionMode):
 
     def _attend(
         self,
+        attend: Any,
         query: Tensor,
         key: Tensor,
         value: Tensor,
@@ -189,8 +199,6 @@ class MappedOperations(TorchFunctionMode):
     ) -> Tensor:
         """Join the examples along attention's own batch dimension, so that its fused kernel runs once."""
         group = self._group
-        if dropout_p:
-            group.refuse("attention has dropout and a very long input")
         tensors = [query, key, value] if attn_mask is None else [query, key, value, attn_mask]
         dims = max(tensor.dim() for tensor in tensors)
         aligned = [tensor[(None,) * (max(4, dims) - tensor.dim())] for tensor in tensors]
@@ -198,7 +206,7 @@ class MappedOperations(TorchFunctionMode):
         joined = [group.unwrap(tensor.expand(rows, *tensor.shape[1:])).flatten(0, 1) for tensor in aligned]
         mask = None if attn_mask is None else joined[3]
         with group.suspend():
-            output = scaled_dot_product_attention(joined[0], joined[1], joined[2], mask, 0.0, *args, **kwargs)
+            output = attend(joined[0], joined[1], joined[2], mask, dropout_p, *args, **kwargs)
             return group.wrap(output.reshape(group.size, *(rows, *output.shape[1:])[-dims:]))
 
     def _run_each(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -283,6 +291,32 @@ class MappedOperations(TorchFunctionMode):
         return self._group.wrap(joined_B)
 
 
+@dataclass(frozen=True, slots=True)
+class _MappedCall:
+    """Runs a call on a group, after converting its real tensors to ``dtype`` as autocast would."""
+
+    dtype: torch.dtype | None = None
+
+    def __call__(self, group: ExampleGroup, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        return MappedOperations(group)._run_mapped(func, protect_rows(func, args, kwargs), *self.cast(args, kwargs))
+
+    def cast(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        return (args, kwargs) if self.dtype is None else map_batch(self._cast_leaf, (args, kwargs))
+
+    def _cast_leaf(self, leaf: Any) -> Any:
+        is_eligible = isinstance(leaf, Tensor) and leaf.is_floating_point() and leaf.dtype != torch.float64
+        return leaf.to(self.dtype) if is_eligible else leaf
+
+
+def _choose_mapped_call(signature: Signature) -> _MappedCall | None:
+    """Return the first form of a call that passes its check. Autocast misses functions that ``vmap`` decomposes."""
+    casts = [dtype for _, lower in signature.autocast for dtype in (lower, torch.float32)]
+    for call in map(_MappedCall, (None, *casts)):
+        if keeps_examples_apart(signature, call):
+            return call
+    return None
+
+
 def _get_attribute(attribute: str, getter: Any, tensor: Tensor) -> Any:
     if attribute == "requires_grad" and is_batched(tensor):
         return torch._C._functorch.get_unwrapped(tensor).requires_grad
@@ -352,10 +386,3 @@ def _is_mask(index: Any, tensor: Tensor) -> bool:
     if not is_batched(index) or index.dtype != torch.bool:
         return False
     return bool(index.dim() and index.shape == tensor.shape[: index.dim()])
-
-
-def _writes(name: str, kwargs: Mapping[str, Any]) -> bool:
-    """Return whether a listed function writes to its first argument."""
-    if name.startswith("__"):
-        return name in _ASSIGNMENTS
-    return name.endswith("_") or bool(kwargs.get("inplace"))

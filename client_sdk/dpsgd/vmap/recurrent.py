@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from ...training.batch_types import map_batch
 from ..gradients.provenance import list_tensors
 from .group import ExampleGroup, get_group, get_mapping_group, is_batched, is_dense
+from .products import protect_rows
 
 LAYERS = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
 
@@ -200,7 +201,8 @@ def run_steps(
         first = [join(state) for state in initial]
         with torch.no_grad():
             state = first if func is torch.lstm else first[0]
-            hidden_TSH = func(join(values_TNF), state, weights, len(weights) == 4, 1, 0.0, False, False, False)[0]
+            recur = protect_rows(func, weights, {})
+            hidden_TSH = recur(join(values_TNF), state, weights, len(weights) == 4, 1, 0.0, False, False, False)[0]
             if is_valid_T11 is not None:  # a zero gradient would not cancel an overflow in the padding
                 hidden_TSH = hidden_TSH.where(join(is_valid_T11).bool(), 0)
             previous_TSH = torch.cat([first[0], hidden_TSH[:-1]])
@@ -246,6 +248,7 @@ class _TimeSteps(torch.autograd.Function):
         hidden, cells = totals[0].unbind(), totals[-1].unbind()
         gates_TSGH = ctx.slopes.clone()
         gates, kept = gates_TSGH.unbind(), ctx.kept.unbind()
+        add_product = protect_rows(Tensor.addmm_, totals, {})
         for step in reversed(range(len(gates))):
             if ctx.to_cell is None:
                 gates[step].mul_(hidden[step + 1][:, None])
@@ -254,7 +257,7 @@ class _TimeSteps(torch.autograd.Function):
                 gates[step][:, :3].mul_(cells[step + 1][:, None])
                 gates[step][:, 3].mul_(hidden[step + 1])
             cells[step].addcmul_(cells[step + 1], kept[step])  # without cells, these are the hidden states
-            hidden[step].addmm_(gates[step].flatten(1), ctx.weight)
+            add_product(hidden[step], gates[step].flatten(1), ctx.weight)
         by_input = gates_TSGH if ctx.input_slopes is None else ctx.input_slopes * totals[0][1:, :, None]
         return None, by_input.flatten(2), gates_TSGH.flatten(2), *(total[:1] for total in totals)
 

@@ -14,7 +14,7 @@ from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
-from foedus.client_sdk.dpsgd.vmap.group import get_group
+from foedus.client_sdk.dpsgd.vmap.group import get_mapping_group
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
@@ -297,11 +297,12 @@ def test_the_trial_notices_a_listed_function_that_mixes_different_examples(monke
     def mix(x):
         if torch.overrides.has_torch_function((x,)):
             return torch.overrides.handle_torch_function(mix, (x,), x)
-        group = get_group()
+        group = get_mapping_group()
         if group is None:
             return x
         with group.suspend():
-            return group.wrap(group.unwrap(x)[:1].expand(group.size, *x.shape))
+            values = group.unwrap(x)  # the check of the signature has no negative values
+            return group.wrap(values[:1].expand_as(values) if (values < 0).any() else values)
 
     monkeypatch.setitem(LISTED, mix, "mix")
     assert "does not give the gradient" in find_path(lambda _, x, _index: mix(x - 0.5)).reason

@@ -8,14 +8,22 @@ import pytest
 import torch
 from foedus.client_sdk.cluster.model.blocks import infer_blocks
 from foedus.client_sdk.dpsgd.checks import index_bounds
-from foedus.client_sdk.dpsgd.checks.index_bounds import BoundsCheck
+from foedus.client_sdk.dpsgd.gradients.bounds_check import BoundsCheck
 from foedus.client_sdk.dpsgd.vmap.group import get_group
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
 TABLE = torch.rand(3, 4)
+
+
+@torch.library.custom_op("foedus_tests::classify", mutates_args=())
+def classify(scores: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    return functional.cross_entropy(scores, labels)
+
+
 OPERATIONS = {
+    "custom": lambda i: classify(TABLE[:1], i),
     "embedding": lambda i: functional.embedding(i, TABLE),
     "bag": lambda i: functional.embedding_bag(i[None], TABLE),
     "class": lambda i: functional.cross_entropy(TABLE[:1], i, ignore_index=5),
@@ -48,6 +56,13 @@ OPERATIONS = {
 }
 
 
+@pytest.fixture(params=[False, True], ids=["autograd", "inference"])
+def in_each_mode(request):
+    with torch.inference_mode(request.param):
+        yield
+
+
+@pytest.mark.usefixtures("in_each_mode")
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_values_are_rejected_as_on_a_cpu(name):
     for value in range(-5, 7):
