@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -34,7 +35,7 @@ class PrivacyLoss:
     Attributes:
         epsilon: ε, which is infinite after a release without noise.
         delta: δ at which ε is stated.
-        accountant: The accountant that was used. "rdp", an upper bound, replaces one that cannot handle the events.
+        accountant: The accountant whose upper bound is stated.
         adjacency: The neighbouring relation between datasets. "add or remove" stands for zero-out.
         sampling: Description of the sampling assumption.
     """
@@ -63,14 +64,15 @@ def compute_privacy_loss(events: Iterable[Event], delta: float, accountant: Acco
     # Merge equal events and sort them, so that the result is bit-identical for any input order.
     events = tuple(self_compose(event, counts[event]) for event in sorted(counts, key=repr))
     adjacency, sampling = require_one_adjacency(events), _describe_sampling(events)
-    bound = renyi_epsilon(events, delta)
-    tight = None
+    bound, tight = renyi_epsilon(events, delta), math.nan
     if accountant == "pld" and has_loss_distributions(events) and bound <= MAX_PLD_EPSILON and has_dp_accounting():
         tight = pld_epsilon(events, delta, FINE if bound <= MAX_FINE_EPSILON else COARSE)
+    # Both are upper bounds. The grid of the PLD is too coarse for tiny losses, and it cuts off tails of 1e-15.
+    is_tighter = tight <= bound
     return PrivacyLoss(
-        epsilon=bound if tight is None else tight,
+        epsilon=tight if is_tighter else bound,
         delta=delta,
-        accountant="rdp" if tight is None else accountant,
+        accountant="pld" if is_tighter else "rdp",
         adjacency=adjacency,
         sampling=sampling,
     )
@@ -82,8 +84,9 @@ def epsilon(events: Iterable[Event], delta: float, accountant: Accountant = "pld
     Args:
         events: The releases to compose, in any order, such as ``PoissonSampledGaussian`` for DP-SGD.
         delta: Target δ, strictly between 0 and 1.
-        accountant: "pld" (dp-accounting) or "rdp" (built in; faster but looser). RDP is also the fallback for discrete
-            noise, fixed-size batches, a bound above 200, or "pld" without dp-accounting.
+        accountant: "pld" for the smaller of two upper bounds, by privacy loss distributions (dp-accounting) and by RDP.
+            "rdp" computes only the latter, which is faster but usually looser. So does "pld" for discrete noise,
+            fixed-size batches or a bound above 200, and without dp-accounting.
 
     Raises:
         ConfigError: δ is out of range, the events mix neighbouring relations, or the accountant is unknown.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.privacy.accounting.accountant import epsilon
+from foedus.privacy.accounting.accountant import compute_privacy_loss, epsilon
 from foedus.privacy.accounting.calibration import find_noise_multiplier, rounds_left
 from foedus.privacy.events import Event, Gaussian, NoiselessRelease, PoissonSampledGaussian
 
@@ -74,3 +74,15 @@ def test_earlier_events_count_towards_target() -> None:
 )
 def test_a_resumed_run_keeps_the_noise_that_0_6_0_chose(target, q, steps, before, released):
     assert find_noise_multiplier(target, 1e-5, q, steps, before) == released
+
+
+@pytest.mark.parametrize(("target", "delta", "q", "steps"), [(0.02, 1e-6, 0.001, 10_000), (5.0, 1e-15, 0.01, 1000)])
+def test_a_run_meets_its_target_where_renyi_is_the_smaller_bound(
+    target: float, delta: float, q: float, steps: int
+) -> None:
+    z = find_noise_multiplier(target, delta, q, steps)
+    round = PoissonSampledGaussian(noise_multiplier=z, sampling_probability=q, steps=steps // 10)
+    loss = compute_privacy_loss([round] * 10, delta)
+    assert loss.accountant == "rdp"
+    assert 0.99 * target < loss.epsilon == epsilon([round] * 10, delta, "rdp") <= target
+    assert rounds_left((), (round,), target, delta) == 10
