@@ -13,6 +13,7 @@ from ...algorithms.private_training.selection import RunSettings, select_private
 from ...core.logs import log_event
 from ...core.parameters import list_statistics
 from ...core.protections import MODES
+from ...core.rounding import round_up
 from ...errors import BudgetExhausted, ConfigError, SiteVeto, StoreError, TaskFailed
 from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
@@ -26,7 +27,16 @@ from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from ...protos.messages import Assignment, Phase, UploadHeader, Work
 from ..data.people.disjoint import NO_RECORDS
 from ..policy import Policy
-from ..policy.ledger.balance import RunStatement, Share, find_budget_unit, group_private_runs, list_events, list_uses
+from ..policy.ledger.balance import (
+    RunStatement,
+    Share,
+    compute_share_spent,
+    find_budget_unit,
+    forecast_use,
+    group_private_runs,
+    list_events,
+    list_uses,
+)
 from ..policy.ledger.entries import Charge, Purpose, Use
 from ..policy.ledger.forecast import choose_metrics_epsilon
 from ..policy.ledger.ledger import Ledger
@@ -448,8 +458,20 @@ class PrivacyBudgets:
                 raise
             self.ledger.require(use, limits)
             reason = f"round {use.round} needs more than the approved ε of {share.epsilon:.4g}"
-            objections = [replace(one, code=error.code) for one in self.studies.request_approval(use.run, reason)]
+            waits = self.studies.request_approval(use.run, reason, self._forecast_share(use, limits, share))
+            objections = [replace(one, code=error.code) for one in waits]
             raise BudgetExhausted(str(error), objections=objections or error.objections) from None
+
+    def _forecast_share(self, use: Use, limits: DatasetSettings, share: Share) -> float:
+        """Return a share that covers a study's charges, ``use`` and the rest of its run, as far as the budget goes.
+
+        The result is rounded up, because the server learns an approved ε, and an exact one shows the site's size.
+        """
+        entries, held = self.ledger.chain.entries(), self.ledger.find_reservation(use.federation, use.run)
+        uses = [*list_uses(entries, use.dataset), forecast_use(entries, use)]
+        uses += held.list_outstanding(entries, after=use) if held else []
+        needed = min(round_up(compute_share_spent(uses, limits, share)), limits.max_epsilon or math.inf)
+        return needed if math.isfinite(needed) else 0.0
 
     def _build_session_use(self, session: SessionDescriptor, dataset: str, purpose: Purpose, *events: Event) -> Use:
         return Use(

@@ -50,6 +50,7 @@ class Proposal:
         reason: Why this version needs another approval, if its plan does not show that.
         reopens: Whether it reopens a run or query that had ended. No earlier approval then covers it.
         repeated_updates, repeated_evaluations: How many results it asks for beyond the plan, as after a restore.
+        needed_epsilon: The ε that suffices to finish, if the approved one has run out; otherwise 0.
         table, cohort: The data and the new set of sites for which it asks consent to exact results; see ``cohorts``.
         adds_site: Whether the server says that it has an exact result on the query's columns without this site.
         server_seat: Whether the server is a committee candidate: from the start, or only since an earlier decision.
@@ -82,6 +83,7 @@ class Proposal:
     reopens: bool = False
     repeated_updates: int = 0
     repeated_evaluations: int = 0
+    needed_epsilon: float = 0.0
     table: str = ""
     cohort: str = ""
     adds_site: bool = False
@@ -100,7 +102,7 @@ class Proposal:
 
     def revise(self, **changes: Any) -> Proposal:
         """Return a later proposal of the same run or query. It does not inherit the cause of this one."""
-        return replace(replace(self, reason="", reopens=False, table="", cohort=""), **changes)
+        return replace(replace(self, reason="", reopens=False, needed_epsilon=0.0, table="", cohort=""), **changes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,6 +202,7 @@ _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
         "reopens",
         "repeated_updates",
         "repeated_evaluations",
+        "needed_epsilon",
         "table",
         "cohort",
         "adds_site",

@@ -230,7 +230,7 @@ class StudyGate:
                 log_event(log, "study_needs_approval", logging.WARNING, study=history.id, reason=risk)
             return object_to_cohort(request)
 
-    def request_approval(self, run: str, reason: str) -> tuple[Objection, ...]:
+    def request_approval(self, run: str, reason: str, needed_epsilon: float = 0.0) -> tuple[Objection, ...]:
         """Make an approved study wait for another approval, and return the objection to the work that needs it.
 
         There is none if the site does not approve studies. The administrator and the server see the clause ``reason``.
@@ -240,7 +240,7 @@ class StudyGate:
             history = histories.by_run.get(run) or History(run)
             if not policy.approve_studies or history.approval is None or (latest := history.find_latest(run)) is None:
                 return ()
-            self._renew(history, latest.revise(reason=reason))
+            self._renew(history, latest.revise(reason=reason, needed_epsilon=needed_epsilon))
             return _await_approval(history, f"{reason}, so the study").objections
 
     def apply_consent(self, policy: Policy, run: str) -> Policy:

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import json
 import math
+from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import cache
+from itertools import pairwise
 from typing import Any, Literal, TypeAlias
 
 from ...algorithms.personalised import find_personal
@@ -27,7 +30,7 @@ from ..policy import Policy
 from ..policy.code_approval import load_policy
 from ..policy.ledger.balance import compute_spent, is_disjoint, list_uses
 from ..policy.ledger.entries import Charge, Released
-from ..policy.ledger.settings import SITE_DATASET
+from ..policy.ledger.settings import DatasetSettings
 from ..policy.site_ledger import open_ledger
 from ..storage.columns import ColumnRecord, ColumnStore
 from ..storage.home import SiteHome
@@ -63,6 +66,7 @@ from .terms import Terms, find_first_rounds, find_retirement, outline_tabular, r
 LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
 State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
 
+MAX_POINTS = 16  # of a budget's total over time; each one runs the accountant
 _KIND_BY_PURPOSE: dict[str, DisclosureKind] = {"evaluation": "metrics", "answer": "masked answer"}
 _UPDATE_KINDS = ("update", "masked update", "encrypted update", "secret shares", "peer message")
 
@@ -229,7 +233,7 @@ class Study:
 
 @dataclass(frozen=True, slots=True)
 class BudgetPoint:
-    """A dataset's total ε after a charge to a study. It is infinite after a release without DP."""
+    """A dataset's total ε after some charges, with the time and study of the first. It is infinite without DP."""
 
     unix_seconds: float
     epsilon: float
@@ -300,32 +304,41 @@ def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") ->
 
 
 def list_budgets(home: SiteHome) -> list[Budget]:
-    """Return the budget of each dataset that has one or has been used."""
+    """Return the budget of each dataset that has one or has been used. This can take seconds."""
     policy, ledger = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger)
     entries = [one for one in ledger.chain.entries() if isinstance(one, LedgerEntry)]
     histories = _gather_histories(home, entries)
-    points: dict[str, list[BudgetPoint]] = {
-        dataset: [] for dataset in policy.list_datasets() if policy.limits_of(dataset).limited
-    }
-    exact: dict[str, dict[str, None]] = {}
-    for charge in entries:
-        if isinstance(charge, Charge) and charge.use.exact_method:
-            points.setdefault(charge.use.dataset, [])
-            exact.setdefault(charge.use.dataset, {})[histories[charge.use.run].id] = None
-        elif isinstance(charge, Charge):
-            # A charge states the ε of the records that it reads, which is lower for held-out ones.
-            known = points.setdefault(charge.use.dataset, [])
-            total = max(math.inf if charge.epsilon is None else charge.epsilon, known[-1].epsilon if known else 0.0)
-            known.append(BudgetPoint(charge.unix_seconds, total, histories[charge.use.run].id))
-    limits = {dataset: policy.limits_of(dataset) for dataset in sorted(points)}
-    if ledger.chain.entries() != ledger.chain.stored and (known := points.get(SITE_DATASET, [])):
-        # A composed charge states only the ε of the dataset under which it is stored.
-        total = compute_spent(list_uses(entries, SITE_DATASET), limits[SITE_DATASET])
-        known[-1] = replace(known[-1], epsilon=max(total, known[-1].epsilon))
-    return [
-        Budget(dataset, one.max_epsilon, one.delta, tuple(points[dataset]), tuple(exact.get(dataset, ())))
-        for dataset, one in limits.items()
-    ]
+    charges = [one for one in entries if isinstance(one, Charge)]
+    limited = {dataset for dataset in policy.list_datasets() if policy.limits_of(dataset).limited}
+    budgets = []
+    for dataset in sorted(limited | {one.use.dataset for one in charges}):
+        limits, own = policy.limits_of(dataset), [one for one in charges if one.use.dataset == dataset]
+        exact = dict.fromkeys(histories[one.use.run].id for one in own if one.use.exact_method)
+        points = _trace_total([one for one in own if not one.use.exact_method], limits, histories)
+        budgets.append(Budget(dataset, limits.max_epsilon, limits.delta, points, tuple(exact)))
+    return budgets
+
+
+def _trace_total(
+    charges: Sequence[Charge], limits: DatasetSettings, histories: dict[str, History]
+) -> tuple[BudgetPoint, ...]:
+    """Return a dataset's total over time. A step of several charges counts in full from the first of them."""
+    uses = [one.use for one in charges]
+
+    @cache
+    def total(count: int) -> float:
+        return compute_spent(uses[:count], limits)
+
+    num_bounded, stride = len(uses), 1
+    if math.isinf(total(len(uses))):
+        num_bounded = bisect_left(range(len(uses)), True, key=lambda index: math.isinf(total(index + 1)))
+    while num_bounded > MAX_POINTS * stride:  # by doubling, so that a new charge leaves the cached totals valid
+        stride *= 2
+    bounds = sorted({*range(0, num_bounded, stride), num_bounded, len(uses)})
+    return tuple(
+        BudgetPoint(charges[first].unix_seconds, total(end), histories[uses[first].run].id)
+        for first, end in pairwise(bounds)
+    )
 
 
 def list_other_messages(home: SiteHome) -> tuple[SentMessages, ...]:
@@ -408,6 +421,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     outlook = _find_outlook(study, history, latest, terms, files)
     targets = _list_targets(history, latest, terms, outlook, limits.delta)
     noisy = compose_targets(targets.values(), limits.delta, disjoint=outlook.disjoint)
+    if subject.needed_epsilon or noisy is not None:  # repeated rounds have cost more than the plan shows
+        noisy = max(noisy or 0.0, *(one.needed_epsilon for one in history.proposals))
     asks_exact = _asks_exact_metrics(terms) and limits.metrics == "charged"
     requested = math.inf if asks_exact and outlook.metrics == "exact" else noisy
     spent = study.spent_epsilon

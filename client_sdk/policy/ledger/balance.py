@@ -183,9 +183,21 @@ def _is_exact_metrics(use: Use) -> bool:
 
 def compute_spent(uses: Sequence[Use], limits: DatasetSettings) -> float:
     """Return the ε that these uses of one dataset would take from an unused budget."""
+    return compute_loss(uses, limits).epsilon
+
+
+def compute_loss(uses: Sequence[Use], limits: DatasetSettings) -> PrivacyLoss:
+    """Return the loss of the most exposed record under the current limits. Every total that a site shows is this.
+
+    The ε that is stored with a charge holds only for the δ, the split and the datasets of its time.
+    """
+    histories = set(map(list_events, _group_counted(uses, limits)))
+    return max((compute_privacy_loss(events, limits.delta) for events in histories), key=lambda one: one.epsilon)
+
+
+def _group_counted(uses: Sequence[Use], limits: DatasetSettings) -> list[list[Use]]:
     groups = partition_uses(convert_uses(uses, find_budget_unit(uses, limits)), limits)
-    histories = {list_events(filter(limits.counts, group)) for group in groups}
-    return max(compute_privacy_loss(events, limits.delta).epsilon for events in histories)
+    return [list(filter(limits.counts, group)) for group in groups]
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +264,7 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
     charges = [entry for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
     uses = list_uses(entries, dataset)
     unit = find_budget_unit(uses, limits)
-    groups = {tuple(filter(limits.counts, group)) for group in partition_uses(convert_uses(uses, unit), limits)}
+    groups = set(map(tuple, _group_counted(uses, limits)))
     left = [count for group in groups if (count := _count_rounds_left(group, limits)) is not None]
     if left and (limits.unit, unit) == ("person", "example"):
         left = [0]
@@ -260,9 +272,7 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
         dataset=dataset,
         guarantee=compute_guarantee(uses, limits),
         runs=tuple(summarise_run(run, limits) for run in group_private_runs(uses)),
-        price=max(
-            (compute_privacy_loss(list_events(group), limits.delta) for group in groups), key=lambda one: one.epsilon
-        ),
+        price=compute_loss(uses, limits),
         unit=unit,
         max_epsilon=limits.max_epsilon,
         rounds_left=min(left, default=None),

@@ -54,9 +54,14 @@ class Reservation:
     metrics_epsilon: float | None = None
     objections: tuple[Objection, ...] = ()
 
-    def list_outstanding(self, entries: Sequence[Entry]) -> list[Use]:
-        """Return what is still to be charged, as one use per purpose. Rounds that the site has missed lapse."""
-        return merge_planned(self.planned, self._map_last_rounds(entries))
+    def list_outstanding(self, entries: Sequence[Entry], after: Use | None = None) -> list[Use]:
+        """Return what is still to be charged, as one use per purpose. Rounds that the site has missed lapse.
+
+        ``after`` is a use that is about to be charged.
+        """
+        return merge_planned(
+            self.planned, self._map_last_rounds(entries) | ({after.purpose: after.round} if after else {})
+        )
 
     def covers(self, entries: Sequence[Entry], use: Use) -> bool:
         """Return whether a use was planned, at this cost, and has not been charged."""

@@ -5,6 +5,7 @@ import hashlib
 import math
 import time
 from dataclasses import replace
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +13,7 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.policy.ledger.entries import Use
+from foedus.client_sdk.policy.ledger.reservations import PlannedUse, Reservation
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.job import build_refusal
 from foedus.client_sdk.storage.home import SiteHome
@@ -20,6 +22,7 @@ from foedus.client_sdk.studies.entries import Proposal, parse_entry
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
 from foedus.client_sdk.studies.record import StudyRecord
 from foedus.core.configuration import validate
+from foedus.core.rounding import round_up
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt, SiteVeto
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.steps import add_units_step
@@ -36,7 +39,7 @@ from foedus.privacy.pki.identity import Identity
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.messages import Assignment, Peers, Phase, Question, StudyProposal, Work
 from foedus.server.rounds.objections import is_permanent
-from opt_outs import format_open_policy
+from opt_outs import format_open_policy, set_policy
 
 CODE, MODEL = "ab" * 32, "cd" * 32
 APPROVAL = "approve_studies = true\n"
@@ -99,6 +102,10 @@ def assign(plan, **changes):
 
 def use(round, run="r1", event=Gaussian(noise_multiplier=5.0)):  # noqa: B008
     return Use(dataset="site", purpose="training", federation="f", run=run, round=round, events=(event,))
+
+
+def get_epsilon_gaussian(sigma, delta):
+    return pytest.importorskip("dp_accounting").get_epsilon_gaussian(sigma, delta)
 
 
 def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
@@ -306,6 +313,48 @@ def test_study_that_has_spent_its_approved_epsilon_waits_for_a_larger_one(tmp_pa
     assert "round 1 needs more than the approved ε of 2" in site.gate.list_decisions()[0].reason
     site.approve(plan, 4.0)
     site.budgets.charge(costly)
+
+
+@pytest.mark.parametrize("key", ["delta = 1e-8", 'split = "shared"'])
+def test_every_total_follows_todays_policy(tmp_path, key):
+    site = make_site(tmp_path, TASK + BUDGET + 'split = "disjoint"')
+    for round, purpose in product(range(1, 21), ["training", "evaluation"]):
+        site.budgets.charge(replace(use(round), purpose=purpose))
+    set_policy(site.home, f"[datasets.site]\n{key}")
+    (budget,), (study,) = list_budgets(site.home), list_studies(site.home)
+    releases = 20 if "delta" in key else 40
+    expected = get_epsilon_gaussian(5.0 / releases**0.5, budget.delta)
+    assert (budget.spent_epsilon, study.spent_epsilon) == pytest.approx((expected, expected))
+    assert len(budget.points) == 10
+    assert budget.points[0].epsilon == pytest.approx(get_epsilon_gaussian(5.0 / (releases / 10) ** 0.5, budget.delta))
+
+
+def test_the_total_names_the_study_that_made_it_unbounded(tmp_path):
+    site = make_site(tmp_path, TASK)
+    for round in range(1, 40):
+        site.budgets.charge(use(round, "exact", NoiselessRelease()) if round == 23 else use(round))
+    *bounded, last = list_budgets(site.home)[0].points
+    assert (last.study, last.epsilon) == ("exact", math.inf)
+    assert bounded[-1].epsilon == pytest.approx(get_epsilon_gaussian(5.0 / 22**0.5, 1e-5))
+
+
+@pytest.mark.parametrize("privacy", [{"target_epsilon": 2.0}, {"noise_multiplier": 6.4}], ids=["target", "noise"])
+@pytest.mark.parametrize("repeats", [1, 6])
+def test_one_more_approval_lets_a_run_with_repeated_rounds_finish(tmp_path, privacy, repeats):
+    site, plan = make_site(tmp_path), make_plan(privacy={"unit": "example", **privacy})
+    site.approve(plan, 2.0)
+    step, approvals = Gaussian(noise_multiplier=6.4), []  # ten of them cost just under ε = 2
+    keys = {"federation": "f", "run": "r1", "terms_sha256": "", "num_entries": 0, "metrics": "none"}
+    held = Reservation(planned=(PlannedUse(use(0, event=step), 1, 10),), **keys)
+    site.budgets.ledger.reserve("f", "r1", lambda _: held)
+    for round in [1] * repeats + list(range(1, 11)):
+        try:
+            site.budgets.charge(use(round, event=step))
+        except BudgetExhausted:
+            approvals.append(site.approve(plan).epsilon)
+            site.budgets.charge(use(round, event=step))
+    needed = get_epsilon_gaussian(6.4 / (10 + repeats) ** 0.5, 1e-5)
+    assert approvals == [round_up(needed)]
 
 
 def test_unknown_epsilon_needs_an_explicit_share(tmp_path):
