@@ -211,6 +211,7 @@ class Site:
             "progress": connection.worker.progress,
             "waiting_updates": len(connection.outbox.pending()),
             "last_rejected": connection.worker.last_rejected or None,
+            "disk_error": connection.disk_error or None,
             "faults": dict(connection.worker.faults),
         }
         write_status(self.home.status, status)

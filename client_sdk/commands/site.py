@@ -321,10 +321,12 @@ def status(home: Path, as_json: bool) -> None:
     data["signing_key_id"], data["roster_key"] = signing = _read_keys(site_home)
     data["fingerprint"] = _read_fingerprint(site_home)
     try:
-        data["answers"], data["epsilon"] = _summarise_queries(site_home)
+        data["answers"], data["epsilon"], data["delta"] = _summarise_queries(site_home)
         answered = f"{data['answers']}, {_format_epsilon(data)}"
     except FoedusError as error:
-        data["answers"], data["epsilon"], answered = None, None, f"unknown, because {error}"
+        data["answers"] = data["epsilon"] = data["delta"] = None
+        answered = f"unknown, because {error}"
+    data["disk_error"] = _find_disk_error(home, data)
     data["changed_tasks"] = list_changed_tasks(site_home)
     data["tables"], table_lines = summarise_tables(site_home)
     data["role"] = _find_role(site_home, has_tables=bool(table_lines))
@@ -333,6 +335,7 @@ def status(home: Path, as_json: bool) -> None:
         f"connected: {'yes' if data['running'] and data['connected'] else 'no'}",
         f"working on: {data.get('working_on') or 'nothing'}",
         *(f"task {task} is not ready: {fault}" for task, fault in data.get("faults", {}).items()),
+        *([f"disk full: {data['disk_error']}; free some space, and the run goes on"] if data["disk_error"] else []),
         f"updates not delivered: {data.get('waiting_updates', 0)}",
         f"last excluded by the server: {data.get('last_rejected') or 'never since the site started'}",
         f"certificate {'expires' if expiry > time.time() else 'expired'}: {format_time(expiry)}",
@@ -427,31 +430,49 @@ def _read_keys(home: SiteHome) -> tuple[str, str]:
     return site_id(signer.public_key().public_bytes_raw()).hex() if signer else "", (roster_key or b"").hex()
 
 
-def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
-    """Return the number of answered queries and their composed ε, which is None if unbounded."""
+def _find_disk_error(home: Path, status: dict[str, Any]) -> str | None:
+    """Return the write that has failed at the running site, or else say that the home's disk has no room."""
+    import shutil
+
+    from ..rounds.health import SPARE_BYTES
+
+    if status["running"] and status.get("disk_error"):
+        return str(status["disk_error"])
+    free = shutil.disk_usage(home).free
+    return f"{free} bytes are free in {home}" if free < SPARE_BYTES else None
+
+
+def _summarise_queries(home: SiteHome) -> tuple[int, float | None, float | None]:
+    """Return the number of answered queries, their composed ε, which is None if unbounded, and the policy's δ."""
+    from dataclasses import replace
+
     from ...core.configuration import load
-    from ...privacy.accounting.renyi import epsilon
-    from ...privacy.guarantee import DELTA
     from ..config import SiteConfig
-    from ..policy.ledger.balance import list_events
-    from ..policy.ledger.entries import Charge
+    from ..policy import Policy
+    from ..policy.ledger.balance import compute_spent
+    from ..policy.ledger.entries import Charge, Use
     from ..policy.site_ledger import open_ledger
     from ..storage.secagg_store import SecAggStore
 
     if not home.sums.exists():  # the folder of the secure aggregation state
-        return 0, 0.0
+        return 0, 0.0, None
     with closing(SecAggStore.open(home.sums)) as store:
         unmoved, num_exact = store.list_answers(), store.count_exact_queries()
-    config = load(SiteConfig, home.config)
+    config, policy = load(SiteConfig, home.config), load(Policy, home.policy)
     uses = (one.use for one in open_ledger(home, config.ledger).chain.read_stored() if isinstance(one, Charge))
     answers = [use for use in uses if use.purpose == "answer" and use.federation == config.federation]
     answers = [use for use in answers if not use.exact_method and use.session not in unmoved]
-    total = epsilon([*list_events(answers), *unmoved.values()], DELTA)
-    return len(answers) + len(unmoved) + num_exact, total if math.isfinite(total) and not num_exact else None
+    blank = Use(dataset="", purpose="answer", federation=config.federation, run="", round=0, events=())
+    answers += [replace(blank, events=(event,)) for event in unmoved.values()]
+    limits = policy.limits_of(policy.dataset_of(""))
+    total = compute_spent(answers, limits)
+    return len(answers) + num_exact, total if math.isfinite(total) and not num_exact else None, limits.delta
 
 
 def _format_epsilon(status: dict[str, Any]) -> str:
-    return "ε unbounded (exact answers)" if status["epsilon"] is None else f"ε = {status['epsilon']:.4g} in total"
+    if status["epsilon"] is None:
+        return "ε unbounded (exact answers)"
+    return f"ε = {status['epsilon']:.4g} in total" + (f", at δ = {status['delta']:g}" if status["epsilon"] else "")
 
 
 def _find_role(home: SiteHome, *, has_tables: bool) -> str:

@@ -23,6 +23,7 @@ from ...errors import (
     AttestationFailed,
     ConfigError,
     ConnectionFailed,
+    DiskFull,
     FoedusError,
     ProtocolError,
     UpgradeRequired,
@@ -43,6 +44,7 @@ from ...protos.messages import (
     InlineReceipt,
     KeysInUse,
     LedgerReceipt,
+    Outcome,
     ParcelWaits,
     Phase,
     Ping,
@@ -57,6 +59,7 @@ from ...protos.messages import (
     SplitRequest,
     StudyEnd,
     StudyProposal,
+    StudyReview,
     TaskOffer,
     Watermark,
     Welcome,
@@ -132,6 +135,7 @@ class ServerConnection:
     devices: tuple[DeviceReport, ...] = ()
     attestation: AttestationEntry | None = None
     attestation_problem: str = field(init=False, default="")  # the cause and the fix, if the last attestation failed
+    disk_error: str = field(init=False, default="")  # the write that last found the disk full, until work succeeds
     version_problem: str = field(init=False, default="")  # who must upgrade, if the server has another version
     worker: SiteWorker = field(init=False)
     split_worker: extensions.split_learning.SplitWorker | None = field(init=False, default=None)
@@ -246,6 +250,8 @@ class ServerConnection:
                 )
                 self._report_attestation(failure)
                 self._report_version(failure)
+                if isinstance(failure, DiskFull):
+                    self.disk_error = str(failure)
                 _require_running(*background)
                 if isinstance(failure, AccessDenied):
                     raise failure
@@ -452,8 +458,11 @@ class ServerConnection:
                         case Question() as question:  # a federated analytics query
                             self.queries.ask(question)
                         case Release() as release if release.work.phase is Phase.QUERY:
+                            self.disk_error = ""
                             self.queries.release(release)
                         case Release() as release:  # the server has finished with this work
+                            if release.outcome is Outcome.COUNTED or release.run_ended:
+                                self.disk_error = ""
                             self.worker.release(release)
                         case SecureMessage() as secure:
                             await self.secagg.receive(secure)
@@ -509,6 +518,7 @@ class ServerConnection:
 
     def _handle_assignment(self, assignment: Assignment) -> None:
         self._cohort_size = assignment.cohort_size
+        self.reviewer.note_assignment(assignment.work)
         refusal = self.reviewer.find_refusal(assignment.work)
         if refusal is None:
             self.worker.assign(assignment)
@@ -582,9 +592,18 @@ class ServerConnection:
         if self._outgoing is None:
             return
         message = self._exit.release(message)
+        self._note_disk_error(message)
         if isinstance(message, Refusal):
             self.studies.report_changes()  # the server must learn of a withdrawal before the refusal that it causes
         self._outgoing.put_nowait(message)
+
+    def _note_disk_error(self, message: SiteMessage) -> None:
+        """Keep for ``foedus site status`` what a refusal or a review tells the server about a full disk."""
+        if isinstance(message, Refusal) and message.code == DiskFull.__name__:
+            self.disk_error = message.reason
+        for objection in message.objections if isinstance(message, StudyReview) else ():
+            if objection.code == DiskFull.__name__:
+                self.disk_error = objection.reason
 
     async def _change_channel(self) -> None:
         # Running transfers finish on the old channel. The session moves now, because the server closes it when its

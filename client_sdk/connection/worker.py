@@ -18,7 +18,7 @@ from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.counts.layout import CountLayout
 from ...core.logs import log_event
-from ...errors import FoedusError, NotFound, SiteVeto, StaleRound, StoreError
+from ...errors import DiskFull, FoedusError, NotFound, SiteVeto, StaleRound, StoreError
 from ...models.layout import Layout
 from ...models.modelfile import Model, round_sha256
 from ...plan import Evaluation as EvaluationPlan
@@ -45,6 +45,7 @@ from ..rounds.budget import PrivacyBudgets
 from ..rounds.code_report import CodeReporter
 from ..rounds.download import BaseFetcher
 from ..rounds.executor import JobExecutor
+from ..rounds.full_disk import undo_on_full_disk
 from ..rounds.gossip.peer import Peer
 from ..rounds.gossip.private_evaluation import has_evaluation_left
 from ..rounds.gossip.trainer import SiteTrainer
@@ -169,10 +170,13 @@ class SiteWorker(BaseWorker):
         if release.outcome is Outcome.CANCELLED:
             retire_workers(self._tasks)
         if work.phase.trains:
-            for round in self._outbox.list_unreleased(work.run, work.round):
-                self._outbox.release(work.run, round)
-                was_open = True
-            self._protections.forget(work.run, work.round)
+            try:
+                for round in self._outbox.list_unreleased(work.run, work.round):
+                    self._outbox.release(work.run, round)
+                    was_open = True
+                self._protections.forget(work.run, work.round)  # only once the update cannot be masked again
+            except DiskFull as error:  # the site stays connected, and the next release includes these rounds
+                log_event(log, "update_not_deleted", logging.WARNING, error, work=str(work))
         # The server repeats the last round's outcome in every new session; log it only once.
         if release.outcome is Outcome.COUNTED or not was_open:
             return
@@ -273,8 +277,13 @@ class SiteWorker(BaseWorker):
         await asyncio.to_thread(end_idle_ranks, self._home.cluster / "jobs", except_run)
 
     async def _gossip(self, job: Job) -> None:
+        def is_stored() -> bool:
+            local = self._peer.store.load(job.work.run)
+            return local is not None and local.report.work.round >= job.work.round
+
         await self._enter_run(job)
-        await super()._gossip(job)
+        async with undo_on_full_disk(job, is_stored):
+            await super()._gossip(job)
 
     async def _train(self, job: Job) -> None:
         await self._enter_run(job)
@@ -294,7 +303,8 @@ class SiteWorker(BaseWorker):
                 self._outbox.begin(work.run, work.round, model_sha256, executor.training.seed, job.assignment_sha256)
             except StaleRound as error:
                 raise Refused(error.code, str(error), error.objections) from None
-            await self._train_update(executor, use, received)
+            async with undo_on_full_disk(job, lambda: find_update(self._outbox, job.assignment) is not None):
+                await self._train_update(executor, use, received)
         if work.phase is Phase.PREPARE:  # asynchronous secure aggregation: hold the update until it is requested
             self._send(Ready(work, model_sha256))
         elif not protection.waits_for_others:

@@ -15,18 +15,20 @@ from typing import TypeVar
 from ...algorithms.extras import decode_extras, list_uploads, split_extras
 from ...core.logs import log_event
 from ...core.protections import MODES
-from ...errors import BaseUnavailable, FoedusError, PolicyRefused, TaskFailed
+from ...errors import BaseUnavailable, DiskFull, FoedusError, PolicyRefused, TaskFailed
 from ...models.modelfile import Model, ModelFile, write_round_model
 from ...plan import Evaluation, Protection
 from ...protos.messages import ActivityKind
 from ..policy.ledger.entries import Use
 from ..storage.columns import ColumnStore
+from ..storage.local_buffers import discard_local_buffers
 from ..storage.state_store import StateStore
 from ..task import JobOrigin, LocalResult, Measurement, TrainingJob
 from .budget import PrivacyBudgets
 from .columns import ColumnCheck
 from .download import BaseFetcher
 from .encoding import find_compressor, needs_dither
+from .full_disk import require_room
 from .health import is_fault
 from .isolation.call import Call, Control
 from .isolation.site_tasks import SiteTask, call_task, read_layout
@@ -96,7 +98,9 @@ class JobExecutor:
         with self._states.stage(self.job.assignment) as staged:
             compressor, dither = find_compressor(self.job.assignment), needs_dither(self.job.assignment)
             call = TrainUpdate(received, job, metric, output, buffers, state, staged, compressor, dither)
-            return await self._train(use, call)
+            result = await self._train(use, call)
+            self._add_undo(partial(self._states.discard, self.job.work))
+        return result
 
     async def train(self, use: Use, received: Model, broadcast: Path | None = None) -> LocalResult:
         """Train like ``train_update``, but from a model in memory, and return the trained model."""
@@ -117,7 +121,7 @@ class JobExecutor:
         """Charge ``use``, and make a call that trains for a single step. Its progress counts seconds."""
         await self._check_columns(use, received)
         await self._check_health()
-        call = build_call(await self._charge(use))
+        call = build_call(await self._start(use, repeatable=False))
         with self.job.timer.measure(ActivityKind.TRAIN):
             return await self._call(call, received, self._control_pass())
 
@@ -137,6 +141,8 @@ class JobExecutor:
             await asyncio.to_thread(self.accounts.require_private_buffers, use)
         await self._check_columns(use, model)
         await self._check_health()
+        if repeatable:
+            await self._check_repeat(use, 0)
         await asyncio.to_thread(self.accounts.charge, await self._attach_split(use), repeatable=repeatable)
         await self.reporter.report(use.run)
         state, policy = self._states.select(assignment), self.accounts.policy
@@ -175,24 +181,49 @@ class JobExecutor:
         repeatable = assignment.privacy is not None and not assignment.local_buffers
         await self._check_columns(use, call.model)
         await self._check_health()
-        call = replace(call, job=await self._charge(use, repeatable=repeatable))
+        call = replace(call, job=await self._start(use, repeatable=repeatable))
+        if isinstance(call, TrainUpdate) and call.buffers is not None:
+            self._add_undo(partial(discard_local_buffers, call.buffers.folder, call.buffers.work))
         async with self._use_charge(use, repeatable=repeatable):
             with self.job.timer.measure(ActivityKind.TRAIN):
                 result = await self._call(call, call.model, replace(self.job.control, report=self.training.report))
         await self._close_charge(use, repeatable=repeatable)
         if result.histograms:  # only now, because an open charge would also cover other histograms
             await asyncio.to_thread(self._columns.update, histograms=result.histograms, differing=None)
+            self._add_undo(partial(self._columns.update, histograms=""))
         return result
+
+    async def _start(self, use: Use, *, repeatable: bool) -> JobSettings:
+        """Charge a training. With DP-SGD, a charge that is open covers it, and a full disk can open it again."""
+        if self.job.assignment.privacy is None:
+            return await self._charge(use)
+        ledger, is_open = self.accounts.ledger, await self._check_repeat(use, self.job.assignment.model_bytes)
+        settings = await self._charge(use, repeatable=repeatable or is_open)
+        self.job.undo = [partial(ledger.reopen_charge, await asyncio.to_thread(ledger.find_repeats, use))]
+        await self._close_charge(use, repeatable=is_open and not repeatable)
+        return settings
+
+    async def _check_repeat(self, use: Use, num_bytes: int) -> bool:
+        """Return whether the job has an open charge. A disk that is still full must not use up its repeats."""
+        is_open = await asyncio.to_thread(self.accounts.ledger.is_open, use)
+        if is_open:
+            await asyncio.to_thread(require_room, self.accounts.home, num_bytes)
+        return is_open
+
+    def _add_undo(self, step: Callable[[], object]) -> None:
+        if self.job.undo:  # otherwise there is no charge to reopen
+            self.job.undo.append(step)
 
     @asynccontextmanager
     async def _use_charge(self, use: Use, *, repeatable: bool) -> AsyncIterator[None]:
         """Close the charge if the job fails, unless the site also fails a check that does not depend on the job.
 
-        Such a fault replaces the job's result or error. As after an interruption, nothing has then come of the job.
+        Such a fault replaces the job's result or error. As after an interruption or a full disk, nothing has then come
+        of the job.
         """
         try:
             yield
-        except Interrupted:
+        except (Interrupted, DiskFull):
             raise
         except Exception:
             is_explained = False

@@ -41,7 +41,10 @@ class Refused(Exception):
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """An accepted assignment. ``stop`` signals cancellation to threads, and ``cancelled`` to coroutines."""
+    """An accepted assignment. ``stop`` signals cancellation to threads, and ``cancelled`` to coroutines.
+
+    ``undo`` collects the steps that remove the effects of a private training. See ``undo_on_full_disk``.
+    """
 
     assignment: Assignment
     stop: threading.Event = field(default_factory=threading.Event)
@@ -51,6 +54,7 @@ class Job:
     timer: JobTimer = field(default_factory=JobTimer)
     _sha256: str = ""
     on_progress: Callable[[int], None] = no_report
+    undo: list[Callable[[], object]] = field(default_factory=list)
     _reported_at: float = field(default_factory=time.monotonic)
 
     @property

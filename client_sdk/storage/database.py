@@ -94,9 +94,13 @@ def database_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        extended_code = getattr(error, "sqlite_errorcode", 0)
+        code = extended_code & 0xFF
         if code == sqlite3.SQLITE_FULL:
             raise DiskFull(f"writing {path}: no space left on the disk", hint="free some space") from error
+        if extended_code == sqlite3.SQLITE_IOERR_WRITE:  # SQLite does not tell a quota from a damaged disk
+            cause = "no space left within the quota, or the disk has failed"
+            raise DiskFull(f"writing {path}: {cause}", hint="free some space") from error
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             raise Corrupt(
                 f"{path} is damaged: {error}",

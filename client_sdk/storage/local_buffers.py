@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ...core.files import atomic_write
+from ...core.files import atomic_write, storage_errors, sync_folder
 from ...models.modelfile import Model
 from ...protos.messages import Work
 
@@ -42,6 +42,13 @@ def save_local_buffers(model: Model, folder: Path, work: Work) -> None:
     rounds = _list_rounds(folder, work.run)
     for number in set(rounds) - {*[number for number in rounds if number <= work.round][-2:]}:
         _path(folder, work.run, number).unlink(missing_ok=True)
+
+
+def discard_local_buffers(folder: Path, work: Work) -> None:
+    """Durably delete the buffers of a round, or raise ``StoreError``."""
+    with storage_errors(f"removing the buffers of round {work.round} from {folder}"):
+        _path(folder, work.run, work.round).unlink(missing_ok=True)
+        sync_folder(folder)
 
 
 def _list_rounds(folder: Path, run: str) -> list[int]:

@@ -30,11 +30,11 @@ from pathlib import Path
 
 from safetensors.numpy import load, save
 
-from ...core.files import private_folder, storage_errors, sync_file, sync_folder, write
+from ...core.files import private_folder, remove_path, storage_errors, sync_file, sync_folder, write
 from ...core.logs import log_event
 from ...errors import Corrupt, NotFound, StoreError
 from ...models.site_state import SiteState, Tensors
-from ...protos.messages import Assignment, CountedUpdate, Release
+from ...protos.messages import Assignment, CountedUpdate, Release, Work
 
 log = logging.getLogger(__name__)
 
@@ -132,6 +132,14 @@ class StateStore:
                     sync_folder(path)
         finally:
             _remove(output)
+
+    def discard(self, work: Work) -> None:
+        """Durably delete the version that a round has staged, or raise ``StoreError``."""
+        folder = self.folder / work.run
+        with storage_errors(f"removing the state of round {work.round} from {folder}"):
+            for path in list(folder.glob(f"{work.round}.*")):
+                remove_path(path)
+            sync_folder(folder)
 
     def record(self, message: Assignment | Release) -> None:
         """Note which update the server has counted, and whether the run has ended. A failure is only logged."""

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from ...core.review_rules import NOT_READY
 from ...protos.messages import Work
 from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
 from ..storage.retries import count_refusals
 from .required_sites import list_required
 from .responses import collect_responses
-from .retries import wait_for_required
+from .retries import is_free_to_repeat, wait_for_required
 from .selection_state import load_selection, will_refuse
 from .stopping import is_last_round
 
@@ -49,7 +48,7 @@ def _count_failures(fed: Federation, run: Run, work: Work) -> dict[str, int]:
     """Return the number of failures of each site that has a retry left."""
     parts = [part for part in _list_parts(fed, work) if part.verdict is Verdict.REFUSED and not will_refuse(part)]
     if run.plan.evaluation.privacy is not None:
-        parts = [part for part in parts if any(one.rule == NOT_READY for one in part.objections)]
+        parts = list(filter(is_free_to_repeat, parts))
     failed = {part.site for part in parts}
     if failed and (expected := load_selection(fed, run).expected):
         failed &= expected  # a site whose evaluation always fails must not delay every round

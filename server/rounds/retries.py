@@ -13,13 +13,13 @@ from dataclasses import replace
 from typing import NoReturn
 
 from ...core.review_rules import NOT_READY
-from ...errors import QuorumNotMet, RunStateError
+from ...errors import DiskFull, QuorumNotMet, RunStateError
 from ...plan import Plan
 from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
-from ..storage.records import Notice, Round, RoundState, Run, Verdict
+from ..storage.records import Notice, Participation, Round, RoundState, Run, Verdict
 from ..storage.retries import RetryState, load_retry_state, save_retry_state
 from ..studies.review import REVIEWED
 from .membership import describe_revoked, record_failures
@@ -215,14 +215,19 @@ def _is_substitute(fed: Federation, run: Run, site: str) -> bool:
     return round is not None and site not in round.available and site in fed.available_to(run)
 
 
+def is_free_to_repeat(part: Participation) -> bool:
+    """Return whether a site has refused for a fault of its data, device or disk, which leaves its charge open."""
+    return part.code == DiskFull.__name__ or any(one.rule == NOT_READY for one in part.objections)
+
+
 def _keeps_charge(fed: Federation, run: Run, round: Round, site: str, before: RetryState) -> bool:
     """Return whether a site's training seems to have been interrupted, so that its charge also covers the retry."""
-    if run.plan.shares_noise:  # the step's sum is lost with the process
-        return False
     if site in before.epsilons:  # its ε has grown since an earlier failure, so it has already paid twice
         return False
     parts = [part for part in list_training_parts(fed, round) if part.site == site]
-    if any(one.rule == NOT_READY for part in parts for one in part.objections):
+    if run.plan.shares_noise:  # the step's sum is lost with the process
+        return any(part.code == DiskFull.__name__ for part in parts)
+    if any(map(is_free_to_repeat, parts)):
         return True
     return all(part.verdict in _NOT_FAILED for part in parts)
 

@@ -2,6 +2,7 @@
 
 A server's clock skips the seconds in ``HOME.skip``, so a plan can keep its default waiting times.
 A site reconnects at once, holds its jobs like ``faulty_study_task``, and flips a bit while ``HOME.flip`` exists.
+``HOME.no-room`` keeps it from storing its next update.
 """
 
 import asyncio
@@ -18,9 +19,11 @@ from foedus.cli import main
 from foedus.client_sdk.connection.reviewer import reviewer
 from foedus.client_sdk.rounds.budget import PrivacyBudgets
 from foedus.client_sdk.rounds.executor import JobExecutor
+from foedus.client_sdk.rounds.gossip.model_store import GossipStore
+from foedus.client_sdk.storage.outbox import Outbox
 from foedus.core.clock import SystemClock
 from foedus.core.logs import log_event
-from foedus.errors import TaskFailed
+from foedus.errors import DiskFull, TaskFailed
 from foedus.privacy.committee.mpc.messenger import Messenger
 from foedus.server.protection.committee import jobs
 from foedus.server.rounds import retries
@@ -83,6 +86,17 @@ def prepare_site():
 
         setattr(PrivacyBudgets, name, release_later)
 
+    def fail_once(owner, name):
+        store = getattr(owner, name)
+
+        def store_unless_full(*arguments, **options):
+            if Path(f"{HOME}.no-room").exists():
+                Path(f"{HOME}.no-room").unlink()
+                raise DiskFull("no space left on the disk")
+            return store(*arguments, **options)
+
+        setattr(owner, name, store_unless_full)
+
     def flip(self, route, data):
         value = tag(self, route, data)
         is_chosen = (route.step, route.verifier, route.receiver) == (2, self._position, (self._position + 1) % 4)
@@ -91,6 +105,8 @@ def prepare_site():
         return value
 
     JobExecutor.plan_use, JobExecutor._check_health, Messenger._tag = plan_later, check_and_log, flip
+    fail_once(Outbox, "adopt")
+    fail_once(GossipStore, "save")
     hold_before("release", "training")
     hold_before("release_evaluation", "evaluation")
 

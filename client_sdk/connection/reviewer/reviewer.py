@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from ....core.logs import log_event
@@ -46,11 +46,15 @@ class _Stop(asyncio.Event):
 
 @dataclass(slots=True)
 class _Following:
-    """The task that keeps one run's review current. A review that is under way ends soon after ``stop`` is set."""
+    """The task that keeps one run's review current. A review that is under way ends soon after ``stop`` is set.
+
+    ``rounds_done`` follows the assignments since the proposal, so that a later review counts no round twice.
+    """
 
     stop: _Stop
     task: asyncio.Task[None]
     objections: tuple[Objection, ...] = ()
+    rounds_done: int = 0
 
 
 @dataclass(slots=True)
@@ -112,6 +116,11 @@ class Reviewer:
         else:
             self.send(_build_refusal(proposal.run, proposal.request_json, proposal.num_sites, failure))
 
+    def note_assignment(self, work: Work) -> None:
+        """Record that a run has reached a round."""
+        if (following := self._runs.get(work.run)) is not None:
+            following.rounds_done = max(following.rounds_done, work.round - 1)
+
     def find_refusal(self, work: Work) -> Refusal | None:
         """Return the answer to a job of a run that the review has ruled out. The site takes no part of such a run."""
         following = self._runs.get(work.run)
@@ -157,12 +166,15 @@ class Reviewer:
         self._runs[run] = _Following(stop, asyncio.create_task(take_over()))
 
     async def _follow(self, proposal: StudyProposal, stop: _Stop) -> None:
-        assess = partial(self.assessor.review_proposal, proposal)
         sent, seen = None, None
         while not stop.is_set():
             consent = await self._read_consent(proposal.run)
             if sent is None or seen != (consent, self._stamp(sent)):
-                stamp = self._stamp_files()
+                stamp, rounds_done = (
+                    self._stamp_files(),
+                    max(proposal.rounds_done, self._runs[proposal.run].rounds_done),
+                )
+                assess = partial(self.assessor.review_proposal, replace(proposal, rounds_done=rounds_done))
                 review = await self._assess(assess, proposal.run, proposal.request_json, proposal.num_sites, stop)
                 if consent[0] in ("declined", "withdrawn"):
                     await self._free(proposal.run)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -170,6 +171,24 @@ class Ledger:
                 self._write_repeats(repeats)
         self.witness.publish()
 
+    def find_repeats(self, use: Use) -> dict[int, int]:
+        """Return the argument of ``reopen_charge`` for the charge that was just made or reused for ``use``."""
+        index = _find_last_entry(self.chain.entries(), use)
+        return {} if index is None else {index: self._read_repeats().get(index, 0)}
+
+    def reopen_charge(self, repeats: dict[int, int]) -> None:
+        """Let a closed charge cover another start. Nothing may be left of its result, or have left the site.
+
+        The file is overwritten in place, which needs no free space on most file systems. A torn one opens no charge.
+        """
+        path = self._repeats_path
+        with self.chain.held(), storage_errors(f"writing {path}"):
+            stored = self._read_repeats()
+            content = json.dumps([*stored.items(), *(one for one in repeats.items() if one[0] not in stored)]).encode()
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                file.write(content.ljust(os.fstat(file.fileno()).st_size))
+        self.witness.publish()
+
     def limit_repeats(self, open_charges: Mapping[int, int], num_entries: int) -> None:
         """Apply what the server's state knows about the first ``num_entries``. Call this while holding the ledger."""
         repeats = self._read_repeats()
@@ -271,9 +290,13 @@ class Ledger:
         """The file with the reservations."""
         return self.chain.path.with_name("reservations.json")
 
+    @property
+    def _repeats_path(self) -> Path:
+        return self.chain.path.with_name("open-charges.json")
+
     def _read_repeats(self) -> dict[int, int]:
         """Return how often each open charge has been reused, by position. If the file is lost, none is open."""
-        path = self.chain.path.with_name("open-charges.json")
+        path = self._repeats_path
         with storage_errors(f"reading {path}"):
             content = path.read_bytes() if path.exists() else b"[]"
         try:
@@ -283,7 +306,7 @@ class Ledger:
 
     def _write_repeats(self, repeats: dict[int, int]) -> None:
         latest = list(repeats.items())[-MAX_OPEN_CHARGES:]
-        write_private(self.chain.path.with_name("open-charges.json"), json.dumps(latest))
+        write_private(self._repeats_path, json.dumps(latest))
 
     def _mark_next_charge(self, index: int, *, repeatable: bool) -> None:
         """Open a charge before it is appended, so that a crash between the two cannot cost a second one."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from ....algorithms.interface import Tensors
 from ....core.logs import log_event
-from ....errors import FoedusError, TaskFailed
+from ....errors import DiskFull, FoedusError, TaskFailed
 from ....models.layout import Layout
 from ....models.modelfile import Model
 from ....protos.messages import Phase
@@ -104,7 +104,7 @@ class SiteTrainer:
                     self._require_permitted(0, trains=False)
                     return await self._evaluate_once(model)
             except FoedusError as error:
-                if not is_fault(error) or not job.assignment.is_final:
+                if not (is_fault(error) or isinstance(error, DiskFull)) or not job.assignment.is_final:
                     raise
                 if not self.executor.accounts.policy.approve_studies:
                     raise

@@ -12,7 +12,8 @@ from foedus.client_sdk.config import LedgerSettings, TaskEntry
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
-from foedus.errors import SiteVeto
+from foedus.client_sdk.storage.outbox import Outbox
+from foedus.errors import DiskFull, SiteVeto
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.privacy.events import PoissonSampledGaussian
@@ -138,6 +139,23 @@ async def test_a_site_takes_part_only_with_consent_and_a_pinned_roster_key(tmp_p
             assert (await trial.local.ended(run)).state == "finished"
         assert message in trial.reason(run, "site-5")
     assert (trial.trained(trial.homes[5]), list_charged_events(trial.homes[5])) == ([], [])
+
+
+async def test_a_sum_that_the_disk_cannot_hold_is_charged_once(tmp_path, monkeypatch):
+    adopt, failures = Outbox.adopt, [DiskFull("no space left") for _ in SIZES]
+
+    def adopt_unless_full(*arguments):
+        if failures:
+            raise failures.pop()
+        return adopt(*arguments)
+
+    monkeypatch.setattr(Outbox, "adopt", adopt_unless_full)
+    async with SecureTrial(tmp_path) as trial:
+        await enrol(trial)
+        async with serving(trial.local, *trial.homes):
+            shown = await trial.local.ended(await submit(trial, max_failed_rounds=1))
+    assert (shown.state, "retry_charged" in {notice.code for notice in shown.notices}) == ("finished", False)
+    assert [(len(trial.trained(home)), len(list_charged_events(home))) for home in trial.homes] == 5 * [(2, 1)]
 
 
 async def test_a_second_attempt_draws_a_new_sample_and_is_charged(tmp_path):

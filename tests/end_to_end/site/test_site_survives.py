@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from unittest.mock import patch
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
+from foedus.cli import root
 from foedus.client_sdk.connection import session as session_module
 from foedus.client_sdk.connection.renewal import CertificateKeeper
 from foedus.client_sdk.connection.worker import SiteWorker
 from foedus.client_sdk.site import Site
 from foedus.client_sdk.storage.outbox import Outbox
+from foedus.client_sdk.storage.status_file import read_status
 from foedus.errors import DiskFull
 from foedus.protos.v1 import operations_pb2
 from loopback import loopback, plan
@@ -164,3 +168,25 @@ async def test_a_status_that_cannot_be_written_ends_nothing(tmp_path, monkeypatc
         assert shown.state == "finished"
     assert len(closed) == 1
     assert caplog.text.count("status_not_written") == 1
+
+
+async def test_the_status_names_a_full_disk_until_the_run_goes_on(tmp_path, monkeypatch):
+    def full(*_args):
+        raise DiskFull("no space left on the disk")
+
+    async def wait_for_status(*, is_full):
+        async with asyncio.timeout(30):
+            while bool(read_status(home.status).get("disk_error")) != is_full:
+                await asyncio.sleep(0.02)
+        return CliRunner().invoke(root, ["site", "status", "--home", str(home.path)]).output
+
+    monkeypatch.setattr("foedus.client_sdk.site.STATUS_SECONDS", 0.01)
+    monkeypatch.setattr(Outbox, "release", full)
+    async with loopback(tmp_path) as local:
+        home = await enrolled(local, "a")
+        async with serving(local, home):
+            with patch.object(Outbox, "adopt", full):
+                run = await local.submit(plan(cohort={"count": 1}, max_failed_rounds=10))
+                assert "disk full: no space left" in await wait_for_status(is_full=True)
+            assert (await local.ended(run)).state == "finished"
+            assert "disk full" not in await wait_for_status(is_full=False)

@@ -70,6 +70,29 @@ def test_a_second_charge_shortens_the_run_and_keeps_the_final_evaluation(study, 
     assert max(one.epsilon for one in list_charges(study.homes["north"])) <= 8
 
 
+def test_the_printed_approval_lets_a_run_with_a_second_charge_finish(study):
+    study.file("crash-2").touch()
+    study.submit("masks", 4, privacy={"target_epsilon": 4.0})
+    study.approve()
+    study.until(lambda: "needs more" in find_study(study.homes["north"], study.run).waiting_reason)
+    words = study.until(lambda: re.search(r"'foedus (site studies approve \w+)'", study.reason))
+    result = study.command(*words[1].split(), "--home", study.homes["north"].path)
+    assert result.exit_code == 0, result.output
+    shown = study.finish()
+    assert [list_accepted(round, "train") for round in shown.rounds] == [{*SITES}] * 4
+    assert list_evaluators(shown) == {*SITES}
+    assert find_study(study.homes["north"], study.run).spent_epsilon > 4
+
+
+@pytest.mark.parametrize("mode", ["committee", "gossip"])
+def test_an_update_that_the_disk_cannot_hold_is_charged_once(study, mode):
+    study.file("no-room").touch()
+    study.submit(mode, 3)
+    study.approve()
+    study.assert_whole()
+    assert not study.file("no-room").exists()
+
+
 def test_a_faulty_member_is_replaced_at_the_second_try_without_its_consent(study):
     study.hold("training-2")
     study.submit("committee", 4)
