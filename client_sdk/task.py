@@ -197,6 +197,7 @@ class EvaluationOutline:
         unit: The privacy unit, for a task whose ``privacy_unit`` reads records.
         find_means: Returns which of the split metrics are means. Calling it may read the shapes of a record.
         find_predictions: Returns what the loss of a task without ``PooledMetrics`` shows, likewise.
+        find_weight_obstacle: Returns why private evaluation cannot use the loss's weights, or "", likewise.
     """
 
     has_held_out: bool = True
@@ -208,6 +209,7 @@ class EvaluationOutline:
     unit: Coverage | None = None
     find_means: Callable[[], MetricFindings] | None = None
     find_predictions: Callable[[], ObservedPredictions] = ObservedPredictions
+    find_weight_obstacle: Callable[[], str] = str
 
     def is_non_mean(self, metric: str) -> bool:
         """Return whether the average of a metric's per-example values may be wrong."""

@@ -237,6 +237,7 @@ class ClusterTask:
     def outline_evaluation(self) -> EvaluationOutline:
         """Delegate to ``TorchTask.outline_evaluation``. Metrics are tested on the CPU, as the ranks hold the GPUs."""
         outline = replace(self.task.outline_evaluation(), find_means=partial(find_means, self.task, CPU))
+        outline = replace(outline, find_weight_obstacle=str)  # the whole model may not fit in this process
         return replace(outline, find_predictions=partial(find_predictions, self.task, CPU))
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:

@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from torch import Tensor
-
 from ...algorithms.private_training.selection import select_private_training
 from ...core.logs import log_event
 from ...core.memory import collect_new_garbage, trim_heap
@@ -33,6 +31,7 @@ from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
 from .checks.stale_state import require_current_state
+from .checks.weight_origins import WeightOrigins
 from .checks.weighting import expects_weights, require_usable_weights
 from .loading.failures import collect_failures
 from .loss.losses import Losses
@@ -201,14 +200,15 @@ def _identify(job: TrainingJob) -> tuple[str, str]:
 
 def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], Any] | None:
     """Diagnose the model and the loss, and return the result of ``find_working_example``."""
-    seen: list[Tensor | None] = []
-    passes = open_passes(runner, replace(losses, weights=replace(losses.weights, clips_by_class=True, seen=seen)), data)
+    passes = open_passes(runner, replace(losses, weights=replace(losses.weights, clips_by_class=True, seen=[])), data)
+    origins = WeightOrigins(runner.model)
+    passes.losses = origins.wrap(passes.losses)
     require_learnable(passes)
     load = find_working_example(passes)
     if load is not None:
         require_current_state(passes, load)
     passes.state.verify()
-    if runner.any(bool(seen)) or expects_weights(losses.weights):
+    if runner.any(origins.has_weights) or expects_weights(losses.weights):
         require_usable_weights(runner, losses, data)
     unused = [name for name in trainable_parameters(runner.model) if name not in passes.reached]
     if passes.reached and unused:

@@ -172,7 +172,7 @@ def find_private_obstacle(task: Task, evaluation: Evaluation, *, probe: bool = F
     if outline.find_means is not None:
         if not probe or not outline.has_held_out:
             return ""
-        if obstacle := outline.find_means().obstacle:
+        if obstacle := outline.find_means().obstacle or outline.find_weight_obstacle():
             return obstacle
     if not is_counted and outline.is_non_mean(metric):
         return (

@@ -29,7 +29,7 @@ from ..training.trainer import (
     Batches,
     module_mode,
 )
-from .means.torch_means import find_means, find_predictions
+from .means.torch_means import find_means, find_predictions, find_weight_obstacle
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
@@ -67,6 +67,7 @@ class TaskEvaluation:
             splits_metrics=True,
             find_means=partial(find_means, self.task),
             find_predictions=partial(find_predictions, self.task),
+            find_weight_obstacle=partial(find_weight_obstacle, self.task),
             obstacle="; ".join((self.task.recipe and self.task.recipe.private_obstacle) or ()),
         )
         if self.task.metrics is None:

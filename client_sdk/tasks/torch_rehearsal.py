@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from operator import itemgetter
 from typing import Any
@@ -19,9 +20,14 @@ from ..config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from ..dpsgd.checks.faults import MACHINE_FAULT, is_machine_error
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import SEE_TRACEBACK, read_templates
+from ..dpsgd.checks.weight_origins import WeightOrigins
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.gradients.provenance import force_eager
+from ..dpsgd.loss.class_weights import DECLARE, MAKE_PUBLIC
 from ..dpsgd.step import DpSgd
 from ..dpsgd.tuning.step import RoundTuning
 from ..task import TrainingJob
+from ..training.batch_types import to_device
 from ..training.datasets import distinct_examples
 from ..training.loading import Batches
 from ..training.rng import isolated_randomness
@@ -67,6 +73,31 @@ def rehearse_evaluation(evaluator: Evaluator, module: nn.Module, data: Batches) 
     if log.hasHandlers():  # a script that calls simulate() gets the error itself
         log_event(log, "task_failed", logging.ERROR, faults[0], hint=refusal.hint)
     raise refusal from faults[0]
+
+
+def try_weights(evaluator: Evaluator, module: nn.Module, data: Batches) -> str:
+    """Return why private evaluation cannot use the undeclared weights that synthetic examples reach, or ""."""
+    origins, device = WeightOrigins(module.to(data.device)), data.device
+    state = ModelState(module, parameters=False)  # the model function may return the same module every time
+
+    def run(load: Callable[[], Any], *, trace: bool) -> bool:
+        with suppress(Exception), force_eager(), check_indices(device):  # a task's own code may raise anything
+            batch = to_device(load(), device)
+            with origins.observe(batch, trace=trace):
+                evaluator.evaluate(module, Batches([batch], 1, itemgetter(0), device))
+            return True
+        return False
+
+    with isolated_randomness(0, device), module_mode(module, training=False), torch.no_grad(), suppress(CannotLearn):
+        loads = next(read_templates(keep_typical(replace(data, examples=distinct_examples(data))))).list_singles()
+        any(run(load, trace=False) for load in loads)
+        for load in loads if origins.has_weights else ():
+            run(load, trace=True)
+    state.restore()
+    cause = "the held-out loss has weights that are not known to be public, which private evaluation cannot use"
+    if origins.has_constant:
+        return f"{cause}; {DECLARE}"
+    return f"{cause}; {MAKE_PUBLIC}" if origins.has_unreplaced else ""
 
 
 def _find_fault(

@@ -25,6 +25,7 @@ from .doubts import note_doubts
 from .passes import Pass, open_passes, read_templates, trial_mode
 from .probe import Runner
 from .synthetic import FILLS
+from .weight_origins import WeightOrigins
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +38,18 @@ _NOT_PUBLIC = ("the loss has class weights that are not known to be public, so �
 _NOT_REPLACEABLE = (
     "the plan's class_weights cannot replace those of the loss",
     f"give as many numbers as the loss has weights, and call one weighted loss, outside checkpoint(); or, {DECLARE}",
+)
+_BUFFER = (
+    "the loss's class weights are not known to be public, and the initial model would publish them as a buffer",
+    f"create the loss outside the model, or register its weights with persistent=False; then {MAKE_PUBLIC}",
+)
+_CONSTANT = (
+    "the constant weight= of a binary or margin loss is not known to be public, so ε might not hold",
+    DECLARE,
+)
+_OVERRIDDEN = (
+    "the task declares its own class weights public, and they differ from the plan's class_weights",
+    "remove class_weights from the plan, or public_class_weights=True from the task",
 )
 _PER_BATCH = (
     "the class weights of example_losses are computed from the batch, so ε would not hold",
@@ -67,6 +80,8 @@ class _Trial:
         is_whole: Without its weighted terms, all examples have the same gradient. None if no values suit the task.
         is_main: The weighted terms give most of every example's gradient, and shares would make a difference.
         is_per_batch: The weights of a batch differ from those of an example in it.
+        has_buffer: Undeclared class weights are a buffer of the model.
+        has_constant: A loss whose weights the plan cannot replace has undeclared constant ones.
     """
 
     weights: list[Tensor] = field(default_factory=list)
@@ -75,6 +90,8 @@ class _Trial:
     is_whole: bool | None = None
     is_main: bool = False
     is_per_batch: bool = False
+    has_buffer: bool = False
+    has_constant: bool = False
 
 
 def require_usable_weights(runner: Runner, losses: Losses, data: Batches) -> None:
@@ -127,9 +144,23 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
 def _find_refusal(runner: Runner, rules: WeightRules, trial: _Trial) -> tuple[str, str] | None:
     if trial.is_per_batch:
         return _PER_BATCH
-    if rules.is_public or not runner.any(trial.has_private or trial.has_several):
+    if rules.is_public:
+        return _OVERRIDDEN if runner.any(_overrides_plan(trial.weights)) else None
+    if runner.any(trial.has_buffer):
+        return _BUFFER
+    if runner.any(trial.has_constant):
+        return _CONSTANT
+    if not runner.any(trial.has_private or trial.has_several):
         return None
     return _NOT_REPLACEABLE if read_plan_weights() else _NOT_PUBLIC
+
+
+def _overrides_plan(weights: list[Tensor]) -> bool:
+    """Return whether no loss has the plan's weights, up to half precision. Only public weights may be compared."""
+    if not weights or not read_plan_weights():
+        return False
+    pairs = ((own, WeightRules(is_public=False).select(own)) for own in weights)
+    return not any(plan is not None and torch.allclose(own.to(plan), plan, rtol=0.01) for own, plan in pairs)
 
 
 def _list_questions(rules: WeightRules, trial: _Trial) -> list[tuple[str, str]]:
@@ -169,17 +200,20 @@ def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
     trial = _Trial()
     rules = replace(losses.weights, clips_by_class=True, seen=seen)
     pairs: list[tuple[Pass, Pass]] = []
+    origins = WeightOrigins(runner.model)
+    loads: list[partial[object]] = []
     with trial_mode(runner, data), collect_failures():
         passes = open_passes(runner, losses, data)
 
         def run(load: partial[object], size: int = 1, factor: float | None = None) -> tuple[Pass, list[Tensor]]:
             start = len(seen)
-            passes.losses = replace(losses, weights=replace(rules, factor=factor))
+            passes.losses = origins.wrap(replace(losses, weights=replace(rules, factor=factor)))
             return passes.run(load, size), [one for one in seen[start:] if one is not None]
 
         for source in (one for template in read_templates(data, runner.any) for one in template.list_sources()):
             for fill, seed in product(FILLS, range(2)):
                 load = partial(source.make_batch, fill, [seed])
+                loads.append(load)
                 full, alone = run(load)
                 trial.has_several |= len(alone) > 1
                 rest = full
@@ -192,6 +226,11 @@ def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
                     trial.is_per_batch |= runner.any(_differ(alone, together))
             if pairs:
                 break
+        if runner.any(origins.has_weights):
+            passes.losses = origins.wrap(replace(losses, weights=replace(rules, seen=[])), trace=True)
+            for load in loads:
+                passes.run(load)
+    trial.has_buffer, trial.has_constant = origins.has_buffer, origins.has_constant
     trial.weights = [one for one in seen if one is not None]
     trial.has_private = len(trial.weights) < len(seen)
     sketches = [

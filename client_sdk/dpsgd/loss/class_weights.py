@@ -39,7 +39,7 @@ MAX_OVER_MEDIAN = 10
 DECLARE = "if the loss's weights are not computed from the site's records, give the task public_class_weights=True"
 MAKE_PUBLIC = f"put weights in the plan, as in training.parameters.class_weights = [1.0, 19.0]; or, {DECLARE}"
 
-_WEIGHT_ARGUMENTS: dict[Callable[..., Tensor], str] = {
+WEIGHT_ARGUMENTS: dict[Callable[..., Tensor], str] = {
     functional.cross_entropy: "weight",
     functional.nll_loss: "weight",
     functional.binary_cross_entropy_with_logits: "pos_weight",
@@ -48,7 +48,7 @@ _WEIGHT_ARGUMENTS: dict[Callable[..., Tensor], str] = {
 
 def is_weighted_loss(func: Any, kwargs: Mapping[str, Any]) -> bool:
     """Return whether a call has class weights. PyTorch passes them to a function mode by keyword in every case."""
-    return func in _WEIGHT_ARGUMENTS and kwargs.get(_WEIGHT_ARGUMENTS[func]) is not None
+    return func in WEIGHT_ARGUMENTS and kwargs.get(WEIGHT_ARGUMENTS[func]) is not None
 
 
 def read_shares(gradients: Mapping[str, PerSampleGradient], ones_B: Tensor) -> Tensor:
@@ -132,7 +132,7 @@ class ClassWeights(TorchFunctionMode):
 
     def run(self, func: Callable[..., Tensor], args: Any, kwargs: Mapping[str, Any]) -> Tensor:
         """Call a weighted loss function, without letting its mean cancel the weights."""
-        rules, name = get_weight_rules(), _WEIGHT_ARGUMENTS[func]
+        rules, name = get_weight_rules(), WEIGHT_ARGUMENTS[func]
         target, weight = args[1], rules.select(kwargs[name])
         is_recomputed = not rules.is_public and _is_recomputed()
         if weight is None or is_recomputed:
@@ -201,10 +201,10 @@ class PublicWeights(TorchFunctionMode):
         kwargs = kwargs or {}
         if not is_weighted_loss(func, kwargs):
             return func(*args, **kwargs)
-        weight = WeightRules(is_public=False).select(kwargs[_WEIGHT_ARGUMENTS[func]])
+        weight = WeightRules(is_public=False).select(kwargs[WEIGHT_ARGUMENTS[func]])
         if weight is None:
             _warn_of_ignored_weights()
-        return func(*args, **{**kwargs, _WEIGHT_ARGUMENTS[func]: weight})
+        return func(*args, **{**kwargs, WEIGHT_ARGUMENTS[func]: weight})
 
 
 def _is_recomputed() -> bool:

@@ -16,6 +16,7 @@ from ..batchwise_metrics import BatchwiseMetrics
 from ..observed_predictions import LossArguments, find_pooled_metrics
 from ..pooled_metrics import PooledMetrics
 from ..torch_evaluation import Evaluator
+from ..torch_rehearsal import try_weights
 from .probe import probe_metrics
 
 
@@ -52,6 +53,12 @@ def find_predictions(task: Any, device: torch.device | None = None) -> ObservedP
     if pooled is None or not isinstance(pooled.predict, LossArguments):
         return ObservedPredictions()
     return ObservedPredictions(pooled.layout, pooled.predict.is_swapped)
+
+
+def find_weight_obstacle(task: Any) -> str:
+    """Return why private evaluation cannot use the weights of a ``TorchTask``'s loss, with the fix, or ""."""
+    data = None if task.public_class_weights else _open_templates(task, None)
+    return "" if data is None else try_weights(Evaluator.for_task(task), task.fresh(), data)
 
 
 def _open_templates(task: Any, device: torch.device | None) -> Batches | None:

@@ -10,11 +10,13 @@ import pytest
 import torch
 from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.losses import BinaryLoss
+from foedus.client_sdk.rounds.evaluation import find_private_obstacle
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.core.parameters import use_parameters
 from foedus.errors import CannotLearn
-from foedus.plan import ExamplePrivacy, LocalTraining
+from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
+from torch.nn import functional
 
 CLIP_NORM = 0.05
 # There are 5 positive records in 100. A blanked record is not counted, and has no gradient.
@@ -131,9 +133,83 @@ def test_weights_of_the_plan_that_no_loss_takes_are_reported(load):
         assert "no loss function got weights" in load("None").describe_class_weights().questions[0]
 
 
-def test_declared_weights_are_shown_and_not_replaced(load):
-    task = load(public_class_weights=True)
+def make_task(loss, model=lambda: torch.nn.Linear(2, 2), **options):
+    data = torch.utils.data.TensorDataset(torch.randn(100, 2), (torch.rand(100, 2) < 0.1).float())
+    return foedus.TorchTask(name="t", model=model, loss=loss, train_data=lambda: data, **options)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda z, y, weight: functional.multi_margin_loss(z, (y[:, 0] > 0).long(), weight=weight),
+        lambda z, y, weight: torch.nn.MultiLabelSoftMarginLoss(weight.to(z))(z, y),
+        lambda z, y, weight: functional.binary_cross_entropy(z.sigmoid(), y, weight / weight.sum()),
+        lambda z, y, weight: functional.binary_cross_entropy_with_logits(z, y, weight.expand_as(y)),
+    ],
+)
+def test_constant_weights_of_other_losses_need_a_declaration(loss):
+    weight = torch.ones(2)  # equal counts must not change the verdict
+    task = make_task(lambda model, batch: loss(model(batch[0]), batch[1], weight))
+    with use_parameters({"class_weights": [1, 19]}), pytest.raises(CannotLearn, match="constant weight="):
+        task.private_terms(make_job())
+    replace(task, public_class_weights=True).private_terms(make_job())
+
+
+def mask_in_place(y):
+    weight = torch.ones(y.shape)
+    weight[:, 0].mul_(~y[:, 0].isnan())
+    return weight
+
+
+@pytest.mark.parametrize("weigh", [lambda y: (y != -1).float(), mask_in_place, lambda y: torch.tensor(y.tolist()) + 1])
+def test_weights_that_are_computed_from_the_batch_need_no_declaration(weigh):
+    def loss(model, batch):
+        return functional.binary_cross_entropy_with_logits(model(batch[0]), batch[1], weigh(batch[1]))
+
+    task = make_task(loss, test_data=make_task(loss).train_data)
+    task.private_terms(make_job())
+    assert not find_private_obstacle(task, Evaluation(), probe=True)
+
+
+def test_undeclared_weights_in_the_initial_model_are_refused():
+    def build(persistent):
+        model = torch.nn.Linear(2, 2)
+        model.criterion = torch.nn.CrossEntropyLoss()
+        model.criterion.register_buffer("weight", torch.tensor([1.0, 7.0]), persistent=persistent)
+        return model
+
+    def loss(model, batch):
+        return model.criterion(model(batch[0]), (batch[1][:, 0] > 0).long())
+
+    with use_parameters({"class_weights": [1, 19]}):
+        with pytest.raises(CannotLearn, match="publish them") as caught:
+            make_task(loss, partial(build, True)).private_terms(make_job())
+        assert "persistent=False" in caught.value.hint
+        make_task(loss, partial(build, False)).private_terms(make_job())
+    make_task(loss, partial(build, True), public_class_weights=True).private_terms(make_job())
+
+
+def test_weights_that_private_evaluation_cannot_use_are_refused(load):
+    def find(task):
+        return find_private_obstacle(task, Evaluation(), probe=True)
+
+    task = load("None", evaluation_loss=load("counted").loss)
+    assert "training.parameters.class_weights" in find(task)
+    assert not find(replace(task, public_class_weights=True))
     with use_parameters({"class_weights": 7}):
+        assert not find(task)
+        assert "public_class_weights=True" in find(load("None", "log_loss(z[:, 0], y, counted, reduction='none')"))
+
+
+@pytest.mark.parametrize("weights", [7, [1, 19]])
+def test_a_declaration_cannot_override_the_plan(load, weights):
+    with use_parameters({"class_weights": weights}), pytest.raises(CannotLearn, match="differ from the plan's"):
+        load(public_class_weights=True).private_terms(make_job())
+
+
+def test_declared_weights_are_shown(load):
+    task = load(public_class_weights=True)
+    with use_parameters({"class_weights": 19}):
         assert_share(task, 1 / 19)
         notes = task.describe_class_weights()
     assert "class weights [19]. The task declares" in notes.facts[0]
