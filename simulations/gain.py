@@ -158,7 +158,7 @@ def simulate_gain(
             with suppress(FoedusError), show_stage(f"a linear model at ε = {epsilon:g}"):
                 start = next(iter(linear.values())).initial(settings.seed)
                 model = simulate(linear, settings, model=start, privacy=privacy | {"target_epsilon": epsilon}).model
-                results = {name: adapt(one, model).comparison for name, one in linear.items()}
+                results = {name: adapt(one, model, dp_sgd=True).comparison for name, one in linear.items()}
                 gain.linear[epsilon] = {
                     name: one.candidates[one.chosen].metrics[metric].value for name, one in results.items()
                 }
@@ -177,7 +177,7 @@ def compare_models(
         central = train_alone(pooled, initial)
     for epsilon, site in product(federated, sites):
         with show_stage(f"adapting at {site} for ε = {epsilon:g}"):
-            result = adapt(sites[site], federated[epsilon], initial=initial)
+            result = adapt(sites[site], federated[epsilon], initial=initial, dp_sgd=True)
         gain.comparisons.setdefault(epsilon, {})[site] = result.comparison
         models = {ALONE: result.models[ALONE], FEDERATED: federated[epsilon], "adapted": result.model}
         for name, model in (models | {"pooled": central}).items():

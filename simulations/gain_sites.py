@@ -68,7 +68,7 @@ def pool_tasks(tasks: Sequence[TorchTask], whole: TorchTask | None = None) -> To
 
 def make_linear(task: TorchTask, model: Model) -> TorchTask | None:
     """Return the task with one linear layer in place of its network, or None unless that is a network on a table."""
-    learner = open_learner(task, model)
+    learner = open_learner(task, model, dp_sgd=True)
     network = learner.open_network(model)
     if network is None or network.is_linear:
         return None

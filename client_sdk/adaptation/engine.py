@@ -47,8 +47,11 @@ def no_progress(_share: float) -> None:
     """Ignore a progress report."""
 
 
-def open_learner(task: Task, model: Model) -> Learner:
-    """Return the learner of a task; raise ConfigError if it has none."""
+def open_learner(task: Task, model: Model, *, dp_sgd: bool = False) -> Learner:
+    """Return the learner of a task; raise ConfigError if it has none.
+
+    With ``dp_sgd``, the model is from a run in which the plan's class weights replaced undeclared ones.
+    """
     found = find_torch_task(task)
     if found is None:
         if isinstance(task, extensions.no_code.TabularTask):
@@ -56,7 +59,7 @@ def open_learner(task: Task, model: Model) -> Learner:
         raise ConfigError(f"task {task.name!r} is a {type(task).__name__}, expected a TorchTask or the tabular task")
     from .torch_learner import TorchLearner
 
-    return TorchLearner(found, task)
+    return TorchLearner(found, task, dp_sgd=dp_sgd)
 
 
 def evaluate(task: Task, model: Model) -> SiteEvaluation:
@@ -99,10 +102,11 @@ def adapt(
     seed: int = 0,
     progress: Progress = no_progress,
     max_trainings: int | None = None,
+    dp_sgd: bool = False,
 ) -> Adaptation:
     """Adapt a model; see ``adapt_site_model``. Training alone starts from ``initial``, by default the task's own."""
     with use_labels(federated.layout.labels), use_form(federated.layout):
-        learner = open_learner(task, federated)
+        learner = open_learner(task, federated, dp_sgd=dp_sgd)
         if initial is not None:
             initial = match_form(initial, federated)
             federated.layout.require(initial.layout, "the initial model")

@@ -57,6 +57,7 @@ class _Subject:
     model: Model
     run: str
     notes: list[str]
+    dp_sgd: bool
 
 
 def evaluate_site_model(
@@ -123,6 +124,7 @@ def adapt_site_model(
             positive=positive,
             progress=progress,
             max_trainings=max_trainings,
+            dp_sgd=subject.dp_sgd,
         )
         chosen = result.model.with_adapted(True)
         digest = write_model(path, chosen).digest()
@@ -217,7 +219,7 @@ def _open_subject(
         if name != TABULAR_TASK:  # its split has never depended on the site
             notes += _check_held_out(home, task, run if key or file is None else "", file)
         try:
-            yield _Subject(task, with_own_base(model, task), run, notes)
+            yield _Subject(task, with_own_base(model, task), run, notes, record is not None and record.dp_sgd)
         except BaseUnavailable as error:
             if file is not None:
                 raise

@@ -29,6 +29,7 @@ from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import frozen_statistics
 from ..dpsgd.loss.empty_means import skip_empty_means
+from ..dpsgd.loss.weight_rules import WeightRules, read_plan_weights
 from ..losses import RegressionLoss, predict
 from ..task import TrainingJob, no_check
 from ..tasks.observed_predictions import find_pooled_metrics
@@ -55,9 +56,10 @@ class TorchLearner:
 
     optimizer: Optimizer = "adam"
 
-    def __init__(self, task: TorchTask, wrapper: object = None) -> None:
+    def __init__(self, task: TorchTask, wrapper: object = None, *, dp_sgd: bool = False) -> None:
         task.layout()  # first, because the model function may draw a split and cache it
         self._task = task
+        self._weights = WeightRules(is_public=task.public_class_weights or not dp_sgd or not read_plan_weights())
         self._cluster = wrapper if isinstance(wrapper, ClusterTask) and task.train_function is None else None
         self._metrics: dict[bool, PooledMetrics | None] = {}
         self._is_mean: dict[bool, bool] = {}
@@ -110,6 +112,7 @@ class TorchLearner:
                 metrics,
                 lambda held_out: self._held_out if held_out else self._training,
                 lambda function, module, batch: self._call_cached(function, base, module, batch),
+                self._weights,
             )
         except LookupError:
             return None

@@ -16,6 +16,7 @@ from torch.nn import functional
 from ...core.counts.ranks import Floats, Integers
 from ...models.layout import Role, names
 from ...models.modelfile import Model
+from ..dpsgd.loss.weight_rules import WeightRules
 from ..losses import predict
 from ..tasks.observed_predictions import LossObserver
 from ..tasks.pooled_metrics import PooledMetrics
@@ -50,12 +51,20 @@ class _ReachedHead(BaseException):
 class TorchNetwork:
     """Reads a module's features and outputs through hooks. ``metrics`` are those that the task's loss proves.
 
+    ``rules`` select the class weights with which the model was trained.
+
     Raises:
         LookupError: The loss is no likelihood of the outputs of a trainable ``nn.Linear`` with a bias.
     """
 
     def __init__(
-        self, task: TorchTask, model: Model, metrics: PooledMetrics, data: Callable[[bool], Batches], call: Call
+        self,
+        task: TorchTask,
+        model: Model,
+        metrics: PooledMetrics,
+        data: Callable[[bool], Batches],
+        call: Call,
+        rules: WeightRules,
     ) -> None:
         self._task = task
         self._predict = metrics.predict or predict
@@ -90,7 +99,7 @@ class TorchNetwork:
             raise LookupError
         self.offset_O = np.zeros(head.out_features)
         class_weights = options.get("weight" if self.family == "softmax" else "pos_weight")
-        if class_weights is not None:
+        if class_weights is not None and (class_weights := rules.select(class_weights)) is not None:
             self.offset_O += np.log(_to_array(class_weights).ravel().clip(min=1e-6))
         self.is_linear = True
         self.is_whole = len(trainable) == 2

@@ -30,6 +30,7 @@ class ReceivedRun(Settings):
     parameters: dict[str, Any]
     round: int
     rounds: int
+    dp_sgd: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +67,10 @@ class ReceivedStore:
         if base is not None:
             _replace(folder / base[0], self.home.bases / base[0])
         parameters = assignment.training.parameters
-        record = ReceivedRun(task=assignment.task, parameters=parameters, round=round, rounds=assignment.rounds)
+        dp_sgd = assignment.privacy is not None or (kept is not None and kept.dp_sgd)  # an evaluation may omit it
+        record = ReceivedRun(
+            task=assignment.task, parameters=parameters, round=round, rounds=assignment.rounds, dp_sgd=dp_sgd
+        )
         write(folder / "run.json", record.model_dump_json(), mode=0o600)
         mark_newest(folder / "run.json", self.home.received.glob("*/run.json"))
         for run in self.list_runs()[:-RUNS_KEPT]:

@@ -135,6 +135,18 @@ def test_class_weights_keep_their_effect(width):
     assert (biases[1] - biases[0]).tolist() == pytest.approx([0, np.log(5)][-width:], abs=1e-3)
 
 
+@pytest.mark.parametrize(("dp_sgd", "is_declared", "used"), [(True, False, 19), (True, True, 5), (False, False, 5)])
+def test_the_offset_follows_the_class_weights_that_the_run_used(dp_sgd, is_declared, used):
+    def loss(net, batch):
+        return binary_cross_entropy_with_logits(net(batch[0]), batch[1], pos_weight=torch.tensor(5.0))
+
+    task = replace(make_task(lambda: nn.Linear(10, 1), loss, draw_classes), public_class_weights=is_declared)
+    federated = Model.of(task.layout(), {"weight": TRUTH[:, :1].T, "bias": [np.log(used)]})
+    with use_parameters({"class_weights": 19}):
+        notes = adapt(task, federated, dp_sgd=dp_sgd).comparison.notes
+    assert any(note.endswith(f" {np.log(used):.3f}.") for note in notes)
+
+
 @pytest.mark.parametrize(("bias", "chosen"), [(-4.5, "federated"), (-3.2, "fine-tuned"), (0, "fine-tuned")])
 def test_a_site_without_cases_changes_the_risks_only_on_evidence(bias, chosen):
     task = make_task(

@@ -3,17 +3,18 @@
 import errno
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import foedus
 import pytest
-from foedus.client_sdk.adaptation import recipe
+from foedus.client_sdk.adaptation import engine, recipe
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.client_sdk.tasks.personal.received import ReceivedStore
 from foedus.client_sdk.tasks.personal.store import PersonalRun, PersonalStore
 from foedus.errors import ConfigError, NotFound
 from foedus.models.modelfile import ModelFile, write_model
-from foedus.plan import LocalTraining
+from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.protos.messages import Phase, Work
 
 TASK = """
@@ -43,11 +44,20 @@ def home(tmp_path, monkeypatch):
     return home
 
 
-def receive(home, round, phase=Phase.TRAIN, rounds=31):
+def receive(home, round, phase=Phase.TRAIN, rounds=31, privacy=None):
     assignment = SimpleNamespace(
-        work=Work("r1", round, phase), rounds=rounds, task="toy", training=LocalTraining(steps=1)
+        work=Work("r1", round, phase), rounds=rounds, task="toy", training=LocalTraining(steps=1), privacy=privacy
     )
     ReceivedStore(home).keep(assignment, Path("model"))
+
+
+@pytest.mark.parametrize("privacy", [None, ExamplePrivacy(noise_multiplier=1.0)])
+def test_adaptation_knows_whether_the_run_used_dp_sgd(home, privacy):
+    receive(home, 1, privacy=privacy)
+    receive(home, 31, Phase.EVALUATE)
+    with patch.object(engine, "adapt", wraps=engine.adapt) as adapt:
+        foedus.adapt_site_model(home.path)
+    assert adapt.call_args.kwargs["dp_sgd"] == (privacy is not None)
 
 
 @pytest.mark.parametrize(("round", "phase", "rounds"), [(1, Phase.TRAIN, 1), (11, Phase.EVALUATE, 31)])
