@@ -189,15 +189,20 @@ class JobExecutor:
                 result = await self._call(call, call.model, replace(self.job.control, report=self.training.report))
         await self._close_charge(use, repeatable=repeatable)
         if result.histograms:  # only now, because an open charge would also cover other histograms
+            self._add_undo(self._discard_histograms)
             await asyncio.to_thread(self._columns.update, histograms=result.histograms, differing=None)
-            self._add_undo(partial(self._columns.update, histograms=""))
         return result
+
+    def _discard_histograms(self) -> None:
+        if self._columns.read().histograms:  # a needless write would fail on the full disk, and keep the charge closed
+            self._columns.update(histograms="")
 
     async def _start(self, use: Use, *, repeatable: bool) -> JobSettings:
         """Charge a training. With DP-SGD, a charge that is open covers it, and a full disk can open it again."""
         if self.job.assignment.privacy is None:
             return await self._charge(use)
-        ledger, is_open = self.accounts.ledger, await self._check_repeat(use, self.job.assignment.model_bytes)
+        layout = await run_task_code(read_layout, self.task, self._control_pass(), self.job.assignment.training)
+        ledger, is_open = self.accounts.ledger, await self._check_repeat(use, layout.update_bytes)
         settings = await self._charge(use, repeatable=repeatable or is_open)
         self.job.undo = [partial(ledger.reopen_charge, await asyncio.to_thread(ledger.find_repeats, use))]
         await self._close_charge(use, repeatable=is_open and not repeatable)

@@ -15,6 +15,7 @@ from foedus.client_sdk.rounds import executor
 from foedus.client_sdk.storage.columns import ColumnStore
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.storage.state_store import StateStore, StoredState
+from foedus.client_sdk.task import get_layout
 from foedus.errors import DiskFull, StoreError
 from foedus.plan import ExamplePrivacy
 from foedus.protos.messages import Refusal
@@ -142,3 +143,34 @@ async def test_the_histograms_of_a_discarded_result_are_removed(tmp_path):
             assert not ColumnStore(site.home, "run1").read().histograms
             await site.accepts(assign(site))
     assert (ColumnStore(site.home, "run1").read().histograms, len(list_charges(site.home))) == ("noisy", 1)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_histograms_that_fill_the_disk_are_removed_and_cost_nothing(tmp_path, is_written):
+    site, call, update = CommitteeSite(tmp_path), executor.JobExecutor._call, ColumnStore.update
+
+    async def add_histograms(*arguments):
+        return replace(await call(*arguments), histograms="noisy")
+
+    def fill(store, **changes):
+        if is_written:
+            update(store, **changes)
+        if changes["histograms"] or not is_written:
+            raise FULL
+
+    async with site.running():
+        with patch.object(executor.JobExecutor, "_call", add_histograms), patch.object(ColumnStore, "update", fill):
+            await fail(site, assign(site))
+        assert not ColumnStore(site.home, "run1").read().histograms
+        await site.accepts(assign(site))
+    assert len(list_charges(site.home)) == 1
+
+
+async def test_a_repeat_needs_room_for_the_sites_own_layout(tmp_path):
+    site = CommitteeSite(tmp_path)
+    async with site.running():
+        with patch.object(Outbox, "adopt", side_effect=FULL):
+            await fail(site, assign(site))
+        with patch.object(executor, "require_room") as require_room:
+            await site.accepts(assign(site))
+    assert require_room.call_args.args[1] == get_layout(site.task, None).update_bytes != assign(site).model_bytes
