@@ -98,7 +98,9 @@ def test_private_statistics_on_registered_files(tmp_path, sites):
             return str(federation.client.show_query(federation.client.queries()[-1]).to_json())
 
         assert "the query needs [noise]" in list_refusals(exact)
-        secret = Query.model_validate(query.model_dump() | {"questions": [{"kind": "count", "column": "secret"}]})
+        secret = Query.model_validate(
+            query.model_dump(exclude_unset=True) | {"questions": [{"kind": "count", "column": "secret"}]}
+        )
         assert "does not allow the column 'secret'" in list_refusals(secret)
 
         (tmp_path / "a" / "table").write_text("id;age;ward\n1;50;Süd\n2;Mrs Miller;Süd\n")
