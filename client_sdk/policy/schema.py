@@ -668,7 +668,7 @@ class Policy(Settings):
 
     @property
     def _has_default_sums(self) -> bool:
-        """Whether small sums also cover queries on ``[records]``. The stated key covers only tasks and tables."""
+        """Whether small sums cover every noisy query. The stated key covers only tables in a small federation."""
         return self.small_sums and "small_sums" not in self.model_fields_set
 
     def limit_task(self, limits: SumPolicy, task: str) -> SumPolicy:
@@ -701,12 +701,12 @@ class Policy(Settings):
                 limits = site.relax(limits, min_sites=1, min_survivors=1, colluding_percent=percent)
                 if noisy and num_sites == limits.min_honest:  # tolerating a colluder among three only adds noise
                     limits = site.relax(limits, min_honest=2)
-            elif noisy and num_sites < limits.count_needed():
+            elif noisy and (self._has_default_sums or num_sites < limits.count_needed()):
                 limits = site.for_noisy_queries()
             limits = require_sites(limits, self.for_columns(columns).analytics.min_sites, "data.min_sites")
             return require_sites(limits, self.smallest_cohort, "smallest_cohort")
         if not self.relaxed:
-            if not (noisy and self._has_default_sums) or num_sites >= limits.count_needed():
+            if not (noisy and self._has_default_sums):
                 return limits
             fewest = self.for_columns(columns).analytics.min_sites
             limits = require_sites(site.for_noisy_queries(), min(fewest, limits.min_sites), "analytics.min_sites")

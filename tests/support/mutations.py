@@ -911,11 +911,11 @@ MUTATIONS = {
         "owner.role is Role.SITE",
         "True",
     ),
-    "withheld-member-names": Mutation(
-        "submitter._fetch_verified_roster",
-        "test_the_server_cannot_withhold_or_replace_the_names",
-        "not submitters.has_members",
-        "not reply.members",
+    "three-sites-tolerate-no-colluder": Mutation(
+        "sessions.resolve_query_colluders",
+        "test_noisy_query_spends_the_epsilon_that_it_states",
+        "query.noise and num_sites",
+        "False and num_sites",
     ),
     "roster-rolled-back-at-submitter": Mutation(
         "remember_members", "test_the_server_cannot_return_to_an_earlier_roster"
@@ -1131,7 +1131,10 @@ MUTATIONS = {
         "[]",
     ),
     "names-dropped-from-a-later-roster": Mutation(
-        "submitter._fetch_verified_roster", "test_a_later_roster_cannot_drop_the_names", "known is not None", "False"
+        "submitter._fetch_verified_roster",
+        "test_a_later_roster_cannot_drop_the_names",
+        "not submitters.has_members",
+        "False",
     ),
     "exact-metrics-void-an-approval": Mutation(
         "balance.compute_share_spent",

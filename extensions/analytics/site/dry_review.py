@@ -10,7 +10,7 @@ from ....client_sdk.policy.checks import object_to_missing_roster_key
 from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.rounds.budget import PrivacyBudgets
 from ....core.configuration import validate_json
-from ....errors import ConfigError, Objection, PolicyRefused
+from ....errors import BudgetExhausted, ConfigError, Objection, PolicyRefused
 from ....planning.outline import outline_integer_sum
 from ....privacy.events import Event
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
@@ -29,7 +29,8 @@ def review_statistics(budgets: PrivacyBudgets, policy: Policy, request: ReviewRe
     try:
         objections = _check_queries(budgets, policy, request)
     except (ConfigError, PolicyRefused) as error:
-        objections = [Objection("", str(error), code=error.code)]
+        fix = error.hint if isinstance(error, BudgetExhausted) else ""  # other hints can describe the records
+        objections = [Objection("", str(error), fix=fix, code=error.code)]
     return [replace(one, rule=STATISTICS_REFUSED, remedy="nothing", sites_needed=0) for one in objections]
 
 
