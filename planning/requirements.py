@@ -215,7 +215,9 @@ class Requirements:
             return
         for objection in self._check_mode("none"):
             change = f'adds "none" to {objection.key}'
-            fix = self.describe_study_consent(change) if self.small_sums else f"the site {change} in its policy.toml"
+            fix = f"the site {change} in its policy.toml"
+            if self.small_sums:
+                fix = self.describe_study_consent(change)
             yield replace(objection, fix=f'remove protection = "none" from the plan; or {fix}')
 
     def _check_mode(self, protection: Protection) -> Iterator[Objection]:

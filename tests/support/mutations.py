@@ -1422,7 +1422,7 @@ MUTATIONS = {
         "False",
     ),
     "budget-spent-without-a-site": Mutation(
-        "studies.verdict._find_obstacle",
+        "verdict._find_obstacle",
         "test_a_plan_without_a_stated_size_does_not_lose_a_tenth_of_its_sites",
         "10 if waits_for_all else 2",
         "2",

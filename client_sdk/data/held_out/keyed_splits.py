@@ -60,5 +60,6 @@ def list_splits_of(files: Iterable[str]) -> list[KeyedSplit]:
 
 
 def _name_files(files: Iterable[str]) -> set[str]:
-    """Give all cells of a notebook one name."""
-    return {file if Path(file).is_file() else _INTERACTIVE for file in files}
+    """Give all cells of a notebook one name. A caller further up that has no file, such as a launcher, is left out."""
+    names = [file if Path(file).is_file() else _INTERACTIVE for file in files]
+    return {*names[:1], *(name for name in names if name != _INTERACTIVE)}

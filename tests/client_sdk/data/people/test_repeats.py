@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 
 import foedus
 import numpy as np
@@ -128,6 +129,15 @@ def test_one_example_for_each_patient_needs_no_person(case):
 def test_the_split_of_another_task_does_not_count():
     split_task(convert).train_data()
     require_person(make_task(lambda: convert(VISITS[:700])))
+
+
+def test_a_launcher_without_a_file_does_not_connect_two_programs(tmp_path, monkeypatch):
+    first, second = (str(tmp_path / name) for name in ("first.py", "second.py"))
+    for file in (first, second):
+        Path(file).touch()
+    monkeypatch.setattr(keyed_splits, "list_calling_files", lambda: [first, "<string>"])
+    split(VISITS)
+    assert [len(keyed_splits.list_splits_of([file, "<string>"])) for file in (first, second)] == [1, 0]
 
 
 def test_declining_keeps_every_example_and_its_first_field():
