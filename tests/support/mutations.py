@@ -914,8 +914,8 @@ MUTATIONS = {
     "three-sites-tolerate-no-colluder": Mutation(
         "sessions.resolve_query_colluders",
         "test_noisy_query_spends_the_epsilon_that_it_states",
-        "query.noise and num_sites",
-        "False and num_sites",
+        "small_sums and query.noise",
+        "False",
     ),
     "roster-rolled-back-at-submitter": Mutation(
         "remember_members", "test_the_server_cannot_return_to_an_earlier_roster"
@@ -1255,19 +1255,38 @@ MUTATIONS = {
         "self.counted",
     ),
     "counted-weights-accepted": Mutation(
-        "weighting.require_usable_weights", "test_counted_weights_are_refused_on_both_neighbours"
+        "weighting.require_usable_weights", "test_undeclared_weights_are_refused_whatever_their_values"
     ),
     "counted-weights-applied": Mutation(
-        "ClassWeights.run",
+        "WeightRules.select",
         "test_counted_weights_that_the_rehearsal_misses_keep_the_sensitivity",
-        "not rules.allows(weight)",
-        "False",
+        "self.is_public",
+        "True",
     ),
-    "counted-weights-compared-with-the-plan": Mutation(
-        "_Tracer._follow_call",
-        "test_the_server_cannot_test_a_guess_of_a_count",
-        "[1.0]",
-        "[__import__('foedus').current_parameters()['w']]",
+    "weights-of-the-plan-ignored": Mutation(
+        "ClassWeights.run",
+        "test_the_weights_of_the_plan_replace_those_of_the_loss",
+        "{**kwargs, name: weight}",
+        "kwargs",
+    ),
+    "checkpoint-restores-counted-weights": Mutation(
+        "class_weights._is_recomputed", "test_a_checkpoint_cannot_bring_back_the_weights_that_the_plan_replaces"
+    ),
+    "constant-weights-unnoticed": Mutation(
+        "WeightOrigins.has_constant", "test_constant_weights_of_other_losses_need_a_declaration"
+    ),
+    "weights-of-evaluation-untried": Mutation(
+        "try_weights", "test_weights_that_private_evaluation_cannot_use_are_refused"
+    ),
+    "unstored-result-kept": Mutation("StateStore.discard", "test_a_result_that_was_not_stored_costs_nothing"),
+    "stored-result-reopened": Mutation(
+        "undo_on_full_disk", "test_a_result_that_remains_keeps_its_charge_closed", " and (not is_stored())", ""
+    ),
+    "full-disk-repeats-without-end": Mutation(
+        "Ledger.find_repeats",
+        "test_a_full_disk_gives_at_most_three_more_samples",
+        "self._read_repeats().get(index, 0)",
+        "0",
     ),
     "class-weights-cancel": Mutation(
         "ClassWeights.run",
@@ -1800,17 +1819,24 @@ MUTATIONS = {
         "False",
     ),
     "index-reads-the-next-table": Mutation(
-        "allow_list._has_safe_arguments",
+        "_Trial.compare",
         "test_only_calls_that_are_not_listed_run_for_each_example",
-        "not is_batched(args[1])",
+        "self._checks_indices(values, call)",
         "True",
     ),
-    "nan-by-position": Mutation(
-        "allow_list._has_safe_arguments",
-        "test_a_special_value_has_one_result_at_every_place",
-        "func in _NAN_BY_POSITION",
+    "signature-unchecked": Mutation(
+        "operations._choose_mapped_call",
+        "test_a_faulty_rule_never_gets_the_records",
+        "keeps_examples_apart(signature, call)",
+        "True",
+    ),
+    "product-reads-the-next-row": Mutation(
+        "products.protect_rows",
+        "test_nan_stays_in_its_example_although_the_kernel_reads_the_next_row",
+        "mixes_rows(device, dtype)",
         "False",
     ),
+    "nan-by-position": Mutation("allow_list._has_misplaced_nan", "test_a_special_value_has_one_result_at_every_place"),
     "fallback-on-views-of-the-group": Mutation(
         "MappedOperations._run_each",
         "test_a_call_for_one_example_cannot_reach_the_memory_of_others",
