@@ -20,6 +20,7 @@ from ...algorithms.tuning.run_structure import with_structure
 from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.configuration import load
+from ...core.counts import regression
 from ...core.counts.layout import CountLayout
 from ...core.files import private_folder, write
 from ...errors import ConfigError, PolicyRefused, SiteVeto, TaskFailed
@@ -421,12 +422,18 @@ def _evaluate(
     is_allowed = policy.allows_counts(task.task.name, settings or EvaluationPlan(), num_sites)
     is_private = settings is not None and settings.privacy is not None
     sends_counts = result.counts and (phase is Phase.EVALUATE or is_private) and is_allowed
-    counts = {"counts": CountLayout.from_text(result.counts).describe() if sends_counts else ""}
+    counts = {"counts": _describe_counts(result.counts) if sends_counts else ""}
     if settings is not None and settings.pooled_metrics:
         return (
             asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics} | counts
         )
     return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, result.num_examples, result.metrics)) | counts
+
+
+def _describe_counts(text: str) -> str:
+    if text.startswith(regression.PREFIX):
+        return regression.RegressionSums.from_text(text).to_counts().layout.describe()
+    return CountLayout.from_text(text).describe()
 
 
 def _hash_model(model: Model, home: Path) -> str:

@@ -58,7 +58,7 @@ def plan() -> None:
 def check(
     path: Path, sites: int, model: Path | None, values: int | None, as_json: bool, mbit: float = 100, rtt_ms: float = 40
 ) -> None:
-    """Check whether PLAN can run, and what the sites' policies must allow. No server is needed.
+    """Check whether PLAN can run, and what the sites must allow. No server is needed.
 
     Shows who learns what, how many attackers and dropouts a round tolerates, and its traffic and time. Without a model
     file or --values, traffic is given per value. If the plan cannot run, shows the nearest plan that can and exits
