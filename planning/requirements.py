@@ -226,6 +226,8 @@ class Requirements:
             allowed = ", ".join(self.task_modes)
             if not allowed:
                 allowed = "no mode"
+            if (protection, self.task_modes) == ("committee", ("masks",)):
+                fix = 'set aggregator = "mean" in the plan, or the site adds "committee" to that key in its policy.toml'
             if protection not in self.task_modes:
                 reason = f"{start} allows {allowed} for the task {self.task}"
                 yield Objection("policy/protection", reason, f"tasks.{self.task}.protections", fix)

@@ -19,7 +19,7 @@ def test_the_code_runs_from_top_to_bottom(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr("foedus.client_sdk.adaptation.recipe.MAX_TRIALS", 1)
     names: dict[str, Any] = {}
     for block in re.findall(r"```python.*?\n(.*?)```", PAGE.read_text(), re.DOTALL):
-        exec(block.replace("rounds=20", "rounds=2").replace("[2, 8]", "[8]"), names)  # noqa: S102
+        exec(re.sub(r'(rounds=|"rounds": )20', r"\g<1>2", block).replace("[2, 8]", "[8]"), names)  # noqa: S102
     assert len(names["history"].rounds) == 2
 
 

@@ -124,7 +124,7 @@ class Federation(LocalFederation):
 
     def submit_tabular(self, rounds=3, epsilon=3.0):
         (plan := self.folder / "tabular.toml").write_text(
-            f"rounds = {rounds}\nprivacy.target_epsilon = {epsilon}{TABULAR}"
+            f'rounds = {rounds}\naggregator.name = "mean"\nprivacy.target_epsilon = {epsilon}{TABULAR}'
         )
         return self.json("run", "submit", plan)["id"]
 
