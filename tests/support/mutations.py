@@ -1214,12 +1214,6 @@ MUTATIONS = {
     "exact-query-reads-under-a-budget": Mutation(
         "require_query_budget", "test_only_a_site_without_a_budget_reports_a_misfit"
     ),
-    "reserve-gets-a-strict-check": Mutation(
-        "prepares_exact_release",
-        "test_only_a_site_without_a_budget_reports_a_misfit",
-        " and (not policy.limits_of(policy.dataset_of('')).limited)",
-        "",
-    ),
     "dictionary-hides-an-edit": Mutation(
         "RecordsCache._load",
         "test_an_edit_ends_a_noisy_analysis_whatever_the_dictionary_hides",

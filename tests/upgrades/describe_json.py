@@ -112,6 +112,7 @@ def write_fixed_models():
 
 def run_torch_commands(federation):
     federation.add_site("site-5", HEART, {"hospital": "cleveland"}, policy=OPEN_POLICY)
+    set_policy(SiteHome(Path("site-5")), 'datasets.site.metrics = "non-private"')  # exact counts give every metric
     federation.start(5)
     federation.json("task", "init", HEART, "heart", "--with", "hospital=cleveland")
     training = "steps = 1, learning_rate = 0.00001"  # so that the noise changes no prediction
@@ -241,6 +242,10 @@ def start_new_dataset(federation):
 
 
 def run_administration_commands(federation):
+    federation.json("site", "studies", "--home", "site-5")  # it now has a budget
+    federation.enrol(6, policy="max_epsilon = 8.0")
+    federation.add_table(6)
+    federation.json("site", "status", "--home", "site-6")
     for command in ("site status", "site doctor", "ledger show", "ledger export", "ledger verify"):
         for home in ("site-0", "site-5"):
             federation.json(*command.split(), "--home", home)
