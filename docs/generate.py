@@ -110,7 +110,7 @@ API = {
 DERIVED = {
     "Scenario": ("name", "command"),
     "ExamplePrivacy": ("tune",),
-    "Plan": ("rounds", "privacy"),
+    "Plan": ("rounds", "training", "privacy"),
     "TabularPlan": ("privacy",),
     "AggregatorPlan": ("name",),
     **dict.fromkeys(("Sum", "Mean", "Variance"), ("scale",)),
