@@ -159,7 +159,7 @@ class TorchTask:
         mean_metrics: The names of all of the task's own metrics that are means over examples. Private evaluation omits
             the others. By default, foedus tests the metrics on synthetic examples.
         public_class_weights: Declares that the loss's class weights depend on no record; ε does not hold if they do.
-            Without it, DP-SGD replaces them with the plan's ``training.parameters.class_weights``, or refuses them.
+            Without it, DP-SGD replaces them with the plan's parameter ``class_weights``, or refuses them.
         clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
             weights. By default it does so if they weight all or most of the loss.
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
