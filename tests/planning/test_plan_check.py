@@ -109,7 +109,7 @@ def test_nearest_plan_runs_and_keeps_its_protection(plans, num_sites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_sites", [3, 8, 10])
-def test_sites_with_the_default_policy_agree(num_sites, monkeypatch):
+def test_sites_with_the_open_policy_agree(num_sites, monkeypatch):
     """A site's dry run executes the real protocol under its policy."""
     monkeypatch.setattr("foedus.planning.check.verdict.find_nearest", lambda *_: None)  # slow, and not used here
     update_D, verdicts = np.full(300, 0.01, np.float32), set()
@@ -117,12 +117,12 @@ def test_sites_with_the_default_policy_agree(num_sites, monkeypatch):
     refused = BASE | {"protection": "masks", "cohort": {"minimum": num_sites}, "secure": too_little_noise}
     for values in (*GRID, refused):
         result = check_plan(values, num_sites, make_flat_layout(300))
-        if isinstance(result, Blocked) and (result.refused or "default policy" not in str(result.error)):
+        if isinstance(result, Blocked) and (result.refused or "profile open" not in str(result.error)):
             continue
         plan = to_round_plan(resolve(validate(Plan, values, "plan"), num_sites).plan)
         if plan.protection in ("none", "committee") or plan.cohort.sites_needed != num_sites:
             continue
-        limits = Policy().for_updates(noised=plan.secure.noise != "none")
+        limits = Policy(**OPEN_POLICY).for_updates(noised=plan.secure.noise != "none")
         weight = 1 if plan.secure.noise == "none" and not plan.site_privacy else None
         try:
             dry_run_plan(update_D, weight, plan, limits)

@@ -282,10 +282,12 @@ async def test_metrics_obey_the_consent(tmp_path, monkeypatch, protection, min_s
     assert "mae" not in shown.frame()
 
 
-async def test_a_default_query_on_three_sites_names_the_keys_to_set(tmp_path):
+async def test_a_default_query_on_three_sites_names_the_noise_to_add(tmp_path):
     async with federation(tmp_path) as trial:
         query = Query.model_validate({"name": "q", "question": {"kind": "count", "column": "cost"}})
-        assert "set min_sites = 3 and colluders = 0" in (await run_query(trial.local.operator(), query)).reason
+        shown = await run_query(trial.local.operator(), query)
+    assert shown.state == "failed"
+    assert "the query needs [noise] with the" in str(shown)
 
 
 async def test_excluded_site_gives_no_statistics_and_a_misspelt_name_spends_nothing(tmp_path):
