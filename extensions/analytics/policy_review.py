@@ -1,4 +1,4 @@
-"""What a site's policy alone says about a proposed query, so that the analyst learns it before any approval."""
+"""Check a proposed query against the policy, so that the analyst gets a refusal before any approval."""
 
 from __future__ import annotations
 

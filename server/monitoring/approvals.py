@@ -1,4 +1,4 @@
-"""What an operator is told about a run that waits for its sites' administrators."""
+"""Detect that a run waits for approvals, and explain how a site approves it."""
 
 from __future__ import annotations
 
