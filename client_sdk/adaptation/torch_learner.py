@@ -22,7 +22,6 @@ from ..cluster.task import ClusterTask
 from ..config.devices.memory import free_bytes
 from ..data.people.copies import CopyFinder, choose_row_rule, has_likely_copies
 from ..data.people.split import _select
-from ..dpsgd.batching.physical_batch import MemoryMeter
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.encoders import hash_base
 from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
@@ -30,6 +29,7 @@ from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import frozen_statistics
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.weight_rules import WeightRules, read_plan_weights
+from ..dpsgd.passes.meter import MemoryMeter
 from ..losses import RegressionLoss, predict
 from ..task import TrainingJob, no_check
 from ..tasks.observed_predictions import find_pooled_metrics

@@ -382,6 +382,7 @@ class ClusterTask:
         self, kind: JobKind, parallel: ParallelLayout, settings: ClusterSettings, **fields: Any
     ) -> ClusterJob:
         fields = {"labels": get_run_labels(), "received_sha256": ""} | fields
+        limits = self.task.examples_at_once, self.settings.micro_batch_size or self.task.micro_batch_size
         return ClusterJob(
             kind=kind,
             task=self.name,
@@ -391,6 +392,7 @@ class ClusterTask:
             layout=parallel,
             subset=self.subset,
             settings=settings,
+            max_slots=min(filter(None, limits), default=0),
             **fields,
         )
 

@@ -32,6 +32,7 @@ def build_dp_sgd(
     *,
     seed: int,
     at_once: int | None,
+    num_fitting: int | None,
     scales_loss: bool,
     people: People | None,
     tuning: RoundTuning | None,
@@ -55,6 +56,8 @@ def build_dp_sgd(
         advance_spectral_norms(module)
     fixed_values = find_fixed_values(runner, losses, data, terms.privacy)
     losses = settle_clipping(runner, losses, data)
+    if runner.is_sharded:
+        at_once = min(filter(None, (at_once, num_fitting)), default=None)
     path = choose_path(module, data, losses, at_once, runner, base)
     cache = None
     if _may_cache(runner, path):
@@ -80,6 +83,8 @@ def build_dp_sgd(
         weights=losses.weights,
         fixed_values=fixed_values,
         paddings=losses.paddings,
+        plans=losses.plans,
+        num_fitting=num_fitting,
     )
 
 

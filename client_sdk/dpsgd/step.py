@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -14,7 +15,6 @@ from torch import Tensor, nn
 from ..config.data_rules import get_data_rules
 from ..data.people.identifiers import People
 from ..task import DpSgdParameters
-from ..training.batch_types import to_device
 from ..training.checkpoint import Progress
 from ..training.rng import isolated_randomness
 from ..training.schedule import Indices, step_seed
@@ -24,26 +24,29 @@ from .accumulator import accumulate
 from .batching.feed import Feed, Share
 from .batching.padding import Padding
 from .batching.physical_batch import choose_limit
-from .checks.index_bounds import check_indices
+from .checks.path_trial import BATCHED, VMAP
 from .checks.probe import Runner
 from .encoder_cache.encoders import can_cache
-from .encoder_cache.runner import CachedRunner, EncoderCache
+from .encoder_cache.runner import EncoderCache
 from .loading.sampling import MicroBatch
 from .loading.stacking import is_stacking
 from .loss.losses import Losses
 from .loss.weight_rules import WeightRules
 from .mechanism import DpSgdMechanism, GaussianNoise
+from .passes.fixed import FixedPass
+from .passes.planning import Demand, Planner, TrialPlanner
+from .passes.replay import Replayer
+from .passes.slots import bound_sample
+from .passes.training import TrainingPasses
 from .paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from .paths.clipping import ClipBound, ClippedSums
 from .paths.vmap_clipper import VmapClipper
-from .paths.vmap_forward import forward_apart
 from .precision import ScaledClipper
 from .ranks import Ranks
 from .rehearsal import try_example
 from .slow_passes import SMALL_PASS, report_slow_passes
 from .tuning.step import RoundTuning
 from .units import UnitClipper
-from .vmap.group import open_group
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
 _FEWEST_PADDED = 64  # examples per round; for fewer, the trials of padding cost more than they save
@@ -65,7 +68,7 @@ class DpSgd:
         losses: One loss per example, used instead of ``loss``. Ghost clipping needs it.
         terms: The DP-SGD parameters that were charged to the ledger.
         clipper: Computes sums of clipped gradients.
-        at_once: Largest physical batch. By default it is ``CPU_BATCH_SIZE`` on a CPU, and unlimited on a GPU.
+        at_once: The most slots in a pass. By default it is ``CPU_BATCH_SIZE`` on a CPU, and unlimited on a GPU.
         noise: Replaces the secret noise source, for audits.
         seed: The job's public seed.
         writes_frozen: Whether the forward pass may write frozen parameters, which then have to be restored.
@@ -77,7 +80,8 @@ class DpSgd:
         ranks: The processes that take the step together.
         weights: The rules for class weights.
         fixed_values: The coordinates of the values that get no gradient, by parameter name.
-        paddings: See ``Losses``.
+        paddings, plans: See ``Losses``.
+        num_fitting: The most examples that fit into memory. A few records decide it, so it changes no pass.
     """
 
     module: nn.Module
@@ -100,6 +104,8 @@ class DpSgd:
     weights: WeightRules = field(default_factory=WeightRules)
     fixed_values: Mapping[str, Tensor] = field(default_factory=dict)
     paddings: dict[bytes, Any] = field(default_factory=dict)
+    plans: dict[bytes, Any] = field(default_factory=dict)
+    num_fitting: int | None = None
 
     def __post_init__(self) -> None:
         self._parameters = trainable_parameters(self.module)
@@ -113,8 +119,13 @@ class DpSgd:
         clipper = self.clipper
         if self.scales_loss:
             clipper = ScaledClipper(clipper)
-        self._padding = self._open_padding()
-        self._feed = self._open_feed(clipper, self._choose_limit())
+        remove_centres = self.tuning.remove_centres if self.tuning else nullcontext
+        self._passes = TrainingPasses(
+            self._runner, self._losses, self.data, clipper, self.cache, self._is_alone, remove_centres
+        )
+        self._padding, self._planner = self._open_padding(), self._open_planner()
+        self._replayer = None if self._is_alone or self.scales_loss else Replayer(self._passes)
+        self._feed = self._open_feed(clipper, self._choose_limit(), self.terms.sampling_probability)
         if self.tuning is not None:
             self.tuning.centre(self.module, self.ranks.centred_layer)
 
@@ -166,10 +177,10 @@ class DpSgd:
         self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Return the sums of other statistics than the gradient, over all replicas. See ``SampleSummer``."""
-        feed = self._open_feed(wrap(self.ranks.gather_gradients(self.clipper)), min(limit, self._choose_limit()))
+        feed = self._open_feed(wrap(self.ranks.gather_gradients(self.clipper)), min(limit, self._choose_limit()), rate)
 
         def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
-            clipped = self._clip(units, part, bound)
+            clipped = self._clip(units, part, bound, may_replay=False)  # a replay returns no losses
             if not part.size:  # the statistics of padding are not zero, although its gradient is
                 return replace(clipped, sums={})
             return clipped
@@ -231,56 +242,66 @@ class DpSgd:
                 is_sharded=self._runner.is_sharded,
             )
 
-    def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+    def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound, *, may_replay: bool = True) -> ClippedSums:
         if not part.members:
-            return units.close(bound)
-        runner: Runner | CachedRunner = self._runner
-        if self.cache and (cached := self.cache.prepare_part(part, partial(self._runner.forward, self._losses))):
-            runner = CachedRunner(cached, self._runner.forward)
+            return units.close(part, bound)
         was_all_cached = self._is_all_cached
         self._is_all_cached = False  # in case the pass raises
-        group = open_group(len(part.seeds)) if part.seeds else nullcontext()
-        with self._runner.context(part.seed, self.data.device), group:
-            clipped = units.add(part, partial(self._compute_losses, runner, part), bound)
+        runner, gradients = self._passes.find_runner(part), None
+        if may_replay and self._replayer is not None and isinstance(part, FixedPass):
+            gradients = self._replayer.replay(part)
+        if gradients is not None:
+            clipped = units.add(part, partial(torch.zeros, ()), bound, gradients)
+        else:
+            with self._passes.open(part, runner) as losses:
+                clipped = units.add(part, losses, bound)
         self._is_all_cached = was_all_cached and runner is not self._runner
         if len(clipped.norms_B):
             self._latest_norms_B = clipped.norms_B
         return clipped
-
-    def _compute_losses(self, runner: Runner | CachedRunner, part: MicroBatch) -> Tensor:
-        if part.error:  # raised within the pass, so that replicas in lockstep abandon it together
-            raise ValueError(part.error)
-        # An example that can also run in a group must draw the same random numbers here as it does there.
-        if isinstance(self.clipper, SingleExampleClipper) and not self._is_alone:
-            with check_indices(self.data.device) if part.seeds else nullcontext():  # else the runner checks
-                losses = forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
-        else:
-            losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
-        if not part.size:
-            return losses * 0
-        return losses
 
     def _sum_one_sample(self, feed: Feed, clip: _Clip, rate: float, outputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
         steps = feed.draw_samples(self.terms.num_examples, rate, range(1))
         with module_mode(self.module, training=True), closing_steps(steps):
             return self._sum_clipped(feed, clip, *next(steps), outputs)[0]
 
-    def _open_feed(self, clipper: Clipper, limit: int) -> Feed:
+    def _open_feed(self, clipper: Clipper, limit: int, rate: float) -> Feed:
+        """Return a feed whose passes have at most ``limit`` slots."""
+        expected = rate * self.terms.num_examples / self.ranks.num_replicas
+        largest = sys.maxsize if self.people else -(-self.terms.num_examples // self.ranks.num_replicas)
+        loaded = min(limit, self.num_fitting or limit)
+        if self.people and not self.at_once:  # one person may have more examples than fit in memory
+            loaded = min(loaded, self.terms.batch_size)
+        most_people = 1 if limit == 1 else max(2, bound_sample(expected))
         share = Share(
-            UnitClipper(clipper, self.people, self._parameters, limit),
+            UnitClipper(clipper, self.people, self._parameters, loaded, most_people),
             self.ranks,
             self.ranks.draw_secret(),
             self.seed,
             secret_seeds=self.losses is not None,
-            is_fixed=self._runner.any(self.cache is not None or self._is_alone),
-            vmap=isinstance(self.clipper, VmapClipper),
-            pieces=max(1, min(self.data.workers.num_workers, limit)),
+            planner=self._planner,
+            demand=Demand(expected, largest, limit, is_stacking(self.data.collate)),
+            pieces=max(1, min(self.data.workers.num_workers, loaded)),
             padding=self._padding,
         )
         return Feed(self.data, share)
 
+    def _open_planner(self) -> Planner | None:
+        if self._choose_limit() == 1:
+            return None
+        if not isinstance(self.clipper, VmapClipper):
+            return Planner(BATCHED)
+        if self._runner.is_sharded:
+            return Planner(VMAP)
+        variant = self._has_substitutes(), self.tuning is None, self.weights.clips_by_class
+        return TrialPlanner(self._passes, self.plans, variant, self.ranks.num_replicas)
+
+    def _has_substitutes(self) -> bool:
+        """Return whether ``Standardize`` has substitute outputs in this round."""
+        return self.tuning is not None and self.terms.histograms is not None
+
     def _open_padding(self) -> Padding | None:
-        """Return the padding, if any. Records have a say in the clipper and the cache, so neither may decide this."""
+        """Return the padding, if any."""
         if self._is_alone or is_stacking(self.data.collate):
             return None
         # example_losses sees all rows of a batch, and promises independence only for rows of one shape.
@@ -293,17 +314,13 @@ class DpSgd:
         # A trial would need all ranks at once, or would depend on the rank or the step in which it runs.
         if self._runner.is_sharded or self.ranks.num_replicas > 1 or trains_spectral_norm(self.module):
             return None
-        remove_centres = self.tuning.remove_centres if self.tuning else nullcontext
-        variant = self.tuning is not None and self.terms.histograms is not None  # Standardize has substitute outputs
-        return Padding(self.module, self._losses, self.data, remove_centres, variant)
+        return Padding(self.module, self._losses, self.data, self._passes.remove_centres, self._has_substitutes())
 
     def _choose_limit(self) -> int:
-        if self.losses is None and not isinstance(self.clipper, VmapClipper):
+        may_batch = self.losses is not None and not isinstance(self.clipper, SingleExampleClipper)
+        if not may_batch and not isinstance(self.clipper, VmapClipper):
             return 1
-        limit = choose_limit(self.at_once, self.data.device)
-        if self.people and not self.at_once:  # one person may have more examples than fit in memory
-            return min(limit, self.terms.batch_size)
-        return limit
+        return choose_limit(self.at_once, self.data.device)
 
     def _get_shards(self) -> dict[str, Tensor]:
         return {name: self.ranks.get_shard(parameter) for name, parameter in self._parameters.items()}

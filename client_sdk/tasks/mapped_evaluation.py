@@ -1,106 +1,174 @@
-"""Run the forward passes of private evaluation under ``vmap``. Each example gets the result that it gets alone."""
+"""Run the forward passes of private evaluation under ``vmap``, with the fixed sizes and slots that training has."""
 
 from __future__ import annotations
 
+import copy
+import secrets
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from ..config.devices.memory import free_bytes
-from ..dpsgd.batching.physical_batch import MemoryMeter, count_bytes
+from ..dpsgd.batching.physical_batch import count_bytes
 from ..dpsgd.checks.index_bounds import check_indices
+from ..dpsgd.checks.logging_watch import LoggingWatch
+from ..dpsgd.checks.path_trial import LOOP, VMAP
+from ..dpsgd.checks.synthetic import Fill, describe_shapes
 from ..dpsgd.encoder_cache.runner import EncoderCache
-from ..dpsgd.gradients.provenance import force_eager
-from ..dpsgd.vmap.group import divide_group, open_group, unobserved
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.gradients.provenance import force_eager, list_tensors
+from ..dpsgd.loading.failures import release_frames
+from ..dpsgd.loading.sampling import MicroBatch
+from ..dpsgd.loading.stacking import is_stacking
+from ..dpsgd.passes.fixed import FixedPass, Stack, divide_pass
+from ..dpsgd.passes.planning import Demand, TrialPlanner
+from ..dpsgd.passes.slot_check import Trial
+from ..dpsgd.passes.slots import draw_slots
+from ..dpsgd.vmap.group import ExampleGroup, open_group, unobserved
 from ..dpsgd.vmap.operations import MappedOperations
 from ..dpsgd.vmap.recurrent import RecurrentLayers
 from ..dpsgd.vmap.stacks import list_stackable, stack
-from ..training.batch_types import map_batch, to_device
+from ..training.batch_types import batch_leaves, map_batch, to_device
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from .torch_pass import SEED
 
-MAX_BYTES = 64 << 20  # of the loaded examples, and of the activations of one pass on a CPU
-_GPU_SHARE, _HOST_SHARE = 0.25, 0.05  # of the free memory, for the activations and the examples of a GPU's pass
+MAX_BYTES, MAX_LOADED = 256 << 20, 4096  # of the examples from which passes are filled together
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationPasses:
+    """The passes of ``function``, which takes a batch of one and optionally a function that wraps its loss.
+
+    ``roots`` are the losses and metrics, which may hold state as the model does.
+    """
+
+    function: Callable[..., Any]
+    model: nn.Module
+    device: torch.device
+    cache: EncoderCache | None = None
+    roots: Sequence[object] = ()
+    trains = False
+
+    def save_state(self) -> ModelState:
+        return ModelState(self.model, *self.roots)
+
+    def open_trial(self) -> AbstractContextManager[None]:
+        return self.cache.without_store() if self.cache else nullcontext()
+
+    def choose_path(self, single: Any, _fill: Fill, state: ModelState) -> tuple[str, str]:
+        """A task that logs its examples' values needs a pass for each."""
+        watch = LoggingWatch()
+        while True:
+            with suppress(Exception):
+                self.function(to_device(map_batch(copy.deepcopy, single), self.device), watch.wrap)
+            state.restore()
+            if not watch.end_pass():
+                return (LOOP, watch.finding) if watch.finding else (VMAP, "")
+
+    def prepare_trial(self, part: MicroBatch) -> Trial:
+        run = self.prepare(part)
+        return lambda watch: list_tensors(batch_leaves(run(watch)[1]))
+
+    def prepare(self, part: MicroBatch) -> Callable[[Callable[[ExampleGroup], None]], tuple[list[Any], Any]]:
+        """Return a function that runs a pass. It returns each example's results on the host, and the first results."""
+
+        def forward(single: Any, _size: int = 1) -> Any:
+            return self.function(single)
+
+        cached = self.cache and self.cache.prepare_part(part, forward, "private evaluation")
+
+        def compute(single: Any) -> Any:
+            return cached.run(forward, single) if cached else _run_recurrent_layers(forward, single)
+
+        def run(watch: Callable[[ExampleGroup], None]) -> tuple[list[Any], Any]:
+            if not isinstance(part, FixedPass):
+                values = compute(to_device(part.batch, self.device))
+                return [values], _find_first(values)
+            results: list[Any] = []
+
+            def collect(single: Any) -> Any:
+                with MappedOperations(group):
+                    values = compute(single)
+                part.require_checked(tuple(group.course))
+                with unobserved():
+                    results.extend(group.unbind(to_device(values, CPU)))
+                return _find_first(values)
+
+            with open_group(part.num_slots, part.slots.tolist()) as group, check_indices(self.device):
+                watch(group)
+                return results, group.map(collect, to_device(part.batch, self.device))
+
+        return run
 
 
 class MappedEvaluation:
-    """Applies ``function`` to each example's batch of one. ``restore`` undoes what it writes to the model."""
+    """Applies a function to each example's batch of one. ``restore`` undoes what it writes to the model."""
 
     def __init__(
-        self, function: Callable[[Any], Any], data: Batches, restore: Callable[[], None], cache: EncoderCache | None
+        self, passes: EvaluationPasses, data: Batches, restore: Callable[[], None], plans: dict[bytes, Any]
     ) -> None:
-        self._cache = cache
-        self._function = function
-        self._data = data
-        self._restore = restore
+        self._passes, self._data, self._restore = passes, data, restore
+        self._planner = TrialPlanner(passes, plans)
+        count = min(len(data.examples), MAX_LOADED)
+        self._demand = Demand(count, count, data.batch_size, is_stacking(data.collate))
+        self._key = secrets.randbits(64)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield each example's nested results on the host, or None if it fails alone under ``vmap``."""
-        start, pass_bytes, load_bytes = 0, MAX_BYTES, MAX_BYTES
-        if self._data.device.type == "cuda":
-            pass_bytes = max(MAX_BYTES, int(_GPU_SHARE * free_bytes(self._data.device)))
-            load_bytes = max(MAX_BYTES, min(pass_bytes, int(_HOST_SHARE * free_bytes(CPU))))
+        """Yield each example's nested results on the host, or None if it has to run alone."""
+        start = 0
         while start < len(self._data.examples):
             results: dict[int, Any] = {}
             with isolated_randomness(SEED, self._data.device), torch.no_grad(), force_eager():
-                singles = self._load(start, load_bytes)
-                for first, *others in list_stackable(singles):
-                    with MemoryMeter(self._data.device) as meter:
-                        results |= self._run(singles, [first])
-                    size = max(1, pass_bytes // max(1, meter.peak_bytes)) if first in results else 1
-                    for offset in range(0, len(others), size):
-                        results |= self._run(singles, others[offset : offset + size])
-            yield from map(results.get, range(len(singles)))
+                singles = self._load(start)
+                for places in list_stackable(singles):
+                    results |= self._run_shape([singles[place] for place in places], [start + one for one in places])
+            yield from map(results.get, range(start, start + len(singles)))
             start += len(singles)
 
-    def _load(self, start: int, max_bytes: int) -> list[Any]:
+    def _load(self, start: int) -> list[Any]:
         """Return the next batches of one, with None for an example that raises."""
         singles: list[Any] = []
         num_bytes = 0
-        for index in range(start, len(self._data.examples))[: self._data.batch_size]:
+        for index in range(start, len(self._data.examples))[:MAX_LOADED]:
             singles.append(None)
             seed_everything(SEED, CPU)
             with suppress(Exception):
                 singles[-1] = self._data.load([index])
             num_bytes += count_bytes(singles[-1])
-            if num_bytes > max_bytes:
+            if num_bytes > MAX_BYTES:
                 break
         return singles
 
-    def _run(self, singles: Sequence[Any], places: Sequence[int]) -> dict[int, Any]:
-        if singles[places[0]] is None:
+    def _run_shape(self, singles: Sequence[Any], members: list[int]) -> dict[int, Any]:
+        if singles[0] is None or describe_shapes(singles[0]) is None:
             return {}
-        try:
-            return dict(zip(places, self._map([singles[place] for place in places]), strict=True))
-        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-            parts = divide_group(places, error) if len(places) > 1 else []
-        finally:
+        plan = self._planner.plan(singles[0], self._demand)
+        if plan.size == 1:
+            return {}
+        examples = Stack(stack(singles), members, [SEED] * len(members), draw_slots(self._key, members))
+        return self._run_all(self._planner.fill(plan, examples))
+
+    def _run_all(self, parts: Iterator[FixedPass]) -> dict[int, Any]:
+        results: dict[int, Any] = {}
+        for part in parts:
+            others = None
+            try:
+                results.update(zip(part.members, self._passes.prepare(part)(lambda _group: None)[0], strict=True))
+            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+                release_frames(error)
+                others = divide_pass(part, error)
             self._restore()
-        return {place: result for part in parts for place, result in self._run(singles, part).items()}
-
-    def _map(self, singles: Sequence[Any]) -> list[Any]:
-        results: list[Any] = []
-
-        def forward(single: Any, _size: int = 1) -> Any:
-            return self._function(single)
-
-        stacked = stack(singles)
-        cached = self._cache and self._cache.prepare("private evaluation", forward, stacked, len(singles), "stack")
-
-        def collect(single: Any) -> Tensor:
-            with MappedOperations(group):
-                values = cached.run(forward, single) if cached else _run_recurrent_layers(forward, single)
-            with unobserved():
-                results.extend(group.unbind(to_device(values, CPU)))
-            return torch.zeros(())
-
-        with open_group(len(singles)) as group, check_indices(self._data.device):
-            group.map(collect, to_device(stacked, self._data.device))
+            if others is not None:
+                results |= self._run_all(others)
         return results
+
+
+def _find_first(values: Any) -> Tensor:
+    return list_tensors(batch_leaves(values))[0]
 
 
 def _run_recurrent_layers(forward: Callable[[Any], Any], single: Any) -> Any:

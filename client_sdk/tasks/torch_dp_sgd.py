@@ -102,6 +102,7 @@ class TaskDpSgd:
         self.task._cached.encoder_outputs.pop(MODULE_KEY)
         self.task.private_losses.verdicts.clear()
         self.task.private_losses.paddings.clear()
+        self.task.private_losses.plans.clear()
 
     def require_rehearsal(self, job: TrainingJob, data: Batches | None = None) -> None:
         """Take a step on synthetic values if one is due, and raise its error."""
@@ -168,9 +169,8 @@ class TaskDpSgd:
             infer_example_losses(self.task.private_losses, lambda: module),
             terms,
             seed=job.seed,
-            at_once=self.task.rehearsals.limit_batch_size(
-                job, self.task.examples_at_once or self.task.micro_batch_size
-            ),
+            at_once=self.task.examples_at_once or self.task.micro_batch_size,
+            num_fitting=self.task.rehearsals.limit_batch_size(job, None),
             scales_loss=needs_loss_scale(self.task.precision, module),
             people=people,
             tuning=tuning,

@@ -20,7 +20,6 @@ from ...errors import ConfigError
 from ..config.cluster import Precision
 from ..config.data_rules import get_data_rules
 from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
-from ..dpsgd.checks.logging_watch import LoggingWatch
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
@@ -36,7 +35,7 @@ from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, Loss, module_mode, sum_losses
 from .batchwise_metrics import BatchwiseMetrics
-from .mapped_evaluation import MappedEvaluation
+from .mapped_evaluation import EvaluationPasses, MappedEvaluation
 from .observed_predictions import LossObserver
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
@@ -103,14 +102,20 @@ class Evaluator:
         return self._drop_failing_loss(run, _warn_of_loss)
 
     def evaluate_separately(
-        self, module: nn.Module, batches: Batches, cache: EncoderCache | None = None, outage: OutageWait | None = None
+        self,
+        module: nn.Module,
+        batches: Batches,
+        cache: EncoderCache | None = None,
+        outage: OutageWait | None = None,
+        plans: dict[bytes, Any] | None = None,
     ) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each example, and restore the module's state in between.
 
         An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
         With ``outage``, it first gets a second attempt, because files can vanish for a moment.
+        ``plans`` keeps the trials of each shape for later evaluations.
         """
-        evaluation = SeparateEvaluation(self, module, batches, log_first_errors(), cache)
+        evaluation = SeparateEvaluation(self, module, batches, log_first_errors(), cache, plans)
 
         def evaluate_each() -> Iterator[Mapping[str, float]]:
             for index, metrics in enumerate(evaluation.evaluate_many(range(len(evaluation.examples)))):
@@ -192,8 +197,9 @@ class SeparateEvaluation:
         batches: Batches,
         on_error: OnError,
         cache: EncoderCache | None = None,
+        plans: dict[bytes, Any] | None = None,
     ) -> None:
-        self._cache = cache
+        self._cache, self._plans = cache, {} if plans is None else plans
         self.evaluator, self.examples = evaluator, distinct_examples(batches)
         self._module, self._batches, self._on_error = module, batches, on_error
         self._state = ModelState(module, evaluator.loss, evaluator.metrics)
@@ -211,22 +217,14 @@ class SeparateEvaluation:
         if loss is None or metrics is not pooled or batches.batch_size == 1:
             yield from map(self.evaluate, indices)
             return
-        watch = LoggingWatch()
-        while indices:
-            yield self.evaluate(indices[0], replace(self.evaluator, loss=watch.wrap(loss)))
-            indices = indices[1:]
-            if not watch.end_pass():
-                break
-        if watch.finding:
-            yield from map(self.evaluate, indices)
-            return
         subset: Any = Subset(self.examples, indices)  # type: ignore[arg-type]
         data = Batches(subset, batches.batch_size, batches.collate, batches.device)
 
-        def forward(single: Any) -> tuple[Tensor, Any]:
-            return self._run_pass(lambda _module: self._predict(loss, pooled, single))
+        def forward(single: Any, wrap: Callable[[Loss], Loss] = lambda loss: loss) -> tuple[Tensor, Any]:
+            return self._run_pass(lambda _module: self._predict(wrap(loss), pooled, single))
 
-        results = MappedEvaluation(forward, data, self._state.restore, self._cache)
+        passes = EvaluationPasses(forward, self._module, batches.device, self._cache, (loss, metrics))
+        results = MappedEvaluation(passes, data, self._state.restore, self._plans)
         for index, result in zip(indices, results, strict=True):
             measured = None
             with suppress(Exception):  # the example's own pass logs the error
@@ -268,7 +266,7 @@ class SeparateEvaluation:
         subset: Any = Subset(self.examples, [index] * copies)  # type: ignore[arg-type]
         single = Batches(subset, copies, self._batches.collate, self._batches.device)
         # The index keeps examples apart that differ only in what the model is not given, such as their labels.
-        caching = self._cache.attach(f"example {index}") if self._cache else nullcontext()
+        caching = self._cache.attach("private evaluation", example=index) if self._cache else nullcontext()
         try:
             with module_mode(self._module, training=False), torch.no_grad(), caching:
                 return self._run_pass(lambda module: evaluator._measure_separately(module, single)).metrics

@@ -104,7 +104,8 @@ class TaskEvaluation:
             if outage.wait(data.examples):  # unreadable copies of a record were not grouped
                 data, units = open_units()
             cache = self._open_cache(module, model)
-        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage), units)
+        plans = self.task.private_losses.plans
+        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage, plans), units)
 
     def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
         held_out = self.task.test_data()

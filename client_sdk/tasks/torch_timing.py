@@ -14,10 +14,9 @@ from torch.utils.data import Subset
 
 from ...algorithms.private_training.selection import select_private_training
 from ...models.layout import Role
-from ..dpsgd.batching.physical_batch import BatchSearch, stack_copies
+from ..dpsgd.batching.physical_batch import stack_copies
 from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
-from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState
@@ -31,7 +30,7 @@ from .torch_dp_sgd import TaskDpSgd
 from .torch_interface import TaskInterface
 from .typical import is_common, list_typical, round_size
 
-_FEWEST_COPIES, _MOST_COPIES = 4, 256
+_FEWEST_FORWARD, _FEWEST_COPIES, _MOST_COPIES = 4, 24, 256
 _TIMED_SECONDS = 1.0  # the aim for the step with the most copies
 
 
@@ -52,9 +51,6 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: floa
     if noise is not None and not is_common(num_alike, noise):
         return 0.0
     typical = replace(data, examples=Subset(data.examples, indices[:1])) if num_alike else data  # type: ignore[arg-type]
-    speed = _measure_speed(task, job, typical)
-    if speed is None:
-        return 0.0
     people = task.find_units(data.examples, data.check)
     num_units = num_examples = round_size(len(data.examples if people is None else people))
     if people is not None:  # one person's many examples must not show
@@ -67,6 +63,10 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: floa
         events = method.calibrate(num_units, rounds[0], noise_multiplier=1.0).events  # any noise takes as long
         num_steps += len(rounds) * sum(event.steps for event in events)
         num_epochs += len(rounds) * sum(event.sampling_probability * event.steps for event in events)
+    batch_size = max(1, round(num_epochs * num_examples / max(1, num_steps)))
+    speed = _measure_speed(task, job, typical, batch_size)
+    if speed is None:
+        return 0.0
     seconds = num_steps * speed.step + num_epochs * num_examples * speed.example
     if not task.layout().of(Role.FROZEN):
         return seconds + job.rounds * speed.setup
@@ -75,7 +75,7 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: floa
     return seconds + speed.setup + num_passes * num_examples * speed.forward
 
 
-def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches) -> _Speed | None:
+def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches, batch_size: int) -> _Speed | None:
     module = task.fresh().to(data.device)
     state = ModelState(module, parameters=False)  # the model function may return the same module every time
     runner = AutocastRunner(module, task.precision, data.device)
@@ -85,43 +85,36 @@ def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches) -> _Spe
             if load is None:
                 return None
             single = load()
-            copies = Batches([single] * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
-            job = _resize_batch(task, job, runner, copies)
+            copies = Batches([single] * 4 * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
         with isolated_randomness(0, data.device), module_mode(module, training=True):
-            return _time_steps(task, job, runner, copies)
+            return _time_steps(task, job, runner, copies, batch_size)
     finally:
         module.zero_grad()
         state.restore()
 
 
-def _resize_batch(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> TrainingJob:
-    """Return a job whose physical batch suits the copies. That of the run depends on its largest record."""
-    if task.rehearsals.limit_batch_size(job, None) is None:
-        return job
-    losses, job = infer_example_losses(task.private_losses, lambda: runner.model), replace(job, run=f"{job.run}/timed")
-    at_once = task.examples_at_once or task.micro_batch_size
-    search = BatchSearch(runner, losses, copies, job, at_once, task.encoder_cache_bytes)
-    search.run(copies.examples[0])
-    task.rehearsals.note_batch_size(job, search.size)
-    return job
-
-
-def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> _Speed:
+def _time_steps(
+    task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches, batch_size: int
+) -> _Speed:
     assert job.privacy is not None  # noqa: S101  (the caller has calibrated it)
-    terms = DpSgdParameters(job.privacy, _MOST_COPIES, _MOST_COPIES, steps=1, noise_multiplier=1.0)
+    size = min(batch_size, _MOST_COPIES)
+    terms = DpSgdParameters(job.privacy, 4 * size, size, steps=1, noise_multiplier=1.0)
     store = OutputStore(task.encoder_cache_bytes)
     start = time.perf_counter()
     method = TaskDpSgd(task).build(terms, replace(job, charged_rate=None), runner.model, copies, None, store=store)
-    method.differentiate(0, np.arange(_FEWEST_COPIES))
     setup = time.perf_counter() - start
-    few = _time(partial(method.differentiate, 1, np.arange(_FEWEST_COPIES)), copies.device)
-    count = int(np.clip(_FEWEST_COPIES * _TIMED_SECONDS / few, 6 * _FEWEST_COPIES, _MOST_COPIES))
-    many = _time(partial(method.differentiate, 2, np.arange(count)), copies.device)
+    method.differentiate(0, np.arange(1))  # a run tries each shape only once
+    few = _time(partial(method.differentiate, 1, np.arange(1)), copies.device)
+    count = int(np.clip(_TIMED_SECONDS / few, min(size, _FEWEST_COPIES), size))
+    # A step gets faster once its slots are checked and its pass is recorded.
+    repeats = int(np.clip(_TIMED_SECONDS / few / 16, 1, 8))
+    steps = (partial(method.differentiate, 2 + number, np.arange(count)) for number in range(repeats))
+    many = min(_time(step, copies.device) for step in steps)
+    empty = _time(partial(method.differentiate, 1, np.arange(0)), copies.device)
     with torch.no_grad(), trial_mode(runner, copies):
-        batch = copies.batch(range(_FEWEST_COPIES))
+        batch = copies.batch(range(_FEWEST_FORWARD))
         forward = _time(partial(task.loss, runner.model, batch), copies.device)
-    example = max(0.0, many - few) / (count - _FEWEST_COPIES)
-    return _Speed(setup, max(0.0, few - _FEWEST_COPIES * example), example, forward / _FEWEST_COPIES)
+    return _Speed(setup, empty, max(0.0, many - empty) / count, forward / _FEWEST_FORWARD)
 
 
 def _time(function: Callable[[], Any], device: torch.device) -> float:

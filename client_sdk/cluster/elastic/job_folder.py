@@ -92,6 +92,7 @@ class ClusterJob(Settings):
         code_sha256: Digest of the client's task code. A machine with different code rejects the job.
         received_sha256: Digest of the input model file.
         layout: Requested parallel layout. Its data-parallel degree shrinks if machines are missing.
+        max_slots: The site's limit on a pass of DP-SGD, or 0. Unlike the micro-batch size, no record has a say in it.
         checkpoints: Checkpoint folder or URL. None disables checkpointing.
         privacy: DP-SGD settings, or None. Without ``tuning``, their noise multiplier is calibrated.
         tuning: The automatic DP-SGD settings, or None.
@@ -113,6 +114,7 @@ class ClusterJob(Settings):
     received_sha256: str
     layout: ParallelLayout
     settings: ClusterSettings
+    max_slots: int = 0
     checkpoints: str | None = None
     training: AutomaticTraining | LocalTraining | None = None
     privacy: ExamplePrivacy | None = None

@@ -34,7 +34,7 @@ class ResidentState:
         model: The task and the model of the previous job, if the current one has the same ``round_key``.
         round_key: All that a private round's task and model depend on, or None in other jobs.
         encoder_outputs: The outputs of frozen encoders that DP-SGD has cached.
-        verdicts: The results of DP-SGD's probe and of its trial of class weights, for the latest run.
+        verdicts: The results of DP-SGD's probe and of its trials of shapes and class weights, for the latest run.
         history: The training monitor's state.
         history_key: The settings of the jobs for which ``history`` is valid.
     """
@@ -46,7 +46,7 @@ class ResidentState:
     model: ResidentModel | None = None
     round_key: object = None
     encoder_outputs: OutputStore | None = None
-    verdicts: dict[str, tuple[Any, Any]] = field(default_factory=dict)
+    verdicts: dict[str, tuple[Any, Any, Any]] = field(default_factory=dict)
     history: MonitorHistory = field(default_factory=MonitorHistory)
     history_key: object = None
 

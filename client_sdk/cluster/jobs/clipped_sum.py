@@ -32,9 +32,9 @@ def run_clipped_sum_job(rank: RankContext) -> None:
     terms, tuning = read_privacy(rank, job, len(people or data.examples))
     model, _ = load_model(rank, task, device, UNTRAINED, data, open_received(rank))
     recall_verdicts(rank, task)
-    size = rank.local.job.settings.micro_batch_size
+    size, max_slots = rank.local.job.settings.micro_batch_size, rank.local.job.max_slots
     store, base = open_cache(rank, task), rank.resident.base.identity
-    method = build_rank_dp_sgd(model, task, data, job.seed, terms, size, people, tuning, store, base)
+    method = build_rank_dp_sgd(model, task, data, job.seed, terms, size, people, tuning, store, base, max_slots)
     statistics_S = None
     if tuning is not None:
         statistics_S = tuning.sum_statistics(method)

@@ -54,7 +54,8 @@ def run_rehearsal_job(rank: RankContext) -> None:
     def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
         size = search.size or search.at_once
         observed = layout.with_structure(observe())  # before DP-SGD adds its hooks
-        return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), observed, job)
+        method = build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people, max_slots=spec.max_slots)
+        return take_step(method, observed, job)
 
     replicas = model.mesh.layout.dp
     with collect_doubts() as doubts:

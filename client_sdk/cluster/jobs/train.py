@@ -132,10 +132,11 @@ def recall_verdicts(rank: RankContext, task: TorchTask) -> None:
     """Give a reloaded task the results of DP-SGD's checks in the run's previous job."""
     job, losses = rank.local.job, task.private_losses
     key = repr((job.run, job.code_sha256, rank.local.entry, job.settings, job.data_rules, job.head))
-    verdicts, trials = rank.resident.verdicts.get(key, ({}, {}))
+    verdicts, plans, trials = rank.resident.verdicts.get(key, ({}, {}, {}))
     losses.verdicts.update(verdicts)
+    losses.plans.update(plans)
     losses.weights.trials.update(trials)
-    rank.resident.verdicts = {key: (losses.verdicts, losses.weights.trials)}
+    rank.resident.verdicts = {key: (losses.verdicts, losses.plans, losses.weights.trials)}
 
 
 def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
@@ -165,7 +166,9 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     if job.privacy is not None:
         recall_verdicts(rank, task)
         at_once, store, base = settings.micro_batch_size, open_cache(rank, task), rank.resident.base.identity
-        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, at_once, people, tuning, store, base)
+        dpsgd = build_rank_dp_sgd(
+            model, task, data, job.seed, parameters, at_once, people, tuning, store, base, job.max_slots
+        )
     monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()

@@ -59,8 +59,12 @@ def build_rank_dp_sgd(
     tuning: RoundTuning | None = None,
     store: OutputStore | None = None,
     base: bytes = b"",
+    max_slots: int | None = None,
 ) -> DpSgd:
-    """Return this rank's step for a model without pipeline stages. Collective; see ``build_dp_sgd``."""
+    """Return this rank's step for a model without pipeline stages. Collective; see ``build_dp_sgd``.
+
+    ``at_once`` examples fit into memory. It also limits a pass, unless ``max_slots`` is given as in ``ClusterJob``.
+    """
     runner, scales_loss = RankRunner(model), model.loss_scale is not None
     if model.mesh.layout.shard and scales_loss and clamps_in_float16(runner.model.modules()):
         at_once = 1  # FSDP computes in float16, whatever dtype the task has loaded
@@ -71,7 +75,8 @@ def build_rank_dp_sgd(
         infer_example_losses(task.private_losses, partial(build_on_meta, task)),
         terms,
         seed=seed,
-        at_once=at_once,
+        at_once=at_once if max_slots is None else max_slots or None,
+        num_fitting=at_once,
         scales_loss=scales_loss,
         people=people,
         tuning=tuning,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -10,16 +11,21 @@ from itertools import chain, islice
 
 import numpy as np
 
+from ...training.batch_types import batch_leaves
 from ...training.loading import Batches, Load, Prefetcher
 from ...training.schedule import Indices, step_seed
 from ..loading.failures import FailureLog
 from ..loading.sampling import MicroBatch, PoissonSampler, list_loads
+from ..passes.fixed import FixedPass, ReplayError, Stack, divide_pass
+from ..passes.planning import Demand, Planner
 from ..ranks import Ranks
 from ..units import EMPTY_GROUP, UnitClipper
-from ..vmap.group import DivergenceError, divide_group
-from .merging import merge_parts
+from ..vmap.group import DivergenceError
+from .merging import can_stack, select_rows, stack_parts
 from .padding import Padding
+from .physical_batch import count_bytes
 
+LOADED_BYTES = 1 << 28  # of the physical batches from which passes are filled together
 CHECK_SECONDS = 5.0
 
 
@@ -33,9 +39,8 @@ class Share:
         secret: The secret from which the seeds derive.
         seed: The job's public seed.
         secret_seeds: See ``micro_batches``.
-        is_fixed: Whether a unit always goes to the same replica, whose cache then holds it and whose device rounds it
-            alike. Otherwise the sample is divided evenly. All ranks must agree, or a unit could count twice.
-        vmap: See ``micro_batches``.
+        planner: Chooses the passes of each shape. Without one, each example runs alone.
+        demand: What it may know of a sample.
         pieces: The number of workers that load a physical batch together.
         padding: Pads sequences, if the task may have any.
     """
@@ -45,16 +50,14 @@ class Share:
     secret: bytes = field(repr=False)
     seed: int
     secret_seeds: bool
-    is_fixed: bool
-    vmap: bool
+    planner: Planner | None
+    demand: Demand
     pieces: int = 1
     padding: Padding | None = None
 
     def select(self, sample: Indices) -> Indices:
-        """Return this replica's units."""
-        if self.is_fixed:
-            return np.extract(sample % self.ranks.num_replicas == self.ranks.replica, sample)
-        return sample[self.ranks.replica :: self.ranks.num_replicas]
+        """Return this replica's units. No other unit has a say in that, since devices may round differently."""
+        return np.extract(sample % self.ranks.num_replicas == self.ranks.replica, sample)
 
     def list_own_loads(self, step: int, sample: Indices) -> list[Load[list[MicroBatch]]]:
         """Return the loads of this replica's units."""
@@ -62,12 +65,13 @@ class Share:
 
     def list_loads(self, step: int, examples: Indices, pieces: int = 1) -> list[Load[list[MicroBatch]]]:
         """Return the loads of some examples, ``pieces`` for each physical batch."""
-        options = {"secret_seeds": self.secret_seeds, "vmap": self.vmap, "outlines": self.padding is not None}
+        vmap = self.planner is not None
+        options = {"secret_seeds": self.secret_seeds, "vmap": vmap, "outlines": self.padding is not None}
         return list_loads(examples, self.units.limit, self.secret, step_seed(self.seed, step), pieces, **options)
 
 
 class Feed:
-    """Draws Poisson samples, loads this replica's micro-batches, and divides those that raise.
+    """Draws Poisson samples, fills this replica's passes, and divides those that raise.
 
     Replicas in lockstep also get padding: a micro-batch of size 0, which is run but not counted.
 
@@ -81,6 +85,7 @@ class Feed:
         self._prefetcher = Prefetcher(data, share.list_own_loads)
         self._failures = FailureLog()
         self._shared_errors: list[Exception] | None = None  # of the pass that all replicas run on one example
+        self._alone: dict[int, Callable[[], MicroBatch]] = {}  # the examples that wait for a pass of their own
         self.data_seconds = 0.0
 
     def draw_samples(self, num_units: int, rate: float, steps: range) -> Iterator[tuple[int, Indices]]:
@@ -93,94 +98,143 @@ class Feed:
         self.data_seconds, checked = 0.0, time.monotonic()
         groups = self.units.list_groups(self._share.select(sample))
         groups += [EMPTY_GROUP] * (self._ranks.max_in_lockstep(len(groups)) - len(groups))
-        loaded = self._merge(self._prefetcher.take(step, sample), self._share.pieces)
-        pad = partial(self._pad, load_padding=partial(self._load_padding, step, sample))
-        for part in self.units.feed(groups, loaded, pad):
+        loaded = self._join_pieces(self._prefetcher.take(step, sample))
+
+        def arrange(batches: Iterator[list[MicroBatch]]) -> Iterator[MicroBatch]:
+            return self._pad(self._list_passes(step, batches), partial(self._load_padding, step, sample))
+
+        for part in self.units.feed(groups, loaded, arrange):
             if time.monotonic() - checked >= CHECK_SECONDS:
                 self._data.check()
                 checked = time.monotonic()
             yield part
 
     def retry(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
-        """Yield smaller micro-batches with the examples of one that raised. A single example is logged and dropped.
-
-        The examples are loaded again, because the failed pass may have changed its input.
-        """
+        """Yield the passes that replace one that has raised. An example that raises alone is logged and dropped."""
         if self._ranks.in_lockstep:
-            return self._retry_together(step, part, error)
-        return self._retry_alone(step, part, error)
+            yield from self._retry_together(step, part, error)
+        elif not isinstance(part, FixedPass):
+            self._failures.add(part, error)
+        elif (parts := divide_pass(part, error)) is not None:
+            yield from parts
+        else:
+            self._set_aside(step, part.stack, part.rows.tolist())
 
-    def _retry_alone(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
-        if part.size == 1:
-            if part.seeds:  # an example leaves vmap only if it fails there alone, so no other example has a say
-                # In a merged stack, it may carry another example's strings, which only vmap hides.
-                yield from (replace(single, seeds=()) for single in self._load_groups(step, [part.members]))
-            else:
-                self._failures.add(part, error)
-            return
-        yield from self._load_groups(step, divide_group(part.members, error))
-
-    def _load_groups(self, step: int, groups: Iterable[Sequence[int]]) -> Iterator[MicroBatch]:
-        for chunk in map(np.array, groups):
-            for parts in self._merge((load(self._data) for load in self._share.list_loads(step, chunk)), 1):
-                yield from parts
-
-    def _merge(self, results: Iterator[list[MicroBatch]], pieces: int) -> Iterator[list[MicroBatch]]:
+    def _join_pieces(self, results: Iterator[list[MicroBatch]]) -> Iterator[list[MicroBatch]]:
         """Yield the micro-batches of each physical batch, without the examples that could not be loaded."""
-        loaded, padding = self._failures.drop_unloaded(results), self._share.padding
-        for first in loaded:
-            parts = [*first, *chain.from_iterable(islice(loaded, pieces - 1))]
-            yield parts if pieces == 1 and padding is None else list(merge_parts(parts, padding, self.units.limit))
+        loaded = self._failures.drop_unloaded(results)
+        while True:
+            began = time.perf_counter()
+            pieces = list(islice(loaded, self._share.pieces))
+            self.data_seconds += time.perf_counter() - began
+            if not pieces:
+                return
+            yield list(chain.from_iterable(pieces))
+
+    def _list_passes(self, step: int, batches: Iterator[list[MicroBatch]]) -> Iterator[MicroBatch]:
+        """Yield the passes of a group. Examples that run alone come last, in their order."""
+        for parts in filter(None, self._widen(batches)):
+            if self.units.has_people:
+                self.units.begin(self.units.sort(member for part in parts for member in part.members)[0])
+            self._alone = {}
+            yield from self._fill(step, parts)
+            for member in self.units.sort(self._alone):
+                self.units.begin(member)
+                yield self._alone.pop(member)()
+
+    def _widen(self, batches: Iterator[list[MicroBatch]]) -> Iterator[list[MicroBatch]]:
+        """Join physical batches, so that fewer slots stay empty. The gradients of people would have to wait."""
+        if self._share.planner is None or self.units.has_people:
+            yield from batches
+            return
+        parts, num_bytes = list[MicroBatch](), 0
+        for batch in batches:
+            parts += batch
+            num_bytes += sum(count_bytes(part.batch) for part in batch)
+            if num_bytes >= LOADED_BYTES:
+                yield parts
+                parts, num_bytes = [], 0
+        yield parts
+
+    def _fill(self, step: int, parts: Sequence[MicroBatch]) -> Iterator[MicroBatch]:
+        """Yield the passes for loaded micro-batches, and set aside the examples that run alone."""
+        share, stackable = self._share, []
+        for part in parts:
+            if (share.planner or share.padding) and can_stack(part):
+                stackable.append(part)
+            else:
+                self._alone[part.members[0]] = partial(replace, part, seeds=())
+        for stack in self._stack(step, stackable) if stackable else ():
+            plan = share.planner and share.planner.plan(select_rows(stack.batch, 0), share.demand)
+            if share.planner and plan and plan.size > 1:
+                yield from share.planner.fill(plan, stack)
+            else:
+                self._set_aside(step, stack, range(len(stack.members)))
+
+    def _stack(self, step: int, parts: Sequence[MicroBatch]) -> Iterator[Stack]:
+        key = hashlib.blake2b(f"foedus/dp-sgd/slots/{step}".encode(), key=self._share.secret, digest_size=8).digest()
+        return stack_parts(parts, self._share.padding, int.from_bytes(key))
+
+    def _set_aside(self, step: int, stack: Stack, rows: Iterable[int]) -> None:
+        # A stack keeps only the strings of its first example, which vmap hides.
+        has_text = len(stack.members) > 1 and any(isinstance(leaf, str) for leaf in batch_leaves(stack.batch))
+        for row in rows:
+            member = stack.members[row]
+            self._alone[member] = (
+                partial(self._load_alone, step, member) if has_text else partial(stack.take_single, row)
+            )
+
+    def _load_alone(self, step: int, index: int) -> MicroBatch:
+        (load,) = self._share.list_loads(step, np.array([index]))
+        (part,) = load(self._data)
+        if part.error or not can_stack(part):
+            return replace(part, seeds=())
+        return next(self._stack(step, [part])).take_single(0)
 
     def _retry_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
         """Repeat a pass that the replicas have abandoned."""
         if self._shared_errors is not None:
             self._shared_errors.append(error)
         elif self._ranks.max_in_lockstep(int(isinstance(error, DivergenceError))):
-            yield from self._divide_together(step, part, error)
+            # The groups whose examples take different courses are divided. The other replicas repeat theirs.
+            parts: Iterator[MicroBatch] | None = None
+            if not part.size:
+                parts = iter(())
+            elif isinstance(part, FixedPass):
+                parts = divide_pass(part, error if isinstance(error, DivergenceError) else ReplayError())
+            parts = parts or iter([self._load_alone(step, part.members[0])])
+            yield from self._pad(parts, lambda: replace(self._list_attempts(step, part.members[0])[0], size=0))
         else:
             for replica, members in enumerate(self._ranks.gather_indices(part.members[: part.size])):
                 for index in members:
                     yield from self._share_example(step, index, is_own=replica == self._ranks.replica)
 
-    def _divide_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
-        """Divide the groups whose examples take different courses. The other replicas repeat theirs."""
-        groups = [part.members[: part.size]]
-        if isinstance(error, DivergenceError):
-            groups = divide_group(part.members, error)
-        parts = self._load_groups(step, groups)
-        return self._pad(parts, lambda: replace(self._load_single(step, part.members[0]), size=0))
-
     def _share_example(self, step: int, index: int, *, is_own: bool) -> Iterator[MicroBatch]:
         """Run one example on all replicas, so that an error can have no other cause. Only its own replica counts it."""
-        single = self._load_single(step, index)
-        if not is_own:
-            single = replace(single, size=0)
-        attempts = [single]
-        if self._share.vmap:
-            attempts.append(replace(single, seeds=()))
-        for attempt in attempts:
+        for attempt in self._list_attempts(step, index):
             errors = self._shared_errors = []
-            yield attempt
+            yield attempt if is_own else replace(attempt, size=0)
             self._shared_errors = None
             if not errors:
                 return
         if is_own:
-            self._failures.add(single, errors[0])
+            self._failures.add(attempt, errors[0])
+
+    def _list_attempts(self, step: int, index: int) -> list[MicroBatch]:
+        """Return the pass in which an example is rounded as in any group, if it has one, and a pass of its own."""
+        planner, single = self._share.planner, self._load_alone(step, index)
+        if planner is None or single.error or not can_stack(single):
+            return [single]
+        plan = planner.plan(single.batch, self._share.demand)
+        return [*planner.fill(plan, next(self._stack(step, [single]))), single] if plan.size > 1 else [single]
 
     def _pad(self, parts: Iterator[MicroBatch], load_padding: Callable[[], MicroBatch]) -> Iterator[MicroBatch]:
         while True:
-            began = time.perf_counter()
             part = next(parts, None)
-            self.data_seconds += time.perf_counter() - began
             if not self._ranks.max_in_lockstep(int(part is not None)):
                 return
             yield part or load_padding()
 
     def _load_padding(self, step: int, sample: Indices) -> MicroBatch:
         examples = np.concatenate([group.examples for group in self.units.list_groups(sample[:1])])
-        return replace(self._load_single(step, int(examples[0])), size=0)
-
-    def _load_single(self, step: int, index: int) -> MicroBatch:
-        (load,) = self._share.list_loads(step, np.array([index]))
-        return load(self._data)[0]
+        return replace(self._list_attempts(step, int(examples[0]))[0], size=0)

@@ -10,7 +10,6 @@ import copy
 import logging
 import math
 import sys
-import weakref
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -21,8 +20,6 @@ import numpy as np
 import psutil
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from ....algorithms.private_training.automatic import MAX_BATCH_SIZE
 from ....core.logs import log_event
@@ -43,6 +40,7 @@ from ..encoder_cache.encoders import can_cache
 from ..gradients.model_state import ModelState, local_values
 from ..loading.sampling import micro_batches
 from ..loss.losses import Losses
+from ..passes.meter import MemoryMeter
 from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..paths.clipping import ClipBound
 from ..paths.vmap_clipper import VmapClipper
@@ -283,38 +281,6 @@ class BatchSearch:
         if self.data.device.type == "cpu" and not all(one.requires_grad for one in self.runner.model.parameters()):
             total += self.cache_bytes
         return total
-
-
-class MemoryMeter(TorchDispatchMode):
-    """Tracks the bytes of the tensors that operations allocate on a device. Other threads do not count."""
-
-    def __init__(self, device: torch.device) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._device = device
-        self.live_bytes = 0
-        self.peak_bytes = 0
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # clippers run eagerly anyway, and importing Dynamo takes a second
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
-            return NotImplemented  # a DTensor comes back as operations on its local shard
-        result = func(*args, **(kwargs or {}))
-        for storage in self._find_storages(result) - self._find_storages((args, kwargs)):
-            self._add(storage.nbytes())
-            weakref.finalize(storage, self._add, -storage.nbytes())
-        return result
-
-    def _add(self, num_bytes: int) -> None:
-        self.live_bytes += num_bytes
-        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
-
-    def _find_storages(self, values: Any) -> set[torch.UntypedStorage]:
-        tensors = (leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor) and leaf.layout == torch.strided)
-        storages = (tensor.untyped_storage() for tensor in tensors)
-        return {storage for storage in storages if storage.device.type == self._device.type}
 
 
 def count_bytes(batch: Any) -> int:

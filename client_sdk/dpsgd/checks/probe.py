@@ -7,6 +7,7 @@ LoRA's initial B, hides every layer before it. An example that raises is passed 
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -73,6 +74,12 @@ class Runner:
         with check_indices(next(self.model.parameters()).device):
             return losses(self.model, batch, size)
 
+    def without_ranks(self) -> Runner:
+        """Return a runner for trials in which the other replicas take no part. The model must not be sharded."""
+        alone = copy.copy(self)
+        vars(alone).update(any=bool)
+        return alone
+
     def any(self, flag: bool) -> bool:
         """Return whether the flag is set in any process. Machines may round differently, but must take one path."""
         return flag
@@ -138,7 +145,7 @@ class Probe:
         examples = [found[0] for found in loaded if not runner.any(not found)]
         self._examples = list(dropwhile(lambda one: runner.any(not math.isfinite(self._evaluate([one]))), examples))
         self.is_usable = bool(self._examples)
-        self.writes_frozen = not self.is_usable
+        self.writes_frozen = False
 
     def find_written_state(self) -> list[str]:
         """Name the model state that a forward pass changes."""

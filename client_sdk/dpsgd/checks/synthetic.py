@@ -12,14 +12,16 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ...training.batch_types import batch_leaves, batch_structure, map_batch
+from ...training.batch_types import batch_leaves, batch_structure, describe_batch, map_batch
 from ...training.loading import Collate, collate_copies
 from ..loading.sampling import concatenate, group_by_shape
+from ..vmap.group import is_dense
 
 # No single distribution suits probabilities, flags, lengths, class indices and tokens, so the checks try each of these.
 Fill = Literal["unit", "binary", "ones", "wide"]
 FILLS: tuple[Fill, ...] = ("unit", "binary", "ones", "wide")
 
+_MOST_CLASSES = 16
 _WORDS = ("the", "of", "and", "one", "two", "red", "blue", "left")
 
 
@@ -75,6 +77,35 @@ def describe_schema(template: Any) -> Hashable:
     leaves = batch_leaves(template)
     types = ((type(leaf), getattr(leaf, "dtype", None), getattr(leaf, "shape", None)) for leaf in leaves)
     return batch_structure(template), *map(repr, types)
+
+
+def describe_shapes(single: Any) -> Hashable | None:
+    """Return what is equal for batches of one that can share a pass, or None if such a batch has to run alone.
+
+    Python numbers must be equal within a pass. One that is neither a size nor a class is probably unique.
+    """
+    leaves = batch_leaves(single)
+    sizes = [size for leaf in leaves if is_dense(leaf) for size in leaf.shape]
+    for leaf in leaves:
+        is_small = type(leaf) in (bool, int) and abs(leaf) <= max(_MOST_CLASSES, *sizes, 0)
+        if not (is_dense(leaf) or leaf is None or isinstance(leaf, str) or is_small):
+            return None
+    return describe_batch(_describe_shape, single)
+
+
+def _describe_shape(leaf: Any) -> Hashable:
+    if isinstance(leaf, Tensor):
+        return leaf.shape, leaf.dtype
+    return str if isinstance(leaf, str) else repr(leaf)
+
+
+def imitate(batch: Any, fill: Fill, seed: int) -> Any:
+    """Return a batch or a stack with synthetic tensors and strings. It keeps the Python numbers."""
+    return map_batch(_keep_number, batch, synthesize(batch, fill, seed))
+
+
+def _keep_number(original: Any, synthetic: Any) -> Any:
+    return original if isinstance(original, int) else synthetic
 
 
 def _is_supported(leaf: Any) -> bool:

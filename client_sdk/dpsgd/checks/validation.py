@@ -1,7 +1,7 @@
-"""Task validation before DP-SGD, and the choice among ghost clipping, ``vmap`` and one example at a time.
+"""Task validation before DP-SGD, and the choice of its clipper.
 
-Only the site's task can permit ghost clipping. A probe on a few examples can disprove their independence but never
-establish it, so it can only withdraw that permission.
+A probe on a few records can refuse a task or warn of it, but has no say in the path. ``passes/planning.py`` chooses
+that for each shape. Only a sharded model takes the path that is found here, on synthetic values.
 """
 
 from __future__ import annotations
@@ -13,21 +13,17 @@ from dataclasses import dataclass, replace
 from torch import nn
 
 from ....core.memory import trim_heap
-from ....errors import ConfigError
 from ...config.data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
-from ..gradients.fallback import watch_loops
 from ..gradients.model_state import has_statistics
 from ..loading.failures import log_locally
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper
+from .path_trial import BATCHED, LOOP, VMAP, try_examples
 from .probe import Probe, Runner, hash_task, open_probe
-from .vmap_trial import find_vmap_obstacle
 
 log = logging.getLogger(__name__)
-
-BATCHED, VMAP, LOOP = "batched", "vmap", "one example at a time"
 
 _INDEPENDENT_LAYERS = frozenset(
     {nn.Sequential, nn.Identity, nn.Flatten, nn.Linear, nn.Embedding, nn.Conv1d, nn.Conv2d, nn.Conv3d}
@@ -45,7 +41,7 @@ class ClippingPath:
         build: makes the clipper for a model.
         at_once: the largest number of examples in one forward pass; None for the default of ``DpSgd``.
         writes_frozen: whether the forward pass writes frozen parameters.
-        name: ``BATCHED``, ``VMAP`` or ``LOOP``.
+        name: ``BATCHED``, ``VMAP`` or ``LOOP``, for the shape of the first examples.
         reason: why the task takes this path.
     """
 
@@ -104,10 +100,10 @@ def _find_fastest_path(runner: Runner, data: Batches, losses: Losses, at_once: i
     with open_probe(runner, data, losses, at_once) as probe:
         _require_repeatable(probe)
         path = _recall_or_choose(runner, probe, data, losses, at_once)
-    if digest is not None and path.name != LOOP:
+    if digest is not None:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     _log("dp_sgd_path_chosen", logging.INFO, path=path.name, reason=path.reason)
-    if path.name == LOOP and at_once != 1:
+    if path.name == LOOP and at_once != 1 and runner.is_sharded:
         reason = f"DP-SGD runs one example at a time, which is slow, because {path.reason}"
         _log("dp_sgd_slow_path", reason=reason, hint='see "Making DP-SGD faster" in the differential privacy guide')
     del probe
@@ -150,49 +146,26 @@ def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losse
     if probe.is_usable:
         _warn_of_changes(runner.model, probe, losses)
     path = _choose_clipper(runner, probe, data, losses, at_once)
-    if digest is not None and path.name != LOOP:
+    if digest is not None:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     return path
 
 
 def _recall(runner: Runner, verdict: tuple[bool, str, str], at_once: int | None) -> ClippingPath:
     writes_frozen, name, reason = verdict
+    if not runner.is_sharded:
+        return ClippingPath(runner.build_vmap_clipper, at_once, writes_frozen, name, reason)
     build = runner.build_vmap_clipper if name == VMAP else runner.build_clipper
-    return ClippingPath(build, at_once, writes_frozen, name, reason)
+    return ClippingPath(build, 1 if name == LOOP else at_once, writes_frozen, name, reason)
 
 
 def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
-    with watch_loops() as looped:
-        reason = _find_ghost_obstacle(runner, probe, losses)
-    writes_frozen = probe.writes_frozen
-    if at_once == 1:
-        build = SingleExampleClipper if reason and not runner.is_sharded else runner.build_clipper
-        return ClippingPath(build, 1, writes_frozen, LOOP, "examples_at_once or the free memory allows no more")
-    obstacle = None
-    if runner.any(bool(reason or looped)):
-        obstacle = find_vmap_obstacle(runner, losses, data, probe.state)
-        if not runner.any(obstacle is not None):
-            reason = reason or "a layer has no batched rule"
-            return ClippingPath(runner.build_vmap_clipper, at_once, writes_frozen, VMAP, reason)
-    if reason is None:
-        return ClippingPath(runner.build_clipper, at_once, writes_frozen, BATCHED, "independence is known or declared")
-    build = runner.build_clipper if runner.is_sharded else SingleExampleClipper
-    return ClippingPath(build, 1, writes_frozen, LOOP, obstacle or "vmap fails on another rank")
-
-
-def _find_ghost_obstacle(runner: Runner, probe: Probe, losses: Losses) -> str | None:
-    if not probe.is_usable:
-        return "no example that was tried has a finite loss"
-    if losses.example_losses is None:
-        if runner.is_sharded:
-            probe.require_clippable()
-        return "the task has no example_losses"
-    try:
-        return probe.find_batching_obstacle()
-    except ConfigError as error:
-        if runner.is_sharded:
-            raise
-        return str(error)
+    if probe.is_usable and runner.is_sharded:
+        probe.require_clippable()
+    name, reason = LOOP, "examples_at_once or the free memory allows no more"
+    if at_once != 1:
+        name, reason = try_examples(runner, losses, data, probe.state)
+    return _recall(runner, (probe.writes_frozen, name, reason), at_once)
 
 
 def _is_independent(model: nn.Module, loss: PerExampleLoss) -> bool:

@@ -4,20 +4,33 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 
 from ...training.loading import CPU, Batches
 from ...training.rng import isolated_randomness
 from ..checks.digests import hash_batch
+from ..checks.probe import spread_indices
 
-_NUM_READS = 6
+_NUM_EXAMPLES, _NUM_READS = 3, 6  # so that one unreadable or unusual record does not decide
 _MAX_VARIANTS = 4  # two random flips give this many, and the cache can hold them all
 
 
 def is_augmented(data: Batches) -> bool:
-    """Return whether the first example differs in almost every read."""
+    """Return whether most of a few examples differ in almost every read."""
     host = replace(data, device=CPU, batched_reads="never")
+    votes: list[bool] = []
+    for index in islice(spread_indices(len(data.examples), _NUM_EXAMPLES), _NUM_EXAMPLES):
+        votes.append(_varies(host, index))
+        if max(votes.count(True), votes.count(False)) > _NUM_EXAMPLES // 2:
+            break
+    return votes.count(True) > votes.count(False)
+
+
+def _varies(data: Batches, index: int) -> bool:
     variants = set()
     for seed in range(_NUM_READS):
         with suppress(Exception), isolated_randomness(seed, CPU):  # training handles the task's errors
-            variants.add(hash_batch(host.load([0])))
-    return len(variants) > _MAX_VARIANTS
+            variants.add(hash_batch(data.load([index])))
+        if len(variants) + _NUM_READS - 1 - seed <= _MAX_VARIANTS:
+            return False
+    return True

@@ -1,9 +1,10 @@
 """Run forward passes with the work of frozen layers taken from a cache.
 
-Each example is recorded alone or under ``vmap``, from the same model state. Its tensors are stored under a digest of
-the whole example and of the frozen layers. They are therefore returned only for an identical example, and no example
-can change the gradient of a different one through the cache. Whether the cache is used may depend on the data, which
-affects speed and rounding. A site that must rule that out sets ``one_example_at_a_time``, and has no cache.
+Each example is recorded from the same model state. Its tensors are stored under a digest of the whole example and of
+the frozen layers, and so are returned only for an identical example.
+
+A synthetic example decides whether and how a shape is cached. A private pass records each example alone, so no other
+record has a say in its rounding.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from ....core.logs import log_event
 from ....errors import ConfigError
 from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
-from ..checks.digests import UncacheableError, hash_rows
+from ..checks.digests import UncacheableError, hash_batch, hash_rows
 from ..checks.index_bounds import check_indices
+from ..checks.synthetic import FILLS, describe_schema, imitate
 from ..gradients.model_state import ModelState
 from ..gradients.provenance import force_eager
+from ..gradients.substitutes import substitute_values
 from ..loading.sampling import MicroBatch
 from ..loss.losses import Losses
 from ..vmap.group import DivergenceError, UnbatchableError, open_group, unobserved
@@ -51,6 +54,17 @@ _TOLERANCE = 0.02  # allows for half precision
 class _Entry(NamedTuple):
     trace: Trace
     tensors: Sequence[Tensor]
+
+
+class _MixedEntriesError(Exception):
+    """The rows of a private group have different traces, or none. The argument lists them."""
+
+
+class _Method(NamedTuple):
+    """How a shape is recorded: the modules to trace inside, and the kind of trace that is known to be right."""
+
+    opened: frozenset[str]
+    kind: object
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +115,15 @@ class EncoderCache:
     device: torch.device
     _failures: int = 0
     _uses_vmap: bool = True
-    _working: set[str] = field(default_factory=set)  # the purposes for which an example was cached
+    _uses_store: bool = True
+    _scope: bytes = field(init=False)
 
-    def prepare(self, purpose: str, forward: Forward, batch: Any, size: int, form: Form) -> CachedPass | None:
+    def __post_init__(self) -> None:
+        self._scope = self.parts.digest + hash_batch([buffer.cpu() for buffer in self.parts.model.buffers()])
+
+    def prepare(
+        self, purpose: str, forward: Forward, batch: Any, size: int, form: Form, *, is_private: bool, label: str = ""
+    ) -> CachedPass | None:
         """Record the examples that are not cached. Return None if the pass has to run without the cache.
 
         Args:
@@ -112,40 +132,63 @@ class EncoderCache:
             batch: The batch of the pass.
             size: Its number of examples.
             form: Whether it is a batch of one, a stack for ``vmap``, or has one row per example.
+            is_private: Whether no example may affect another's rounding. All rows must then hold one of the examples.
+            label: Tells equal batches apart.
+
+        Raises:
+            _MixedEntriesError: an example of a private group has no entry like the others'.
         """
-        if self._failures >= _MAX_FAILURES or self.parts.has_changed():
+        if self.parts.has_changed() or (self._failures >= _MAX_FAILURES and not is_private):
             return None
         try:
             stacked = map_batch(partial(_stack_leaf, form), batch)
             digests = hash_rows(stacked, size)
         except (UncacheableError, RuntimeError):  # the batch holds more than dense tensors and scalars
             return None
-        scope = self.parts.digest + purpose.encode()
+        method = self._find_method(purpose, forward, _select(stacked, 0))
+        if method is None:
+            return None
+        scope = self.parts.digest + f"{purpose}/{label}".encode()
         keys = [hashlib.sha256(scope + digest).digest() for digest in digests]
-        found = {key: entry for key in keys if (entry := self.store.get(key))}
+        found = {key: entry for key in keys if self._uses_store and (entry := self.store.get(key))}
         missing = {key: row for row, key in enumerate(keys) if key not in found}
-        if found:
-            self._working.add(purpose)
         if missing:
-            found |= self._record(purpose, forward, stacked, missing)
+            found |= self._record(method, forward, stacked, missing, in_groups=not is_private)
         entries = [found[key] for key in keys if key in found]
         if len(entries) < size or len({entry.trace for entry in entries}) > 1:
+            if is_private and size > 1:
+                raise _MixedEntriesError([found[key].trace if key in found else None for key in keys])
             return None
         if form == "rows" and size > 1 and not self._can_batch(forward, batch, entries):
             return None
         return CachedPass(self, keys, entries)
 
-    def prepare_part(self, part: MicroBatch, forward: Forward) -> CachedPass | None:
-        """Call ``prepare`` for a micro-batch of DP-SGD."""
+    def prepare_part(self, part: MicroBatch, forward: Forward, purpose: str = "DP-SGD") -> CachedPass | None:
+        """Call ``prepare`` for a private pass.
+
+        Raises:
+            DivergenceError: its examples differ in the calls that they skip.
+            UnbatchableError: they could not be recorded, and have to run alone.
+        """
         if part.error or not part.size:
             return None
-        if part.size == 1:
-            return self.prepare("DP-SGD", forward, part.batch, 1, "single")
-        return self.prepare("DP-SGD", forward, part.batch, part.size, "stack" if part.seeds else "rows")
+        if part.num_slots > 1 and not part.seeds:  # the batched path
+            return None
+        form: Form = "single" if part.num_slots == 1 else "stack"
+        try:
+            return self.prepare(purpose, forward, part.batch, part.num_slots, form, is_private=True)
+        except _MixedEntriesError as error:
+            traces = [error.args[0][slot] for slot in (range(part.size) if part.slots is None else part.slots)]
+            if len(set(traces)) > 1:
+                raise DivergenceError(traces) from None
+            raise UnbatchableError("the outputs of the frozen layers cannot be cached") from None
 
     @contextmanager
-    def attach(self, purpose: str, *, by_row: bool = False) -> Iterator[None]:
-        """Cache the calls of the model in the block, each as a whole or by the rows of its arguments."""
+    def attach(self, purpose: str, *, by_row: bool = False, example: int | None = None) -> Iterator[None]:
+        """Cache the calls of the model in the block, each as a whole or by the rows of its arguments.
+
+        Private evaluation gives the index of its ``example``.
+        """
         model = self.parts.model
 
         def forward(arguments: Any, _size: int) -> Any:
@@ -155,7 +198,8 @@ class EncoderCache:
             arguments = args, kwargs
             size = _count_rows(arguments) if by_row else 1
             form: Form = "rows" if size > 1 else "single"
-            cached = self.prepare(f"{purpose}/{model.training}", forward, arguments, size, form)
+            name, is_private = f"{purpose}/{model.training}", example is not None
+            cached = self.prepare(name, forward, arguments, size, form, is_private=is_private, label=str(example))
             if cached is None:
                 return forward(arguments, size)
             return cached.run(forward, arguments, size)
@@ -163,68 +207,105 @@ class EncoderCache:
         with intercept({} if "forward" in vars(model) else {model: call}):
             yield
 
+    @contextmanager
+    def without_store(self) -> Iterator[None]:
+        """Neither read nor store entries within the block, which has other weights."""
+        self._uses_store = False
+        try:
+            yield
+        finally:
+            self._uses_store = True
+
     def discard(self, keys: Sequence[bytes]) -> None:
         """Forget examples whose pass has departed from its trace."""
         self._failures += 1
         for key in keys:
             self.store.pop(key)
 
-    def _record(self, purpose: str, forward: Forward, stacked: Any, missing: dict[bytes, int]) -> dict[bytes, _Entry]:
+    def _find_method(self, purpose: str, forward: Forward, single: Any) -> _Method | None:
+        key = self._scope, purpose, describe_schema(single)
+        if key not in self.store.verdicts:
+            trained = [(name, one) for name, one in self.parts.model.named_parameters() if one.requires_grad]
+            with substitute_values(trained):
+                self.store.verdicts[key] = self._try_recording(forward, single)
+        method: _Method | None = self.store.verdicts[key]
+        return method
+
+    def _try_recording(self, forward: Forward, template: Any) -> _Method | None:
+        """Record a synthetic example. Each attempt opens the modules that it could not skip in one piece."""
+        state = ModelState(self.parts.model, writes_frozen=False)
+        for fill in FILLS:
+            opened: set[str] = set()
+            for _ in range(_MAX_FAILURES):
+                before = frozenset(opened)
+                try:
+                    entry = self._record_alone(opened, None, forward, imitate(template, fill, 0), state)
+                    state.verify()
+                except (UncacheableError, ConfigError):
+                    if opened == before:
+                        return None
+                    continue
+                except Exception:  # noqa: BLE001  (the task may reject these values)
+                    break
+                names = ", ".join(dict.fromkeys(step.name for step in entry.trace.steps.values()))
+                if opened != before:  # the next attempt may skip more
+                    continue
+                if not self.store.verdicts.get(logged := (self.parts.digest, names)):
+                    self.store.verdicts[logged] = True
+                    log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=names)
+                return _Method(before, entry.trace.kind)
+        return None
+
+    def _record(
+        self, method: _Method, forward: Forward, stacked: Any, missing: dict[bytes, int], *, in_groups: bool
+    ) -> dict[bytes, _Entry]:
         """Record and store rows of a stack. One that raises is left to the caller's own pass."""
         state = ModelState(self.parts.model, writes_frozen=False)
         entries: dict[bytes, _Entry] = {}
-        groups = [list(missing)]
-        while groups and self._failures < _MAX_FAILURES:
+        groups = [list(missing)] if in_groups else [[key] for key in missing]
+        while groups:
             keys = groups.pop()
-            if len(keys) > 1 and purpose in self._working and self._uses_vmap:
-                try:
-                    with self._trial(state):
-                        group = _select(stacked, [missing[key] for key in keys])
-                        entries.update(zip(keys, self._record_group(forward, group, len(keys)), strict=True))
-                except DivergenceError as error:  # Transformers, for example, treats texts without padding apart
-                    groups += [[keys[row] for row in rows] for rows in error.parts]
-                except Exception:  # noqa: BLE001  (each example can still run alone)
-                    groups += [[key] for key in keys]
+            if len(keys) == 1:
+                with suppress(Exception):
+                    single = _select(stacked, missing[keys[0]])
+                    entries[keys[0]] = self._record_alone(set(method.opened), method.kind, forward, single, state)
                 continue
-            key = keys.pop()
-            if keys:
-                groups.append(keys)
-            # One unusual example must not change the trace of the others.
-            opened = set(self.store.opened) if purpose in self._working else self.store.opened
-            with suppress(Exception):
-                single = _select(stacked, missing[key])
-                entries[key] = self._record_alone(Recorder(self.parts, opened), forward, single, state)
-                self._working.add(purpose)
-            if purpose not in self._working:
-                self._failures += 1
+            try:
+                with self._trial(state):
+                    group = _select(stacked, [missing[key] for key in keys])
+                    entries.update(zip(keys, self._record_group(method, forward, group, len(keys)), strict=True))
+            except DivergenceError as error:  # Transformers, for example, treats texts without padding apart
+                groups += [[keys[row] for row in rows] for rows in error.parts]
+            except Exception:  # noqa: BLE001  (each example can still run alone)
+                groups += [[key] for key in keys]
         try:
             state.verify()
         except ConfigError:  # one example may have changed the weights for the others
             self._failures = _MAX_FAILURES
             return {}
-        for key, entry in entries.items():
+        for key, entry in entries.items() if self._uses_store else ():
             self.store.add(key, entry, entry.tensors)
         return entries
 
-    def _record_alone(self, recorder: Recorder, forward: Forward, single: Any, state: ModelState) -> _Entry:
+    def _record_alone(self, opened: set[str], kind: object, forward: Forward, single: Any, state: ModelState) -> _Entry:
+        """Record one example. Its replay is tried unless its trace is of the given kind."""
+        recorder = Recorder(self.parts, opened)
         with self._trial(state), check_indices(self.device):  # a check around the caller would raise too late
             expected, trace, tensors = recorder.record(lambda one: forward(one, 1), self._copy(single))
         expected = [tensor.detach() for tensor in list_distinct(expected)]
         recorder.require_no_log()
         entry = _Entry(self.store.share(trace.describe(), trace), [tensor.cpu() for tensor in tensors])
-        key = self.parts.digest, trace.kind, "alone"
-        if not self.store.verdicts.get(key):
+        if trace.kind != kind:
             # Compiled extensions and TorchScript read tensors without a trace, and would get placeholders.
             with self._trial(state):
                 if not self._reproduces(expected, forward, single, [entry]):
                     raise UncacheableError
-            self.store.verdicts[key] = True
-            names = dict.fromkeys(step.name for step in trace.steps.values())
-            log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=", ".join(names))
         return entry
 
-    def _record_group(self, forward: Forward, stacked: Any, size: int) -> list[_Entry]:
-        recorder = Recorder(self.parts, set(self.store.opened))
+    def _record_group(self, method: _Method, forward: Forward, stacked: Any, size: int) -> list[_Entry]:
+        if not self._uses_vmap:
+            raise UncacheableError
+        recorder = Recorder(self.parts, set(method.opened))
         traces: list[Trace] = []
 
         def record(single: Any) -> list[Tensor]:
@@ -239,7 +320,7 @@ class EncoderCache:
         except UnbatchableError:
             self._uses_vmap = False
             raise
-        if not self.store.verdicts.get((self.parts.digest, traces[0].kind, "alone")):
+        if traces[0].kind != method.kind:
             self._uses_vmap = False  # under autocast, for example, it gives other dtypes
             raise UncacheableError
         trace = self.store.share(traces[0].describe(), traces[0])
@@ -259,7 +340,7 @@ class EncoderCache:
                     expected = forward(self._copy(batch), len(entries[:_TRIAL_SIZE]))
                 with self._trial(state):
                     self.store.verdicts[key] = self._reproduces(expected, forward, batch, entries[:_TRIAL_SIZE])
-        return self.store.verdicts[key]
+        return bool(self.store.verdicts[key])
 
     def _reproduces(self, expected: Any, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
         result, is_complete = _replay(self.parts, entries, forward, self._copy(batch), len(entries))

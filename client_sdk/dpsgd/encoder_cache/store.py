@@ -44,14 +44,12 @@ class OutputStore:
     Attributes:
         max_bytes: Nothing is added that would take all stores of the process, such as a simulation's, beyond this size.
         nbytes: Size of this store.
-        opened: The frozen modules that cannot be skipped in one piece.
         verdicts: The results of the cache's trial passes.
     """
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes, self.nbytes, self._job, self._was_full = max_bytes, 0, 0, False
-        self.opened: set[str] = set()
-        self.verdicts: dict[Hashable, bool] = {}
+        self.verdicts: dict[Hashable, Any] = {}
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._shared: weakref.WeakValueDictionary[Hashable, Any] = weakref.WeakValueDictionary()
 

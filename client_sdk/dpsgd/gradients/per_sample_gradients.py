@@ -7,9 +7,10 @@ G groups of a convolution, P the parameter's shape, X and Y any dimensions.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, fields, replace
+from functools import cache
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -192,6 +193,26 @@ def linear_gradient(input_BTI: Tensor, grad_BTO: Tensor) -> PerSampleGradient:
     gradient = LinearGradient(input_BTI.to(dtype), grad_BTO.to(dtype))
     positions, inputs, outputs = *input_BTI.shape[1:], grad_BTO.shape[2]
     return DenseGradient(gradient.materialise()) if inputs * outputs <= positions * (inputs + outputs) else gradient
+
+
+def list_factors(gradient: Any) -> list[Tensor]:
+    """Return the tensors in which a ``PerSampleGradient`` is stored. Each has one row per example."""
+    if isinstance(gradient, Tensor):
+        return [gradient]
+    return [factor for name in _list_parts(type(gradient)) for factor in list_factors(getattr(gradient, name))]
+
+
+def replace_factors(gradient: Any, factors: Iterator[Tensor]) -> Any:
+    """Return a gradient of the same kind with the next of ``factors``, in the order of ``list_factors``."""
+    if isinstance(gradient, Tensor):
+        return next(factors)
+    parts = {name: replace_factors(getattr(gradient, name), factors) for name in _list_parts(type(gradient))}
+    return replace(gradient, **parts)
+
+
+@cache
+def _list_parts(kind: Any) -> list[str]:
+    return [one.name for one in fields(kind) if str(one.type).endswith(("Tensor", "Gradient"))]
 
 
 def keep_rows(values_B: Tensor, kept_B: Tensor) -> Tensor:

@@ -51,6 +51,8 @@ class MicroBatch:
 
     A micro-batch for ``vmap`` has the ``seeds`` of all its examples. If there are several, it stacks their batches.
     If they have an ``outline``, they all had it before they were collated.
+
+    With ``slots``, the batch has ``num_slots`` rows, and only these hold the examples.
     """
 
     batch: Any
@@ -60,6 +62,8 @@ class MicroBatch:
     error: str = ""
     seeds: Sequence[int] = ()
     outline: Outline | None = None
+    slots: Indices | None = None
+    num_slots: int = 1
 
 
 def micro_batches(

@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from ...training.trainer import Loss
 from ..gradients.provenance import force_eager
-from ..vmap.group import get_group, is_batched, unobserved
+from ..vmap.group import get_group, is_batched
 
 _DIVISIONS = {"div", "div_", "divide", "true_divide", "__truediv__"}
 _SUMS = {"add", "add_", "sub", "sub_", "__rsub__", "neg", "sum", "mean", "stack", "cat"}
@@ -124,11 +124,8 @@ def _is_term(value: Any) -> bool:
 
 
 def _may_be_nan(term: Tensor) -> bool:
-    if not term.is_cpu or term.numel() != 1:
+    if not term.is_cpu or term.numel() != 1 or (get_group() is not None and is_batched(term)):
         return True
-    if get_group() is not None and is_batched(term):
-        with unobserved():
-            return bool(torch._C._functorch.get_unwrapped(term).isnan().any())
     try:
         return math.isnan(term.reshape(1).tolist()[0])  # unlike item(), trace_value_reads does not see this
     except RuntimeError:  # under the task's own vmap

@@ -41,6 +41,7 @@ class Losses:
         weights: The rules for class weights.
         verdicts: The latest choice of a fast path, by the digest of the model and examples that were probed.
         paddings: The results of the latest trials of padding, by the digest of what they depend on.
+        plans: Those of the trials of each shape, likewise.
     """
 
     loss: Loss
@@ -48,6 +49,7 @@ class Losses:
     weights: WeightRules = field(default_factory=WeightRules)
     verdicts: dict[bytes | None, Any] = field(default_factory=dict, compare=False)
     paddings: dict[bytes, Any] = field(default_factory=dict, compare=False)
+    plans: dict[bytes, Any] = field(default_factory=dict, compare=False)
 
     def __call__(self, model: Any, batch: Any, size: int) -> Tensor:
         """Return the losses of ``size`` examples, [B], or their sum if there is no ``example_losses``.

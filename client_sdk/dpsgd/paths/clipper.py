@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol
 
 import torch
@@ -13,7 +13,6 @@ from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient
 from ..gradients.provenance import force_eager
 from ..loss.class_weights import ClassWeights, read_shares
 from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors, sum_rows
-from .frozen_linear import FrozenLinears
 from .hooks import capture_gradients, upcast_half
 
 
@@ -44,13 +43,12 @@ class GhostClipper:
     """
 
     model: nn.Module
-    _frozen_linears: FrozenLinears = field(default_factory=FrozenLinears, init=False, repr=False, compare=False)
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         return self.clip(self.capture(losses, size), size, bound)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        return capture_gradients(self.model, losses, size, frozen_linears=self._frozen_linears)
+        return capture_gradients(self.model, losses, size)
 
     def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
         return clip_and_sum(trainable_parameters(self.model), gradients, size, bound)

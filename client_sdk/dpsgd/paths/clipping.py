@@ -49,8 +49,7 @@ def full_precision(device: torch.device) -> Iterator[None]:
 def disable_tf32(device: torch.device) -> Iterator[None]:
     """Keep kernels from rounding float32 operands to TF32 or bfloat16, until the last such block of the process ends.
 
-    Libraries choose kernels by the batch size, and only some kernels round. One record could so change the gradients
-    of all others in its pass. The lock is free within the block, because a GPU's backward pass has its own thread.
+    A norm and the clipped sum could otherwise be rounded differently. The lock is free within the block, because a GPU's backward pass has its own thread.
     """
     try:
         with _LOCK:
@@ -69,7 +68,7 @@ def disable_tf32(device: torch.device) -> Iterator[None]:
 
 
 def _turn_off_planning() -> None:
-    """Keep cuDNN from preparing its kernels for each new shape. With Poisson sampling, most steps have one."""
+    """Keep cuDNN from choosing its kernels by their timing, which could depend on the records."""
     flag = torch.backends.cudnn, "benchmark"
     _turn_off([], partial(getattr, *flag), partial(setattr, *flag), False)
     _turn_off([], torch.backends.cuda.cudnn_sdp_enabled, torch.backends.cuda.enable_cudnn_sdp, False)
@@ -127,11 +126,13 @@ class ClipBound:
     """L2 bound on a per-sample gradient. With ``per_layer``, each of K tensors is clipped to ``clip_norm`` / √K.
 
     ``groups``, if given, partition the tensors, and the squares of their fractions add up to at most 1.
+    ``is_filled_B``, if given, marks the rows that hold an example. The bound of the others is zero.
     """
 
     clip_norm: float
     per_layer: bool = False
     groups: tuple[ClipGroup, ...] = ()
+    is_filled_B: Tensor | None = None
 
     def assign_rows(self, names: Collection[str]) -> list[int]:
         """Return for each tensor the index of its group, among the K that are clipped separately."""
@@ -171,6 +172,8 @@ def clip_and_sum(
         norms_KB = total(squared_KB[0] if is_flat else squared_KB).reshape(squared_KB.shape).sqrt()
         norms_KB = norms_KB / read_shares(gradients, torch.ones_like(zeros_B))
         factors_KB, finite_B = clip_factors(norms_KB, bound)
+        if bound.is_filled_B is not None:
+            factors_KB = factors_KB * bound.is_filled_B.to(first.device, non_blocking=True)
         factors = [factors_KB[row] for row in rows]
         # 0 * NaN is NaN, so non-finite examples are zeroed first. Only a CPU can test for them without waiting.
         is_finite = finite_B.is_cpu and bool(finite_B.all())

@@ -1,11 +1,6 @@
-"""Run frozen linear layers faster on a CPU. With LoRA, their matrix products are most of a step.
+"""Run frozen linear layers with oneDNN on AMD processors with AVX-512. With LoRA, their products are most of a step.
 
-The backward pass skips the rows whose output gradient is zero. Such rows belong to padding and, in a classifier that
-reads one token, to all other tokens of the last block. Only a CPU can find the rows without waiting.
-
-On AMD processors with AVX-512, both passes use oneDNN, which is about twice as fast there as PyTorch's default, MKL.
-
-Shape suffixes: R rows (examples times positions), I input features, O output features.
+It is about twice as fast there as PyTorch's default, MKL. Shape suffixes: I input features, O output features.
 """
 
 from __future__ import annotations
@@ -24,72 +19,40 @@ from ..vmap.products import mixes_rows
 
 LINEAR_FUNCTIONS = frozenset({functional.linear, torch.addmm})
 _MIN_PRODUCTS = 1 << 26  # smaller layers gain less than a custom backward pass costs
-_MAX_NONZERO = 0.85  # beyond this fraction of the rows, gathering them costs more than it saves
-_TILE_ROWS = 128  # oneDNN compiles and keeps a kernel for each shape, and Poisson batches have many sizes
-_MAX_MISSES = 3  # attention has dense gradients for keys and values, and may have sparse ones for queries
 
 
 class FrozenLinears:
-    """The frozen linear layers of a model, numbered in the order of their calls in a forward pass.
-
-    The search for zero rows starts at the last layer and ends after a few that have none. Without oneDNN, the next pass
-    leaves the layers before those to autograd. This history, like the choice to skip rows, changes only rounding and
-    speed.
+    """The frozen linear layers of one pass.
 
     Attributes:
-        may_skip: Whether backward passes skip rows and use oneDNN, which cannot run under ``vmap`` or ``create_graph``.
+        is_last_backward: Whether the backward pass may use oneDNN, which cannot run under ``vmap`` or ``create_graph``.
     """
 
-    def __init__(self) -> None:
-        self.may_skip = self._uses_onednn = False
-        self._calls = self._misses = self._first = self._search_end = 0
-
-    def begin(self) -> None:
-        """Start a forward pass."""
-        self.may_skip, self._uses_onednn = False, _prefers_onednn()
-        self._first = 0 if self._uses_onednn else self._search_end
-        self._calls = self._misses = self._search_end = 0
+    is_last_backward = False
 
     def run(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
-        """Run one of ``LINEAR_FUNCTIONS``, or return None unless it is a large frozen layer on a CPU."""
-        self._calls += 1
-        if self._calls < self._first or kwargs or len(args) < 2:
+        """Run one of ``LINEAR_FUNCTIONS``, or return None unless it is a large frozen layer on such a processor."""
+        if kwargs or len(args) < 2:
             return None
         input, weight, *others = args if func is functional.linear else (*args[1:], args[0])
         frozen = [weight, *(bias for bias in others if bias is not None)]
         if not (_is_ordinary(input) and input.requires_grad and all(map(_is_frozen, frozen)) and weight.dim() == 2):
             return None
-        if input.shape[:-1].numel() * weight.numel() < _MIN_PRODUCTS or _is_transformed():
+        if input.shape[:-1].numel() * weight.numel() < _MIN_PRODUCTS or _is_transformed() or not _prefers_onednn():
+            return None
+        weight_OI = weight if func is functional.linear else weight.T
+        if (func is not functional.linear and input.dim() != 2) or not _fits_onednn(input, weight_OI, *others):
             return None
         if mixes_rows(input.device, input.dtype):
             return None
-        weight_OI = weight if func is functional.linear else weight.T
-        call, backpropagate = partial(func, *args), partial(self._backpropagate, self._calls)
-        is_valid = func is functional.linear or input.dim() == 2
-        if self._uses_onednn and is_valid and _fits_onednn(input, weight_OI, *others):
-            call = partial(_multiply_tiles, input, weight_OI, *others)
-        output: Tensor = _FrozenLinear.apply(input, weight_OI, call, backpropagate)  # type: ignore[no-untyped-call]
+        call = partial(_multiply, input, weight_OI, *others)
+        output: Tensor = _FrozenLinear.apply(input, weight_OI, call, self._backpropagate)  # type: ignore[no-untyped-call]
         return output
 
-    def _backpropagate(self, number: int, grad_RO: Tensor, weight_OI: Tensor) -> Tensor:
-        """Return a layer's input gradient, [R, I]."""
-        if self.may_skip and self._misses < _MAX_MISSES:
-            # Several times faster than any(). NaN counts as nonzero.
-            rows = grad_RO.amax(1).logical_or(grad_RO.amin(1)).nonzero()[:, 0]
-            # The choice depends on all examples, so it must not change the result of any: 0 * inf is NaN, not zero.
-            if len(rows) <= _MAX_NONZERO * len(grad_RO) and weight_OI.sum().isfinite():
-                self._misses = 0
-                grad_RI = grad_RO.new_zeros(len(grad_RO), weight_OI.shape[1])
-                return grad_RI.index_copy_(0, rows, self._multiply(grad_RO.index_select(0, rows), weight_OI))
-            self._misses += 1
-            if self._misses == _MAX_MISSES:
-                self._search_end = number
-        return self._multiply(grad_RO, weight_OI)
-
-    def _multiply(self, grad_RO: Tensor, weight_OI: Tensor) -> Tensor:
-        if self.may_skip and self._uses_onednn and _fits_onednn(grad_RO, weight_OI.T):
-            return _multiply_tiles(grad_RO, weight_OI.T)
-        return grad_RO @ weight_OI
+    def _backpropagate(self, grad: Tensor, weight_OI: Tensor) -> Tensor:
+        if self.is_last_backward and _fits_onednn(grad, weight_OI.T):
+            return _multiply(grad, weight_OI.T)
+        return grad @ weight_OI
 
 
 class _FrozenLinear(torch.autograd.Function):
@@ -103,9 +66,7 @@ class _FrozenLinear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Any) -> Any:
-        *positions, outputs = grads[0].shape
-        grad_RI = ctx.backpropagate(grads[0].reshape(-1, outputs), *ctx.saved_tensors)
-        return grad_RI.view(*positions, -1), None, None, None
+        return ctx.backpropagate(grads[0], *ctx.saved_tensors), None, None, None
 
 
 def _prefers_onednn() -> bool:
@@ -123,21 +84,11 @@ def _fits_onednn(input: Tensor, weight_OI: Tensor, bias_O: Tensor | None = None)
     return dense and input.dtype == weight_OI.dtype == torch.float32 and input.shape[-1:] == weight_OI.shape[1:]
 
 
-def _multiply_tiles(input: Tensor, weight_OI: Tensor, bias_O: Tensor | None = None) -> Tensor:
-    """Return ``functional.linear``, computed by oneDNN except for the rows that do not fill a tile."""
-    input_RI = input.reshape(-1, input.shape[-1])
-    output_RO = input_RI.new_empty(len(input_RI), len(weight_OI))
-    for start in range(0, len(input_RI), _TILE_ROWS):
-        tile, result = input_RI[start : start + _TILE_ROWS], output_RO[start : start + _TILE_ROWS]
-        if len(tile) == _TILE_ROWS:  # the operator ignores the strides of a bias, so it gets only dense operands
-            product = torch.ops.mkldnn._linear_pointwise(tile.contiguous(), weight_OI, None, "none", [], "")
-        else:
-            product = tile @ weight_OI.T
-        if bias_O is None:
-            result.copy_(product)
-        else:
-            torch.add(product, bias_O, out=result)
-    return output_RO.view(*input.shape[:-1], len(weight_OI))
+def _multiply(input: Tensor, weight_OI: Tensor, bias_O: Tensor | None = None) -> Tensor:
+    """Return ``functional.linear``. The operator ignores the strides of a bias, so it gets none."""
+    rows = input.reshape(-1, input.shape[-1]).contiguous()
+    output: Tensor = torch.ops.mkldnn._linear_pointwise(rows, weight_OI, None, "none", [], "")
+    return (output if bias_O is None else output.add_(bias_O)).view(*input.shape[:-1], len(weight_OI))
 
 
 def _is_ordinary(value: Any) -> bool:

@@ -83,13 +83,11 @@ def capture_gradients(
     losses: Callable[[], Tensor],
     size: int,
     view: LayerView = LocalView(),  # noqa: B008  (stateless)
-    frozen_linears: FrozenLinears | None = None,
 ) -> dict[str, PerSampleGradient]:
     """Return the per-sample gradients of ``size`` examples by parameter name, omitting unused parameters.
 
     ``losses`` runs the model and returns per-sample losses or their sum. A single example works with any layer, since
-    autograd supplies the gradients that have no rule. Half precision is upcast to float32. Passing the same
-    ``frozen_linears`` for all batches of a model saves time.
+    autograd supplies the gradients that have no rule. Half precision is upcast to float32.
 
     Raises:
         UnbatchableError: there are several examples, and a layer mixes them or does not keep them apart in its rows.
@@ -100,7 +98,7 @@ def capture_gradients(
             validate_norm_layers(model)
         except ConfigError as error:
             raise UnbatchableError(str(error)) from error
-    return Capture(model, size, view, frozen_linears or FrozenLinears()).collect(losses)
+    return Capture(model, size, view).collect(losses)
 
 
 def upcast_half(values: Tensor) -> Tensor:
@@ -131,7 +129,7 @@ class _Tap(torch.autograd.Function):
 class Capture(TorchFunctionMode):
     """The taps of one forward pass, and the gradients that they collect."""
 
-    def __init__(self, model: nn.Module, size: int, view: LayerView, frozen_linears: FrozenLinears) -> None:
+    def __init__(self, model: nn.Module, size: int, view: LayerView) -> None:
         super().__init__()
         self._size, self._view, self.is_collecting = size, view, False
         self._names: dict[int, str] = {}
@@ -147,8 +145,7 @@ class Capture(TorchFunctionMode):
                     name = self._names.setdefault(id(parameter), f"{path}.{key}" if path else key)
                     self._slots.append((module._parameters, key, name))
         self._provenance = Provenance(size, constants) if size > 1 else None
-        self._frozen_linears = frozen_linears
-        frozen_linears.begin()
+        self._frozen_linears = FrozenLinears()
         self._class_weights = ClassWeights()
         self._anchor = torch.zeros((), requires_grad=True)
         self._gradients: dict[str, list[PerSampleGradient]] = {}
@@ -202,7 +199,7 @@ class Capture(TorchFunctionMode):
         return result
 
     def _differentiate(self, loss: Tensor) -> dict[str, PerSampleGradient]:
-        self.is_collecting = self._frozen_linears.may_skip = True
+        self.is_collecting = self._frozen_linears.is_last_backward = True
         untapped, _ = self._search([loss.grad_fn])
         names = [self._names[id(parameter)] for parameter in untapped]
         # Edges instead of tensors keep the caller's function modes active while checkpoints are recomputed.

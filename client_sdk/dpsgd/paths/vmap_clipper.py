@@ -22,31 +22,29 @@ from ..vmap.group import ExampleGroup, get_group, is_batched
 from ..vmap.operations import METADATA, VIEW_ATTRIBUTES, MappedOperations
 from .clipper import SingleExampleClipper
 from .clipping import ClipBound, ClippedSums
-from .frozen_linear import FrozenLinears
-from .hooks import Capture, LayerView, LocalView
+from .hooks import Capture, LayerView, LocalView, capture_gradients
 
 _RESHAPES = frozenset({"flatten", "reshape", "permute"})
 
 
 class VmapClipper(SingleExampleClipper):
-    """Clips the examples of the open group. Without a group, it clips one example with plain autograd."""
+    """Clips the examples of the open group. Without one, it uses ghost clipping for a batch, and else autograd."""
 
     def __init__(self, model: nn.Module, view: LayerView | None = None) -> None:
         super().__init__(model)
         self._model = model
         self._view = view or StackedView()
-        self._frozen_linears = FrozenLinears()
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        if get_group() is None:
+        if get_group() is None and size == 1:
             return super().__call__(losses, size, bound)
         return self.clip(self.capture(losses, size), size, bound)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
         group = get_group()
         if group is None:
-            return super().capture(losses, size)
-        return _MappedCapture(self._model, group, self._view, self._frozen_linears).collect(losses)
+            return super().capture(losses, size) if size == 1 else capture_gradients(self._model, losses, size)
+        return _MappedCapture(self._model, group, self._view).collect(losses)
 
 
 class StackedView(LocalView):
@@ -61,8 +59,8 @@ class StackedView(LocalView):
 class _MappedCapture(Capture):
     """Taps every use of a trainable parameter, so that only batched tensors carry a gradient."""
 
-    def __init__(self, model: nn.Module, group: ExampleGroup, view: LayerView, frozen_linears: FrozenLinears) -> None:
-        super().__init__(model, group.size, view, frozen_linears)
+    def __init__(self, model: nn.Module, group: ExampleGroup, view: LayerView) -> None:
+        super().__init__(model, group.size, view)
         self._group = group
         self._operations = MappedOperations(group)
         self._provenance = None
@@ -124,7 +122,7 @@ class _MappedCapture(Capture):
             return None
         with self._group.suspend():
             output_B = self._frozen_linears.run(func, (self._group.unwrap(args[0]), *args[1:]), kwargs)
-        return None if output_B is None else self._group.wrap(output_B)
+        return None if output_B is None else self._group.note_result(self._group.wrap(output_B))
 
     def _is_weight(self, value: Any) -> bool:
         return id(value) in self._names or id(value) in self._reshaped

@@ -21,7 +21,9 @@ class _Runner(Protocol):
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor: ...
 
 
-def forward_apart(runner: _Runner, losses: Losses, batch: Any, seeds: Sequence[int], device: torch.device) -> Tensor:
+def forward_apart(
+    runner: _Runner, losses: Losses, batch: Any, seeds: Sequence[int] | Tensor, device: torch.device
+) -> Tensor:
     """Return the loss that each example has alone, [B].
 
     ``batch`` is a batch of one, or a stack of several, which needs an open group. Each example has one of ``seeds``.

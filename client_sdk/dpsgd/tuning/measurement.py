@@ -99,10 +99,11 @@ class _StatisticsClipper:
                 further |= self._factorise(layer, gradients)
         return {**gradients, **{name: DenseGradient(values) for name, values in further.items()}}
 
-    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, _bound: ClipBound) -> ClippedSums:
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
         sum_S = np.zeros(count_statistics(self.structure))
         if _LOSS in gradients:
-            sum_S += encode_record(self.structure, self._summarise(gradients, size), initial=self.initial).sum(axis=0)
+            encoded_BS = encode_record(self.structure, self._summarise(gradients, size), initial=self.initial)
+            sum_S += (encoded_BS if bound.is_filled_B is None else encoded_BS[bound.is_filled_B.numpy()]).sum(axis=0)
         return ClippedSums({_SUM: torch.from_numpy(sum_S)}, torch.empty(0))
 
     def _factorise(self, layer: Layer, gradients: Mapping[str, PerSampleGradient]) -> dict[str, Tensor]:

@@ -69,7 +69,7 @@ LISTED = _find([torch, Tensor], ELEMENTWISE, _REDUCTIONS, _PRODUCTS, _SHAPES, _I
 LISTED |= _find([functional], ACTIVATIONS, _LAYERS, LOSSES)
 del LISTED[torch.detach_], LISTED[Tensor.detach_]  # they fail under vmap
 # For NaN, the vectorised loop of their CPU kernels disagrees with the loop for the last values of a tensor.
-_NAN_BY_POSITION = _find([functional], "celu elu hardswish hardtanh relu6 selu")
+NAN_BY_POSITION = _find([functional], "celu elu hardswish hardtanh relu6 selu")
 
 
 def is_listed(func: Any, kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -> bool:
@@ -78,9 +78,7 @@ def is_listed(func: Any, kwargs: Mapping[str, Any], tensors: Sequence[Tensor]) -
         return False
     if kwargs.get("out") is not None:
         return False
-    if not all(map(_has_stock_kernels, tensors)):
-        return False
-    return not _has_misplaced_nan(func, tensors[0])
+    return all(map(_has_stock_kernels, tensors))
 
 
 def writes_in_place(name: str, kwargs: Mapping[str, Any]) -> bool:
@@ -88,12 +86,6 @@ def writes_in_place(name: str, kwargs: Mapping[str, Any]) -> bool:
     if name.startswith("__"):
         return name in _ASSIGNMENTS
     return name.endswith("_") or bool(kwargs.get("inplace"))
-
-
-def _has_misplaced_nan(func: Any, tensor: Tensor) -> bool:
-    if func in _NAN_BY_POSITION and tensor.is_cpu:
-        return bool(torch._C._functorch.get_unwrapped(tensor).detach().sum().isnan())
-    return False
 
 
 def _has_stock_kernels(tensor: Tensor) -> bool:

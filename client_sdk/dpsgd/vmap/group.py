@@ -19,6 +19,7 @@ from torch._functorch.pyfunctorch import temporarily_pop_interpreter_stack
 
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.rng import read_python_generators
+from ..gradients.provenance import list_tensors
 from .guard import OperatorGuard
 from .kept import PassTensors
 
@@ -27,11 +28,18 @@ _current: ContextVar[ExampleGroup | None] = ContextVar("foedus_example_group", d
 
 
 class UnbatchableError(Exception):
-    """The examples cannot be kept apart in one pass. Each of them can still run alone."""
+    """The examples cannot be kept apart in one pass. Each of them can still run alone.
+
+    ``is_common`` says that the cause lies in the course that all of them have taken, and not in the values of one.
+    """
+
+    def __init__(self, reason: str, *, is_common: bool = True) -> None:
+        super().__init__(reason)
+        self.is_common = is_common
 
 
 class DivergenceError(Exception):
-    """The examples of a group take different courses. ``parts`` holds the rows of those that have agreed so far."""
+    """The examples of a group take different courses. ``parts`` numbers those that have agreed so far."""
 
     def __init__(self, answers: Sequence[Hashable]) -> None:
         super().__init__("the examples take different courses")
@@ -43,16 +51,6 @@ class DivergenceError(Exception):
 
 class _Abandoned(BaseException):
     """Ends a pass. A task's ``except Exception`` must not catch it."""
-
-
-def divide_group(members: Sequence[int], error: Exception) -> list[Sequence[int]]:
-    """Return the smaller groups that replace one of several examples whose pass has raised."""
-    if isinstance(error, DivergenceError):
-        return [[members[row] for row in rows] for rows in error.parts]
-    if isinstance(error, UnbatchableError):
-        return [[member] for member in members]
-    middle = (len(members) + 1) // 2  # halving finds a faulty example in a few passes
-    return [members[:middle], members[middle:]]
 
 
 def get_group() -> ExampleGroup | None:
@@ -87,9 +85,9 @@ def unobserved() -> Iterator[None]:
 
 
 @contextmanager
-def open_group(size: int) -> Iterator[ExampleGroup]:
-    """Make the pass in the block use ``vmap`` on ``size`` examples."""
-    group = ExampleGroup(size)
+def open_group(size: int, slots: Sequence[int] | None = None) -> Iterator[ExampleGroup]:
+    """Make the pass in the block use ``vmap`` on ``size`` rows, of which ``slots`` or else all hold an example."""
+    group = ExampleGroup(size, slots)
     token = _current.set(group)
     try:
         yield group
@@ -102,14 +100,22 @@ class ExampleGroup:
     """The examples of one pass.
 
     Attributes:
-        size: Their number.
+        size: The number of rows.
+        slots: The rows that hold an example. The others have no say in the course of the pass.
+        course: The functions that the pass has called, and the values that it has read.
+        observe: Is called with each result that the task's code receives, with one row per example.
+        is_looping: Whether a function is running once per example.
         is_mapping: Whether the running code is under the group's ``vmap``.
         guard: Ends the pass if an operator bypasses ``MappedOperations``.
         tensors: Those that the task's code has received, and may keep.
     """
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, slots: Sequence[int] | None = None) -> None:
         self.size = size
+        self.slots = range(size) if slots is None else slots
+        self.course: list[Hashable] = []
+        self.observe: Callable[[Tensor], None] | None = None
+        self.is_looping = False
         self.is_mapping = False
         self.guard = OperatorGuard(self.refuse)
         self.tensors = PassTensors()
@@ -155,12 +161,44 @@ class ExampleGroup:
 
     def refuse(self, reason: str) -> NoReturn:
         """End the pass with an UnbatchableError."""
-        self.abandon(UnbatchableError(reason))
+        self.abandon(UnbatchableError(reason, is_common=not self.is_looping))
 
     def require_agreement(self, answers: Sequence[Hashable]) -> None:
-        """End the pass unless all examples have the same answer."""
+        """End the pass unless all examples have the same answer, given that of each row."""
+        answers = [answers[slot] for slot in self.slots]
         if len(set(answers)) > 1:
             self.abandon(DivergenceError(answers))
+        self.course.append(answers[0])
+
+    def read_common(self, values_B: Tensor) -> Tensor:
+        """Return the value that all examples have, on the host, or else end the pass."""
+        values_B = values_B.cpu()
+        common = values_B[self.slots[0]]
+        value = common.tolist()
+        # A recorded pass keeps this comparison as a condition.
+        if torch.equal(values_B, torch.tensor(value, dtype=common.dtype).view(common.shape).expand_as(values_B)):
+            self.course.append(repr(value))
+        else:
+            self.require_agreement(list(map(repr, values_B.tolist())))
+        return common
+
+    def reset_empty_slots(self, tensors: Sequence[Tensor]) -> bool:
+        """Give the empty slots an example's values again, from which rounding may have moved them. Return if any."""
+        if len(self.slots) == self.size:
+            return False
+        empty = torch.tensor(sorted({*range(self.size)} - {*self.slots}))
+        for values_B in (self.unwrap(tensor).data for tensor in tensors if is_batched(tensor)):
+            if is_dense(values_B) and values_B.stride(0):
+                distinct_B = values_B[tuple(slice(None if stride else 1) for stride in values_B.stride())]
+                distinct_B[empty.to(values_B.device)] = distinct_B[self.slots[0]].clone()
+        return True
+
+    def note_result(self, result: Any) -> Any:
+        """Return the result of an operation, which the task's code receives."""
+        if self.observe is not None:
+            for tensor in filter(is_batched, list_tensors([result])):
+                self.observe(self.unwrap(tensor))
+        return self.tensors.add(result)
 
     def is_innermost(self) -> bool:
         """Return False while a transform of the task's own is running."""
@@ -211,7 +249,7 @@ class ExampleGroup:
         def select(row: int) -> Any:
             return map_batch(lambda leaf: rows[id(leaf)][row] if id(leaf) in rows else leaf, values)
 
-        return list(map(select, range(self.size)))
+        return list(map(select, self.slots))
 
     def _wrap_input(self, leaf: Any) -> Any:
         if isinstance(leaf, Tensor):

@@ -20,8 +20,8 @@ from ...training.rng import read_generators
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.fallback import time_loop
 from ..gradients.provenance import list_tensors, read_version
-from .allow_list import is_listed, writes_in_place
-from .group import ExampleGroup, is_batched, is_dense
+from .allow_list import NAN_BY_POSITION, is_listed, writes_in_place
+from .group import ExampleGroup, UnbatchableError, is_batched, is_dense
 from .products import protect_rows
 from .signature_check import keeps_examples_apart
 from .signatures import Signature, describe_call
@@ -62,26 +62,32 @@ class MappedOperations(TorchFunctionMode):
         if name in _AUTOGRAD:
             group.refuse(f"the model or the loss calls autograd itself ({name})")
         was_active = group.guard.switch(False)
+        group.course.append(name)
         try:
-            return group.tensors.add(self._run(name, func, args, kwargs))
+            return group.note_result(self._run(name, func, args, kwargs))
         finally:
             group.guard.switch(was_active)
 
-    def _run(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    def _run(self, name: str, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, again: bool = False) -> Any:
         group, tensors = self._group, list_tensors([*args, *kwargs.values()])
+        is_mapped, failure = False, None
         try:
             if not any(map(group.holds, tensors)):
                 return self._share(name, func(*args, **kwargs))
             group.require_innermost()
-            if name == "__get__" or is_listed(func, kwargs, tensors):
+            if name == "__get__" or (
+                is_listed(func, kwargs, tensors) and not self._has_misplaced_nan(func, tensors[0])
+            ):
                 if writes_in_place(name, kwargs):
                     self._require_writable(name, args[0])
                 if name in ("__getitem__", "__setitem__") and _is_mask(args[1], args[0]):
+                    is_mapped = True
                     return self._index_by_mask(func, *args)
                 if func is scaled_dot_product_attention and (args[4] if args[4:] else kwargs.get("dropout_p")):
                     group.refuse("attention has dropout and a very long input")
                 protected = protect_rows(func, args, kwargs)
                 if (mapped := _choose_mapped_call(describe_call(func, args, kwargs))) is not None:
+                    is_mapped = True
                     return self._run_mapped(func, protected, *mapped.cast(args, kwargs))
             if name in _READS:
                 return func(self._read(name, args[0]))
@@ -93,9 +99,28 @@ class MappedOperations(TorchFunctionMode):
             if is_out_of_memory(error):
                 group.abandon(error)
             if writes_in_place(name, kwargs):  # it may have written a part
-                group.refuse(f"{name} cannot write in place for each example")
-        with time_loop(name):
-            return self._run_each(name, func, args, kwargs)
+                group.abandon(UnbatchableError(f"{name} cannot write in place for each example", is_common=False))
+            failure = error if is_mapped else None
+        if group.reset_empty_slots(tensors) and failure is not None and not again:
+            return self._run(name, func, args, kwargs, again=True)
+        group.is_looping = True
+        try:
+            with time_loop(name):
+                result = self._run_each(name, func, args, kwargs)
+        finally:
+            group.is_looping = False
+        if failure is not None:  # the loop rounds differently, and one example's values may have caused the error
+            group.abandon(UnbatchableError(f"{name} raises {type(failure).__name__} under vmap", is_common=False))
+        return result
+
+    def _has_misplaced_nan(self, func: Any, tensor: Tensor) -> bool:
+        """Return whether all examples have a NaN whose result would depend on its place. If some do, divide them."""
+        if func not in NAN_BY_POSITION or not tensor.is_cpu:
+            return False
+        values_B = self._group.unwrap(tensor).detach()
+        if not values_B.sum().isnan():
+            return False
+        return bool(self._group.read_common(values_B.isnan().reshape(len(values_B), -1).any(1)))
 
     def _share(self, name: str, result: Any) -> Any:
         """Return the result of a call whose arguments are the same for all examples."""
@@ -153,9 +178,7 @@ class MappedOperations(TorchFunctionMode):
             values_B = values_B.bool()
         if values_B.is_floating_point() and name in ("item", "__float__"):  # no two examples would agree
             self._group.refuse(f"the model or the loss reads a real number with {name.strip('_')}(), as for logging")
-        values_B = values_B.cpu()
-        self._group.require_agreement(list(map(repr, values_B.tolist())))
-        return values_B[0]
+        return self._group.read_common(values_B)
 
     def _index_by_mask(self, func: Any, tensor: Tensor, mask: Tensor, *assigned: Any) -> Any:
         group = self._group
@@ -164,14 +187,16 @@ class MappedOperations(TorchFunctionMode):
             self._run("masked_fill_", Tensor.masked_fill_, (tensor, aligned, assigned[0]), {})
             return None
         count = int(self._read("item", mask.sum()))
+        group.reset_empty_slots([mask])
         places_B = group.unwrap(mask).nonzero()[:, 1:].reshape(group.size, count, mask.dim())
         return self._run(func.__name__, func, (tensor, group.wrap(places_B).unbind(1), *assigned), {})
 
     def _encode_one_hot(self, tensor: Tensor, num_classes: int = -1) -> Tensor:
         if num_classes == -1:
             num_classes = 1 + int(self._read("item", tensor.max()))
-        with self._group.suspend():
-            return self._group.wrap(one_hot(self._group.unwrap(tensor), num_classes))
+        classes_B = self._group.unwrap(tensor)[..., None]
+        with self._group.suspend():  # one_hot would read the range of all examples' classes
+            return self._group.wrap(classes_B.new_zeros(*classes_B.shape[:-1], num_classes).scatter_(-1, classes_B, 1))
 
     def _compute_class_loss(self, func: Any, scores: Tensor, labels: Tensor, reduction: str, **kwargs: Any) -> Tensor:
         """Join the examples' rows for the loss's own kernel. ``vmap`` would run it in Python, and import sympy."""

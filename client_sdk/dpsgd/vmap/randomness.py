@@ -38,10 +38,15 @@ _open_attention = FunctionType(
 )
 
 
+def encode_seeds(seeds: Sequence[int]) -> Tensor:
+    """Return the examples' seeds as a tensor, [B, 1], which a recorded pass can take as an input."""
+    return torch.from_numpy(np.array([seed % (1 << 64) for seed in seeds], np.uint64).view(np.int64)[:, None])
+
+
 class ExampleRandomness(TorchFunctionMode):
     """Replaces PyTorch's common random functions for one forward pass, given the seed of each example."""
 
-    def __init__(self, seeds: Sequence[int]) -> None:
+    def __init__(self, seeds: Sequence[int] | Tensor) -> None:
         super().__init__()
         self._seeds = seeds
         self._group = get_group()
@@ -87,8 +92,8 @@ class ExampleRandomness(TorchFunctionMode):
 
     def _get_keys(self, device: torch.device) -> Tensor:
         if device not in self._keys:
-            keys_B = np.array([seed % (1 << 64) for seed in self._seeds], np.uint64).view(np.int64)
-            self._keys[device] = torch.from_numpy(keys_B[:, None]).to(device, non_blocking=True)
+            keys_B1 = self._seeds if isinstance(self._seeds, Tensor) else encode_seeds(self._seeds)
+            self._keys[device] = keys_B1.to(device, non_blocking=True)
         return self._keys[device]
 
     def _draw_uniform(self, like: Tensor) -> Tensor:

@@ -1,0 +1,243 @@
+"""Choose the path and the number of slots for the examples of each shape.
+
+The choice follows from the shape, the model's structure and buffers, the free memory and public settings. Trials use
+synthetic examples and random weights, so it does not matter which record or step has caused one.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import warnings
+from collections.abc import Hashable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from torch import nn
+
+from ...config.devices.memory import free_bytes
+from ...training.rng import isolated_randomness
+from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
+from ..checks.path_trial import LOOP, NO_EXAMPLE, VMAP
+from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate
+from ..gradients.model_state import ModelState
+from ..gradients.substitutes import substitute_values
+from ..loading.failures import log_locally, release_frames
+from ..loading.sampling import MicroBatch
+from ..vmap.stacks import stack
+from .fixed import FixedPass, PassPlan, Stack, fill_pass, fill_passes
+from .meter import CostMeter
+from .slot_check import Trial, find_slot_classes
+from .slots import bound_sample, choose_size, count_collisions, round_size
+
+log = logging.getLogger(__name__)
+
+_GPU_SHARE, _HOST_SHARE = 0.5, 0.25  # of the free memory; a fragmented heap can be twice as large as its tensors
+_NUM_CHECKS = 8  # passes that compare the slots; they run once as many have been lost to collisions
+_MOST_MODELS = 4  # whose trials are kept
+_HINT = 'see "Making DP-SGD faster" in docs/guides/models.md'
+
+
+class Passes(Protocol):
+    """The passes of training or of evaluation. See ``TrainingPasses``."""
+
+    @property
+    def model(self) -> nn.Module: ...
+    @property
+    def device(self) -> torch.device: ...
+    @property
+    def trains(self) -> bool: ...
+    @property
+    def cache(self) -> object: ...
+    def save_state(self) -> ModelState: ...
+    def open_trial(self) -> AbstractContextManager[None]: ...
+    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> tuple[str, str]: ...
+    def prepare_trial(self, part: MicroBatch) -> Trial: ...
+
+
+class Demand(NamedTuple):
+    """The public facts about a sample.
+
+    Attributes:
+        expected: Its mean number of examples in this process.
+        largest: The most that it can have.
+        limit: The most slots that the site allows.
+        has_one_shape: Whether the collate function requires all examples to have one shape.
+    """
+
+    expected: float
+    largest: int
+    limit: int
+    has_one_shape: bool
+
+    def fit(self, size: float) -> int:
+        """Return a number of slots near ``size`` that the sample can use."""
+        needed = round_size(min(bound_sample(self.expected), self.largest), is_bound=True)
+        return min(round_size(size), needed, self.limit)
+
+
+@dataclass(slots=True)
+class _Shape:
+    """The outcome of a shape's trial. ``cost`` is that of a pass with two slots."""
+
+    path: str = LOOP
+    reason: str = NO_EXAMPLE
+    single: Any = None
+    fill: Fill = FILLS[0]
+    cost: CostMeter | None = None
+    plans: dict[Demand, PassPlan] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Findings:
+    budget: float
+    shapes: dict[Hashable, _Shape] = field(default_factory=dict)
+
+
+class Planner:
+    """Gives all shapes one path and size. That suits a sharded model, whose ranks could not try a shape alone."""
+
+    def __init__(self, path: str = LOOP) -> None:
+        self._path = path
+
+    def plan(self, single: Any, demand: Demand) -> PassPlan:
+        """Return the plan for the examples that have the shapes of a batch of one."""
+        if not demand.has_one_shape or describe_shapes(single) is None:
+            return PassPlan()
+        return PassPlan(self._path, demand.fit(max(2, demand.expected / 4)))  # few slots waste little to collisions
+
+    def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
+        """Return the passes for all examples of a stack."""
+        return fill_passes(plan, examples, np.arange(len(examples.members)), plan.size, may_move=True)
+
+
+class TrialPlanner(Planner):
+    """Tries each shape once. Create it before DP-SGD adds its hooks to the model.
+
+    Args:
+        passes: Runs the model.
+        memo: Keeps the results for later rounds.
+        variant: Tells rounds apart whose passes differ otherwise.
+        num_processes: Those that may share the host's memory.
+    """
+
+    def __init__(self, passes: Passes, memo: dict[bytes, Any], variant: object = None, num_processes: int = 1) -> None:
+        super().__init__()
+        self._passes = passes
+        digest = None
+        with suppress(UncacheableError):
+            settings = describe_settings(), repr(variant), passes.trains, passes.cache is None, torch.get_num_threads()
+            digest = hash_batch([hash_module(passes.model, parameters=False), settings, passes.device])
+        findings = memo.pop(digest or b"", None) or _Findings(_find_budget(passes.device, num_processes))
+        self._findings: _Findings = findings
+        if digest is not None:
+            memo[digest] = findings
+        for stale in list(memo)[:-_MOST_MODELS]:
+            del memo[stale]
+
+    def plan(self, single: Any, demand: Demand) -> PassPlan:
+        key = describe_shapes(single)
+        if key is None or demand.fit(math.inf) == 1:
+            return PassPlan()
+        shape = self._findings.shapes.get(key)
+        if shape is None:
+            with self._open_trial(0) as state:
+                shape = self._findings.shapes[key] = self._try(single, state)
+            if shape.path == LOOP and self._passes.trains and not self._is_known(shape):
+                reason = f"DP-SGD runs examples one at a time, which is slow, because {shape.reason}"
+                log_locally(log, "dp_sgd_slow_path", reason=reason, hint=_HINT)
+        if demand not in shape.plans:
+            shape.plans[demand] = self._choose_size(shape, demand)
+        return shape.plans[demand]
+
+    def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
+        lost = plan.num_surplus + count_collisions(examples.draws, plan.size) if plan.checked is None else 0
+        if plan.path == VMAP and lost >= _NUM_CHECKS:
+            fills = [plan.fill] * (_NUM_CHECKS - 4) + ["ones", "ones", "wide", "wide"]  # each may take another course
+            plan.checked = find_slot_classes(
+                plan.size, (partial(self._compare, plan, *one) for one in enumerate(fills))
+            )
+        return super().fill(plan, examples)
+
+    def _is_known(self, shape: _Shape) -> bool:
+        return any(one.reason == shape.reason and one is not shape for one in self._findings.shapes.values())
+
+    def _try(self, template: Any, state: ModelState) -> _Shape:
+        for fill in FILLS:
+            single = imitate(template, fill, 0)
+            alone = self._measure(Stack(stack([single]), [0], [0]).take_single(0), state)
+            if alone is None:
+                continue
+            if 2 * alone.peak_bytes > self._findings.budget:
+                return _Shape(LOOP, "the free memory allows no more")
+            path, reason = self._passes.choose_path(single, fill, state)
+            if path == LOOP:
+                return _Shape(path, reason)
+            cost = self._measure(_copy_example(PassPlan(path), single, 2), state)
+            return (
+                _Shape(LOOP, "a group of examples fails") if cost is None else _Shape(path, reason, single, fill, cost)
+            )
+        return _Shape()
+
+    def _measure(self, part: MicroBatch, state: ModelState) -> CostMeter | None:
+        """Return the cost of a pass, or None unless it has finite results."""
+        try:
+            run = self._passes.prepare_trial(part)
+            with CostMeter(self._passes.device) as meter:
+                results = run(lambda _group: None)
+            meter.add_weights(self._passes.model, trains=self._passes.trains, is_cached=self._passes.cache is not None)
+            return meter if all(values.isfinite().all() for values in results) else None
+        except Exception as error:  # noqa: BLE001  (the task may reject synthetic values)
+            release_frames(error)
+            return None
+        finally:
+            state.restore()
+
+    def _choose_size(self, shape: _Shape, demand: Demand) -> PassPlan:
+        cost = shape.cost
+        if cost is None:
+            return PassPlan()
+        ratio = (cost.calls + cost.weights) / max(1, cost.work / 2)
+        size = demand.fit(choose_size(demand.expected, ratio, has_one_shape=demand.has_one_shape))
+        while size > 1 and size * cost.peak_bytes / 2 > self._findings.budget:
+            size = round_size(size / 2)
+        is_replayable = shape.path == VMAP and self._passes.device.type == "cpu" and self._passes.cache is None
+        may_replay = is_replayable and 4 * cost.calls > cost.weights + size * cost.work / 2
+        return PassPlan(shape.path, size, shape.single, shape.fill, may_replay)
+
+    @contextmanager
+    def _compare(self, plan: PassPlan, seed: int, fill: Fill) -> Iterator[Trial]:
+        """Yield a pass with one example in all slots. The server's buffers could hide a difference, as weights could."""
+        with self._open_trial(seed, buffers=True):
+            yield self._passes.prepare_trial(_copy_example(plan, imitate(plan.single, fill, seed), plan.size))
+
+    @contextmanager
+    def _open_trial(self, seed: int, *, buffers: bool = False) -> Iterator[ModelState]:
+        passes = self._passes
+        tensors = [*passes.model.named_parameters(), *(passes.model.named_buffers() if buffers else ())]
+        with (
+            isolated_randomness(0, passes.device),
+            warnings.catch_warnings(action="ignore"),
+            passes.open_trial(),
+            substitute_values(tensors, seed),
+        ):
+            state = passes.save_state()
+            try:
+                yield state
+            finally:
+                state.restore()
+
+
+def _copy_example(plan: PassPlan, single: Any, size: int) -> FixedPass:
+    rows = np.zeros(size, np.int64)
+    return fill_pass(plan, Stack(stack([single]), [0], [0]), rows, np.arange(size), size)
+
+
+def _find_budget(device: torch.device, num_processes: int) -> float:
+    """Return the bytes for one pass. They are a power of two, so that small changes of the free memory do not count."""
+    share = _GPU_SHARE if device.type == "cuda" else _HOST_SHARE / num_processes
+    return float(2 ** math.floor(math.log2(max(1, share * free_bytes(device)))))

@@ -1,0 +1,75 @@
+"""Assign examples to the slots of passes, so that no example's rounding depends on the others.
+
+Kernels may round the rows of a batch differently. Each example therefore draws its *own slot*, independently of all
+others. It may move only within that slot's *class*: the slots that are known to round alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...training.schedule import Indices
+
+Draws = NDArray[np.uint64]
+
+_VECTOR = 32  # values that a CPU's kernels process together; the rest of a tensor takes another loop
+
+
+def draw_slots(key: int, members: Sequence[int]) -> Draws:
+    """Return a random number for each example, which gives its own slot in a pass of any size. This is SplitMix64."""
+    words = np.asarray(members, np.uint64) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)
+    for shift, multiplier in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        words = (words ^ (words >> np.uint64(shift))) * np.uint64(multiplier)
+    return words ^ (words >> np.uint64(31))
+
+
+def assign_slots(draws: Draws, classes: Indices) -> list[tuple[Indices, Indices]]:
+    """Return the examples and their slots for each pass. ``classes`` numbers the class of each slot from 0."""
+    random, size = np.random.default_rng(draws[:1]), len(classes)
+    own = classes[(draws % np.uint64(size)).astype(np.int64)]
+    rows, slots = _shuffle_within(own, random), _shuffle_within(classes, random)
+    own = own[rows]
+    capacities = np.bincount(classes)
+    numbers, ranks = np.divmod(np.arange(len(own)) - np.searchsorted(own, own), capacities[own])
+    slots = slots[(np.cumsum(capacities) - capacities)[own] + ranks]
+    return [(rows[numbers == number], slots[numbers == number]) for number in range(numbers.max() + 1)]
+
+
+def _shuffle_within(labels: Indices, random: np.random.Generator) -> Indices:
+    """Return the indices that sort the labels, in random order among equal ones."""
+    order = random.permutation(len(labels))
+    return order[np.argsort(labels[order], kind="stable")]
+
+
+def count_collisions(draws: Draws, size: int) -> int:
+    """Return how many more passes the examples need in their own slots than in any slots."""
+    return int(np.bincount((draws % np.uint64(size)).astype(np.int64)).max()) - -(-len(draws) // size)
+
+
+def bound_sample(expected: float) -> int:
+    """Return a size that about 98% of Poisson samples do not exceed."""
+    return math.ceil(expected + 2 * math.sqrt(expected))
+
+
+def choose_size(expected: float, ratio: float, *, has_one_shape: bool) -> float:
+    """Return the number of slots that makes a sample's passes cheapest, if a pass costs as much as ``ratio`` slots.
+
+    The number of examples that share a shape is private. Unless the task promises one shape, the result suits both a
+    shape with many examples and a shape with one.
+    """
+    if has_one_shape:
+        return math.sqrt(2 * expected * ratio)  # half of the last pass is empty
+    return min(math.sqrt(expected * ratio / 4), 2 * ratio)
+
+
+def round_size(size: float, *, is_bound: bool = False) -> int:
+    """Return a near power of two or multiple of 32, at which few kernels treat the last rows differently."""
+    to_integer = math.ceil if is_bound else round
+    size = min(size, 1 << 20)
+    if size < _VECTOR:
+        return int(2 ** to_integer(math.log2(max(1, size))))
+    return int(_VECTOR * to_integer(size / _VECTOR))
