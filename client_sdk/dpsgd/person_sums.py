@@ -109,9 +109,9 @@ class PersonSums:
                 break
             following = examples[place + 1] if place + 1 < len(examples) else None
             is_full = (place + 1 - start) * sum(factor.nbytes for factor in example.factors) >= _RUN_BYTES
-            if not is_full and end < len(self._rows) and self._rows[end] == self._rows[example.position]:
-                if following is None or following.position >= end:
-                    break  # the run may go on
+            may_go_on = end < len(self._rows) and self._rows[end] == self._rows[example.position]
+            if may_go_on and not is_full and (following is None or following.position >= end):
+                break
             is_last = following is None or self._rows[following.position] != self._rows[example.position]
             if is_full or is_last or (following and following.form != example.form):
                 self._add_run(name, examples[start : place + 1])

@@ -54,9 +54,9 @@ def try_examples(runner: Runner, losses: Losses, data: Batches, state: ModelStat
 def choose_group_path(
     runner: Runner, losses: Losses, data: Batches, single: Any, fill: Fill, state: ModelState
 ) -> tuple[str, str]:
-    """Return the path for examples like a synthetic batch of one, and the reason. ``state`` is restored after each pass.
+    """Return the path for examples like a synthetic batch of one, and the reason.
 
-    Passes under ``vmap`` can be replayed, unless the model is sharded.
+    ``state`` is restored after each pass. Passes under ``vmap`` can be replayed, unless the model is sharded.
     """
     trials = {VMAP: partial(find_vmap_obstacle, runner, losses, data, single, fill, state)}
     if losses.example_losses is not None:

@@ -104,6 +104,16 @@ def imitate(batch: Any, fill: Fill, seed: int) -> Any:
     return map_batch(_keep_number, batch, synthesize(batch, fill, seed))
 
 
+def vary(batch: Any, fill: Fill, seed: int, size: int = 1) -> Any:
+    """Like ``imitate``, but keep an example's single integers. A length or an offset has few valid values."""
+
+    def choose(original: Any, synthetic: Any) -> Any:
+        is_single = isinstance(original, Tensor) and original.numel() == size and not original.is_floating_point()
+        return original.clone() if is_single else synthetic
+
+    return map_batch(choose, batch, imitate(batch, fill, seed))
+
+
 def _keep_number(original: Any, synthetic: Any) -> Any:
     return original if isinstance(original, int) else synthetic
 

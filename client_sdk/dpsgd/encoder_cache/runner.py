@@ -159,8 +159,11 @@ class EncoderCache:
             if is_private and size > 1:
                 raise _MixedEntriesError([found[key].trace if key in found else None for key in keys])
             return None
-        if form == "rows" and size > 1 and not self._can_batch(forward, batch, entries):
-            return None
+        if form == "rows" and size > 1:
+            if is_private and entries[0].trace.kind != method.kind:  # the verdict would come from a record
+                raise _MixedEntriesError([None] * size)
+            if not self._can_batch(forward, batch, entries, is_private and describe_schema(_select(stacked, 0))):
+                return None
         return CachedPass(self, keys, entries)
 
     def prepare_part(self, part: MicroBatch, forward: Forward, purpose: str = "DP-SGD") -> CachedPass | None:
@@ -172,9 +175,7 @@ class EncoderCache:
         """
         if part.error or not part.size:
             return None
-        if part.num_slots > 1 and not part.seeds:  # the batched path
-            return None
-        form: Form = "single" if part.num_slots == 1 else "stack"
+        form: Form = "single" if part.num_slots == 1 else "stack" if part.seeds else "rows"
         try:
             return self.prepare(purpose, forward, part.batch, part.num_slots, form, is_private=True)
         except _MixedEntriesError as error:
@@ -326,11 +327,14 @@ class EncoderCache:
         trace = self.store.share(traces[0].describe(), traces[0])
         return [_Entry(trace, [values_B[row].clone() for values_B in stacks]) for row in range(size)]
 
-    def _can_batch(self, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
-        """Return whether the kept tensors can be concatenated. A few examples are tried once for each kind of trace."""
+    def _can_batch(self, forward: Forward, batch: Any, entries: Sequence[_Entry], shape: object) -> bool:
+        """Return whether the kept tensors can be concatenated. The first batch of a kind of trace and a shape decides.
+
+        In private passes, that batch is the planner's synthetic one.
+        """
         if any(tensor.shape[:1] != (1,) for tensor in entries[0].tensors):
             return False
-        key = self.parts.digest, entries[0].trace.kind, "batched"
+        key = self.parts.digest, entries[0].trace.kind, shape
         if key not in self.store.verdicts:
             self.store.verdicts[key] = False
             state = ModelState(self.parts.model, writes_frozen=False)

@@ -236,11 +236,24 @@ def concatenate(group: Sequence[Any]) -> Any:
 
 def _hash_contents(batch: Any, size: int, seed: int) -> list[int]:
     """Derive each example's seed from a batch of one or a stack of tensors. Skipping a value is safe."""
-    columns = [np.frombuffer(b"%d" % seed * size, np.uint8).reshape(size, -1)]
+    columns = [np.zeros((size, 8), np.uint8)]
     for leaf in batch_leaves(batch if batch_structure(batch) else [batch, getattr(batch, "__dict__", None)]):
         with suppress(TypeError, RuntimeError):  # numpy lacks some dtypes
             columns.append(np.frombuffer(_to_bytes(leaf), np.uint8).reshape(size, -1))
-    return [int.from_bytes(hashlib.sha256(row).digest()[:8]) for row in np.hstack(columns)]
+    octets = np.hstack(columns)
+    words = np.ascontiguousarray(octets[:, octets.shape[1] % 8 :]).view(np.uint64)
+    keys = mix_words(np.arange(words.shape[1], dtype=np.uint64), seed % (1 << 64))
+    seeds: list[int] = mix_words(words ^ keys, 0).sum(1).tolist()
+    return seeds
+
+
+def mix_words(words: NDArray[np.uint64], key: int) -> NDArray[np.uint64]:
+    """Return a fast hash of each word, which is not cryptographic: SplitMix64 (Steele, Lea and Flood 2014)."""
+    words = words * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)
+    for shift, multiplier in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        words ^= words >> np.uint64(shift)
+        words *= np.uint64(multiplier)
+    return words ^ (words >> np.uint64(31))
 
 
 def _to_bytes(leaf: Any) -> bytes:

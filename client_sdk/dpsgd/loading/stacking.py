@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -28,7 +28,7 @@ def is_stacking(collate: Collate) -> bool:
 def stack_examples(data: Batches, examples: list[Any]) -> Any:
     """Collate examples. Return None if one is an error, raises, or would change the dtype of the others."""
     try:
-        if len(set(map(_list_types, examples))) > 1:
+        if not _have_equal_types(examples):
             return None
         return data.collate(examples)
     except Exception:  # noqa: BLE001  (loading the examples one at a time finds the cause)
@@ -122,6 +122,16 @@ def _reads_like(dataset: Any, kind: type) -> bool:
 
 def _is_dense(tensor: Any) -> bool:
     return type(tensor) is Tensor and tensor.layout == torch.strided
+
+
+def _have_equal_types(examples: Sequence[Any]) -> bool:
+    """Compare the examples column by column if possible, which is several times faster."""
+    kinds = set(map(type, examples))
+    if kinds == {Tensor}:
+        return len({tensor.dtype for tensor in examples}) == 1
+    if kinds in ({tuple}, {list}):
+        return len(set(map(len, examples))) == 1 and all(map(_have_equal_types, zip(*examples, strict=True)))
+    return kinds in ({int}, {float}) or len(set(map(_list_types, examples))) == 1
 
 
 def _list_types(example: Any) -> Hashable:

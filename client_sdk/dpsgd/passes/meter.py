@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
 # Rough costs in nanoseconds on a CPU. Only their ratios matter.
-_PER_OPERATOR, _PER_VALUE, _PER_FLOP, _PER_WEIGHT = 10_000, 0.5, 0.02, 0.5
+_PER_OPERATOR, _PER_VALUE, _PER_FLOP, _PER_WEIGHT = 20_000, 1.5, 0.02, 0.5
 _GPU_SPEED = 200
 
 

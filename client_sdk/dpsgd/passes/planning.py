@@ -23,7 +23,7 @@ from ...config.devices.memory import free_bytes
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
 from ..checks.path_trial import LOOP, NO_EXAMPLE, VMAP
-from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate
+from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate, vary
 from ..gradients.model_state import ModelState
 from ..gradients.substitutes import substitute_values
 from ..loading.failures import log_locally, release_frames
@@ -38,6 +38,7 @@ log = logging.getLogger(__name__)
 
 _GPU_SHARE, _HOST_SHARE = 0.5, 0.25  # of the free memory; a fragmented heap can be twice as large as its tensors
 _NUM_CHECKS = 8  # passes that compare the slots; they run once as many have been lost to collisions
+_REPLAY_SPEED = 3  # at which a recorded pass calls its operators
 _MOST_MODELS = 4  # whose trials are kept
 _HINT = 'see "Making DP-SGD faster" in docs/guides/models.md'
 
@@ -201,19 +202,21 @@ class TrialPlanner(Planner):
         cost = shape.cost
         if cost is None:
             return PassPlan()
-        ratio = (cost.calls + cost.weights) / max(1, cost.work / 2)
+        is_replayable = shape.path == VMAP and self._passes.device.type == "cpu" and self._passes.cache is None
+        is_replayable &= self._passes.trains
+        ratio = (cost.calls / (_REPLAY_SPEED if is_replayable else 1) + cost.weights) / max(1, cost.work / 2)
         size = demand.fit(choose_size(demand.expected, ratio, has_one_shape=demand.has_one_shape))
         while size > 1 and size * cost.peak_bytes / 2 > self._findings.budget:
             size = round_size(size / 2)
-        is_replayable = shape.path == VMAP and self._passes.device.type == "cpu" and self._passes.cache is None
         may_replay = is_replayable and 4 * cost.calls > cost.weights + size * cost.work / 2
         return PassPlan(shape.path, size, shape.single, shape.fill, may_replay)
 
     @contextmanager
     def _compare(self, plan: PassPlan, seed: int, fill: Fill) -> Iterator[Trial]:
-        """Yield a pass with one example in all slots. The server's buffers could hide a difference, as weights could."""
+        """Yield a pass with one example in all slots. The server's buffers could hide a difference, so they change."""
+        single = vary(plan.single, fill, seed) if fill == plan.fill else imitate(plan.single, fill, seed)
         with self._open_trial(seed, buffers=True):
-            yield self._passes.prepare_trial(_copy_example(plan, imitate(plan.single, fill, seed), plan.size))
+            yield self._passes.prepare_trial(_copy_example(plan, single, plan.size))
 
     @contextmanager
     def _open_trial(self, seed: int, *, buffers: bool = False) -> Iterator[ModelState]:

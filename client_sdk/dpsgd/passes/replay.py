@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.rng import isolated_randomness
-from ..checks.synthetic import imitate
+from ..checks.synthetic import vary
 from ..gradients.fallback import watch_loops
 from ..gradients.per_sample_gradients import PerSampleGradient, list_factors, replace_factors
 from ..loading.failures import release_frames
@@ -142,7 +142,7 @@ def _list_inputs(part: FixedPass) -> list[Tensor]:
 
 def _synthesize_pass(plan: PassPlan, seed: int) -> FixedPass:
     """Return a pass with another synthetic example and seed in each slot."""
-    batch: Any = imitate(stack([plan.single] * plan.size), plan.fill, seed)
+    batch: Any = vary(stack([plan.single] * plan.size), plan.fill, seed, plan.size)
     rows = np.arange(plan.size)
     return fill_pass(plan, Stack(batch, rows.tolist(), (rows + seed * plan.size).tolist()), rows, rows, plan.size)
 

@@ -21,8 +21,8 @@ from .fixed import SlotClasses
 _EXACT = frozenset(
     """
     abs add bitwise_and bitwise_not bitwise_or bitwise_xor clamp clamp_max clamp_min clone div eq ge gt isinf isnan le
-    logical_and logical_not logical_or lt masked_fill maximum minimum mul nan_to_num ne neg relu rshift rsub sign sgn sub
-    threshold_backward where
+    logical_and logical_not logical_or lt masked_fill maximum minimum mul nan_to_num ne neg relu rshift rsub sign sgn
+    sub threshold_backward where
     """.split()  # noqa: SIM905
 )
 _GRAIN = 32768  # a CPU's elementwise kernels give each thread at least this many values
@@ -87,8 +87,10 @@ class _Comparison(TorchDispatchMode):
                 self.classes = np.array([numbers.setdefault(key, len(numbers)) for key in keys])
 
     def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        if torch.Tag.pointwise in func.tags and is_dense(result) and result.is_cpu and result.is_floating_point():
+        with torch._C.DisableTorchFunction():  # otherwise the pass's course would include this call
+            result = func(*args, **(kwargs or {}))
+            is_real = is_dense(result) and result.is_cpu and result.is_floating_point()
+        if torch.Tag.pointwise in func.tags and is_real:
             name = func.overloadpacket.__name__.strip("_")
             is_square = name == "pow" and not isinstance(args[1], Tensor) and args[1] in (1, 2)
             is_exact = is_square or (name in _EXACT and (kwargs or {}).get("alpha", 1) == 1)

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...training.schedule import Indices
+from ..loading.sampling import mix_words
 
 Draws = NDArray[np.uint64]
 
@@ -20,11 +21,8 @@ _VECTOR = 32  # values that a CPU's kernels process together; the rest of a tens
 
 
 def draw_slots(key: int, members: Sequence[int]) -> Draws:
-    """Return a random number for each example, which gives its own slot in a pass of any size. This is SplitMix64."""
-    words = np.asarray(members, np.uint64) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)
-    for shift, multiplier in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        words = (words ^ (words >> np.uint64(shift))) * np.uint64(multiplier)
-    return words ^ (words >> np.uint64(31))
+    """Return a random number for each example, which gives its own slot in a pass of any size."""
+    return mix_words(np.asarray(members, np.uint64), key)
 
 
 def assign_slots(draws: Draws, classes: Indices) -> list[tuple[Indices, Indices]]:
@@ -63,7 +61,7 @@ def choose_size(expected: float, ratio: float, *, has_one_shape: bool) -> float:
     """
     if has_one_shape:
         return math.sqrt(2 * expected * ratio)  # half of the last pass is empty
-    return min(math.sqrt(expected * ratio / 4), 2 * ratio)
+    return min(math.sqrt(expected * ratio / 8), 2 * ratio)
 
 
 def round_size(size: float, *, is_bound: bool = False) -> int:

@@ -49,7 +49,8 @@ def full_precision(device: torch.device) -> Iterator[None]:
 def disable_tf32(device: torch.device) -> Iterator[None]:
     """Keep kernels from rounding float32 operands to TF32 or bfloat16, until the last such block of the process ends.
 
-    A norm and the clipped sum could otherwise be rounded differently. The lock is free within the block, because a GPU's backward pass has its own thread.
+    A norm and the clipped sum could otherwise be rounded differently. The lock is free within the block, because a
+    GPU's backward pass has its own thread.
     """
     try:
         with _LOCK:
