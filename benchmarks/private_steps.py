@@ -2,9 +2,12 @@
 
     python benchmarks/private_steps.py [--only weibull minilm] [--series FOLDER] [--device cuda] [--page FILE]
 
-A step collates, clips, adds noise and updates the weights. "default" is a task with only a loss, and "declared" adds
-``example_losses`` where the program allows it. Times are medians of interleaved steps: CPU time on one thread, or wall
-time on a GPU. Operators are those that are dispatched and are not views; each would launch about one kernel.
+A step collates, clips, adds noise and updates the weights. The sizes of its samples vary as those of Poisson samples
+do. Timing starts after 20 steps, in which foedus tries, checks and records its passes.
+
+"default" is a task with only a loss, and "declared" adds ``example_losses`` where the program allows it. Times are
+medians of interleaved steps: CPU time on one thread, or wall time on a GPU. Operators are those that are dispatched and
+are not views; each would launch about one kernel.
 
 ``--series`` adds two programs on real sequences, whose files ``support/programs/series.py`` describes. They pad in
 ``collate``, and are also compared with padding in the dataset.
@@ -12,9 +15,11 @@ time on a GPU. Operators are those that are dispatched and are not views; each w
 
 from __future__ import annotations
 
+import itertools
 import logging
 import statistics
 import warnings
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -33,6 +38,7 @@ from opacus.grad_sample import wrap_model
 from opacus.optimizers import DPOptimizer, DPOptimizerFastGradientClipping
 from opacus.utils.fast_gradient_clipping_utils import DPTensorFastGradientClipping
 from opacus.validators import ModuleValidator
+from scipy.stats import poisson
 from support.programs import HELD_OUT, PROGRAMS
 from support.programs.large import LARGE
 from support.programs.program import Program
@@ -43,6 +49,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 ALL = PROGRAMS | HELD_OUT | LARGE
 BATCH_SIZE, LARGE_BATCH_SIZE = 256, 16
+NUM_SIZES, WARM_UP = 5, 20
 MODES = ("hooks", "ghost", "ew", "functorch")
 COLUMNS = {
     "default_time": "Time, only `loss`",
@@ -59,20 +66,27 @@ class OperatorCount(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
+def draw_sizes(data: Batches) -> Iterator[int]:
+    """Return the sizes of the samples: evenly spaced quantiles of a Poisson distribution, over and over."""
+    return itertools.cycle(poisson.ppf((np.arange(NUM_SIZES) + 0.5) / NUM_SIZES, data.batch_size).astype(int).tolist())
+
+
 def make_foedus_step(program: Program, data: Batches, *, declared: bool) -> tuple[Workload, str]:
     """Return a step and the name of its path."""
     model, size = program.model().train().to(data.device), data.batch_size
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     each = program.example_losses if declared and program.separable else None
     path = choose_path(model, data, Losses(program.loss, each), None)
-    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 100 * size, size, 1, 1.0)
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 100 * size, size, WARM_UP, 1.0)
     method = DpSgd(
         model, data, program.loss, each, terms, path.build(model), path.at_once, writes_frozen=path.writes_frozen
     )
 
+    sizes, numbers = draw_sizes(data), itertools.count()
+
     def step() -> None:
         optimizer.zero_grad()
-        method.differentiate(0, np.arange(size))
+        method.differentiate(next(numbers), np.arange(next(sizes)))
         optimizer.step()
 
     return step, path.name
@@ -87,10 +101,11 @@ def make_opacus_step(program: Program, data: Batches, mode: str) -> Workload:
     sgd = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.0)
     kind = DPOptimizerFastGradientClipping if mode == "ghost" else DPOptimizer
     optimizer = kind(sgd, noise_multiplier=1.0, max_grad_norm=1.0, expected_batch_size=data.batch_size)
+    sizes = draw_sizes(data)
 
     def step() -> None:
         optimizer.zero_grad()
-        batch = to_device(program.collate(data.examples), data.device)
+        batch = to_device(program.collate(data.examples[: next(sizes)]), data.device)
         if mode == "ghost":
             DPTensorFastGradientClipping(wrapped, optimizer, program.example_losses(wrapped, batch)).backward()
         else:
@@ -102,9 +117,10 @@ def make_opacus_step(program: Program, data: Batches, mode: str) -> Workload:
     return step
 
 
-def finish(step: Workload, device: torch.device) -> None:
-    """Take a step and wait for the device."""
-    step()
+def finish(step: Workload, device: torch.device, count: int = NUM_SIZES) -> None:
+    """Take steps and wait for the device."""
+    for _ in range(count):
+        step()
     if device.type == "cuda":
         torch.cuda.synchronize()
 
@@ -113,17 +129,21 @@ def measure(program: Program, device: torch.device, repeats: int, padded: Progra
     """Return a program's row. It has no ratios to Opacus if no mode of Opacus runs the program."""
     name = program.name
     size = LARGE_BATCH_SIZE if name in LARGE else BATCH_SIZE
-    data = Batches(program.draw(size, 0), size, program.collate, device)
+    data = Batches(program.draw(2 * size, 0), size, program.collate, device)
     default, path = make_foedus_step(program, data, declared=False)
     steps = {"default": default, "declared": make_foedus_step(program, data, declared=True)[0]}
     if padded is not None:
-        padded_data = Batches(padded.draw(size, 0), size, padded.collate, device)
+        padded_data = Batches(padded.draw(2 * size, 0), size, padded.collate, device)
         steps["padded"] = make_foedus_step(padded, padded_data, declared=False)[0]
     for mode in MODES:
         with suppress(Exception):
             steps[mode] = make_opacus_step(program, data, mode)
+    for way in steps.keys() - MODES:
+        finish(steps[way], device, WARM_UP - NUM_SIZES)
     timings = time_interleaved({way: partial(finish, step, device) for way, step in steps.items()}, repeats)
-    seconds = {way: timing.cpu if device.type == "cpu" else timing.wall for way, timing in timings.items()}
+    seconds = {
+        way: (timing.cpu if device.type == "cpu" else timing.wall) / NUM_SIZES for way, timing in timings.items()
+    }
     peer = min(seconds.keys() & MODES, key=seconds.__getitem__, default=None)
     row = make_row(name, seconds["default"], path=path, peer=peer, declared_seconds=seconds["declared"])
     if padded is not None:
@@ -131,9 +151,9 @@ def measure(program: Program, device: torch.device, repeats: int, padded: Progra
     if peer is None:
         return row
     with OperatorCount() as ours:
-        default()
+        finish(default, device)
     with OperatorCount() as theirs:
-        steps[peer]()
+        finish(steps[peer], device)
     times = {f"{way}_time": seconds[way] / seconds[peer] for way in ("default", "declared")}
     return row | times | {"default_operators": ours.count / theirs.count}
 

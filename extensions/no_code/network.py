@@ -35,7 +35,7 @@ def forward(layers: Sequence[Floats], inputs_RI: Inputs) -> list[Floats]:
     """Return the input of every layer, followed by the outputs."""
     values = [np.asarray(inputs_RI, np.float64)]
     for index, layer in enumerate(layers, 1):
-        outputs_RO = values[-1] @ layer[:-1] + layer[-1]
+        outputs_RO = _multiply_rows(values[-1], layer[:-1]) + layer[-1]
         values.append(outputs_RO if index == len(layers) else np.maximum(outputs_RO, 0))
     return values
 
@@ -69,7 +69,7 @@ def sum_gradients(
         else:
             errors = [outputs_RO - targets_R[:, None]]
         for layer, value in zip(layers[:0:-1], values[:0:-1], strict=True):
-            errors.insert(0, (errors[0] @ layer[:-1].T) * (value > 0))
+            errors.insert(0, _multiply_rows(errors[0], layer[:-1].T) * (value > 0))
         pairs = list(zip(values, errors, strict=True))
         squares = [(_square_rows(value) + 1) * _square_rows(error) for value, error in pairs]
         valid_R = np.isfinite(sum(squares)) & ~np.isnan(targets_R)
@@ -89,6 +89,11 @@ def sum_gradients(
     sums = [np.vstack([value.T @ error, error.sum(axis=0)]) for value, error in scaled]
     sums[-1][-1] = bias_factors_R @ pairs[-1][1]
     return sums
+
+
+def _multiply_rows(values_RI: Floats, weights_IO: Floats) -> Floats:
+    """Multiply each row on its own. In one product, the other records would change a row's rounding."""
+    return np.asarray((np.ascontiguousarray(values_RI)[:, None] @ weights_IO)[:, 0])
 
 
 def _square_rows(matrix: Floats) -> Floats:

@@ -129,22 +129,21 @@ class EmbeddingGradient:
         return table.scatter_add_(1, ids_BT1.expand_as(self.grad_BTO), self._unpadded())
 
     def squared_norms(self) -> Tensor:
-        # Add up the backprops of equal ids in one slot. torch.unique would wait for a GPU.
+        # Add up the backprops of equal ids in one row. torch.unique would wait for a GPU.
         ids_BT, grad_BTO = self.ids_BT.contiguous(), self._unpadded()
-        slots_BT = torch.searchsorted(ids_BT.sort(1).values, ids_BT)
-        rows_BTO = torch.zeros_like(grad_BTO).scatter_add_(1, slots_BT[..., None].expand_as(grad_BTO), grad_BTO)
-        squared_B = rows_BTO.square_().sum((1, 2))
-        return squared_B.maximum(NORM_FLOOR**2 * self.squared_norm_bound())
+        places_BT = torch.searchsorted(ids_BT.sort(1).values, ids_BT)
+        rows_BTO = torch.zeros_like(grad_BTO).scatter_add_(1, places_BT[..., None].expand_as(grad_BTO), grad_BTO)
+        return rows_BTO.square_().sum((1, 2)).maximum(NORM_FLOOR**2 * _bound_rows(grad_BTO))
 
     def squared_norm_bound(self) -> Tensor:
         """Return an upper bound on each squared norm that ignores cancellation, [B]."""
-        norms_BT: Tensor = torch.linalg.vector_norm(self._unpadded(), dim=2)
-        return norms_BT.sum(1).square()
+        return _bound_rows(self._unpadded())
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
         grad = (self._unpadded() * factors_B[:, None, None]).flatten(0, 1)
         table = grad.new_zeros(self.num_rows, grad.shape[1])
-        return table.index_add_(0, self.ids_BT.clamp_min(0).flatten(), grad)
+        ids = self.ids_BT.clamp_min(0).reshape(-1, 1)
+        return table.scatter_add_(0, ids.expand_as(grad), grad)  # several times faster than index_add_ on a CPU
 
     def select(self, kept_B: Tensor) -> EmbeddingGradient:
         return EmbeddingGradient(self.ids_BT.masked_fill(~kept_B[:, None], -1), self.grad_BTO, self.num_rows)
@@ -155,7 +154,12 @@ class EmbeddingGradient:
         return EmbeddingGradient((self.ids_BT - rows.start).masked_fill(elsewhere_BT, -1), self.grad_BTO, len(rows))
 
     def _unpadded(self) -> Tensor:
-        return self.grad_BTO.masked_fill((self.ids_BT < 0)[..., None], 0)
+        return self.grad_BTO.where((self.ids_BT >= 0)[..., None], 0)
+
+
+def _bound_rows(grad_BTO: Tensor) -> Tensor:
+    norms_BT: Tensor = torch.linalg.vector_norm(grad_BTO, dim=2)
+    return norms_BT.sum(1).square()
 
 
 @dataclass(frozen=True, slots=True)

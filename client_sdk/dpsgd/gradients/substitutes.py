@@ -13,7 +13,9 @@ _BLOCK = (1 << 20) + 7  # random values, which larger tensors repeat
 
 
 @contextmanager
-def substitute_values(tensors: Iterable[tuple[str, Tensor]], seed: int = 0) -> Iterator[None]:
+def substitute_values(
+    tensors: Iterable[tuple[str, Tensor]], seed: int = 0, *, is_positive: bool = False
+) -> Iterator[None]:
     """Give real tensors random values of a usual size within the block. Tensors of one shape share their memory."""
     generator = torch.Generator().manual_seed(seed)
     saved: list[tuple[Tensor, Tensor]] = []
@@ -25,6 +27,8 @@ def substitute_values(tensors: Iterable[tuple[str, Tensor]], seed: int = 0) -> I
                 key = tensor.shape, tensor.stride(), tensor.dtype, tensor.device, is_shift
                 if key not in substitutes:
                     substitutes[key] = _draw_like(tensor.data, generator, is_shift=is_shift)
+                    if is_positive:
+                        substitutes[key].abs_()
                 saved.append((tensor, tensor.data))
                 tensor.data = substitutes[key]
         yield

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
@@ -48,12 +49,17 @@ def read_outline(example: Any) -> Outline | None:
     found: list[tuple[Leaf, Any]] = []
     try:
         structure = _read(example, found)
-        ForkingPickler.dumps(structure)  # a worker that cannot send its result, as for a local class, never answers
+        _require_picklable(structure)
     except Exception:  # noqa: BLE001  (a nested tensor has no shape, and a task's own containers may raise anything)
         return None
     sizes = {size for leaf, _ in found for size in leaf.shape}
     leaves = (leaf._replace(length=int(value)) if _is_length(leaf, value, sizes) else leaf for leaf, value in found)
     return Outline(structure, tuple(leaves))
+
+
+@lru_cache(64)
+def _require_picklable(structure: Any) -> None:
+    ForkingPickler.dumps(structure)  # a worker that cannot send its result, as for a local class, never answers
 
 
 def _read(value: Any, found: list[tuple[Leaf, Any]]) -> Any:

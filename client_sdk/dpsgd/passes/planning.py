@@ -22,7 +22,7 @@ from torch import nn
 from ...config.devices.memory import free_bytes
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
-from ..checks.path_trial import LOOP, NO_EXAMPLE, VMAP
+from ..checks.path_trial import BATCHED, LOOP, NO_EXAMPLE, VMAP
 from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate, vary
 from ..gradients.model_state import ModelState
 from ..gradients.substitutes import substitute_values
@@ -83,12 +83,19 @@ class Demand(NamedTuple):
 
 @dataclass(slots=True)
 class _Shape:
-    """The outcome of a shape's trial. ``cost`` is that of a pass with two slots."""
+    """The outcome of a shape's trials.
 
-    path: str = LOOP
+    Attributes:
+        path: None until a group would pay for its trial.
+        single: A synthetic batch of one that suits the task, with the ``fill`` and the sign of the weights that it had.
+        cost: That of a pass with two slots.
+    """
+
+    path: str | None = LOOP
     reason: str = NO_EXAMPLE
     single: Any = None
     fill: Fill = FILLS[0]
+    is_positive: bool = False
     cost: CostMeter | None = None
     plans: dict[Demand, PassPlan] = field(default_factory=dict)
 
@@ -146,12 +153,13 @@ class TrialPlanner(Planner):
             return PassPlan()
         shape = self._findings.shapes.get(key)
         if shape is None:
-            with self._open_trial(0) as state:
-                shape = self._findings.shapes[key] = self._try(single, state)
+            shape = self._findings.shapes[key] = self._find_example(single)
+        if demand not in shape.plans:
+            if shape.path is None and (shape.cost is None or self._choose_size(shape, demand).size > 1):
+                self._choose_path(shape)
             if shape.path == LOOP and self._passes.trains and not self._is_known(shape):
                 reason = f"DP-SGD runs examples one at a time, which is slow, because {shape.reason}"
                 log_locally(log, "dp_sgd_slow_path", reason=reason, hint=_HINT)
-        if demand not in shape.plans:
             shape.plans[demand] = self._choose_size(shape, demand)
         return shape.plans[demand]
 
@@ -167,22 +175,26 @@ class TrialPlanner(Planner):
     def _is_known(self, shape: _Shape) -> bool:
         return any(one.reason == shape.reason and one is not shape for one in self._findings.shapes.values())
 
-    def _try(self, template: Any, state: ModelState) -> _Shape:
-        for fill in FILLS:
-            single = imitate(template, fill, 0)
-            alone = self._measure(Stack(stack([single]), [0], [0]).take_single(0), state)
-            if alone is None:
-                continue
-            if 2 * alone.peak_bytes > self._findings.budget:
-                return _Shape(LOOP, "the free memory allows no more")
-            path, reason = self._passes.choose_path(single, fill, state)
-            if path == LOOP:
-                return _Shape(path, reason)
-            cost = self._measure(_copy_example(PassPlan(path), single, 2), state)
-            return (
-                _Shape(LOOP, "a group of examples fails") if cost is None else _Shape(path, reason, single, fill, cost)
-            )
+    def _find_example(self, template: Any) -> _Shape:
+        for is_positive in (False, True):  # some weights have a domain, as a standard deviation does
+            with self._open_trial(0, is_positive=is_positive) as state:
+                for fill in FILLS:
+                    single = imitate(template, fill, 0)
+                    alone = self._measure(Stack(stack([single]), [0], [0]).take_single(0), state)
+                    if alone is not None and 2 * alone.peak_bytes > self._findings.budget:
+                        return _Shape(LOOP, "the free memory allows no more")
+                    if alone is not None:
+                        cost = self._measure(_copy_example(PassPlan(VMAP), single, 2), state)
+                        return _Shape(None, "", single, fill, is_positive, cost)
         return _Shape()
+
+    def _choose_path(self, shape: _Shape) -> None:
+        with self._open_trial(0, is_positive=shape.is_positive) as state:
+            shape.path, shape.reason = self._passes.choose_path(shape.single, shape.fill, state)
+            if shape.path == BATCHED:
+                shape.cost = self._measure(_copy_example(PassPlan(BATCHED), shape.single, 2), state)
+        if shape.cost is None and shape.path != LOOP:
+            shape.path, shape.reason = LOOP, "a group of examples fails"
 
     def _measure(self, part: MicroBatch, state: ModelState) -> CostMeter | None:
         """Return the cost of a pass, or None unless it has finite results."""
@@ -200,16 +212,16 @@ class TrialPlanner(Planner):
 
     def _choose_size(self, shape: _Shape, demand: Demand) -> PassPlan:
         cost = shape.cost
-        if cost is None:
+        if cost is None or shape.path == LOOP:
             return PassPlan()
-        is_replayable = shape.path == VMAP and self._passes.device.type == "cpu" and self._passes.cache is None
+        is_replayable = shape.path != BATCHED and self._passes.device.type == "cpu" and self._passes.cache is None
         is_replayable &= self._passes.trains
         ratio = (cost.calls / (_REPLAY_SPEED if is_replayable else 1) + cost.weights) / max(1, cost.work / 2)
         size = demand.fit(choose_size(demand.expected, ratio, has_one_shape=demand.has_one_shape))
         while size > 1 and size * cost.peak_bytes / 2 > self._findings.budget:
             size = round_size(size / 2)
         may_replay = is_replayable and 4 * cost.calls > cost.weights + size * cost.work / 2
-        return PassPlan(shape.path, size, shape.single, shape.fill, may_replay)
+        return PassPlan(shape.path or LOOP, size, shape.single, shape.fill, may_replay)
 
     @contextmanager
     def _compare(self, plan: PassPlan, seed: int, fill: Fill) -> Iterator[Trial]:
@@ -219,14 +231,14 @@ class TrialPlanner(Planner):
             yield self._passes.prepare_trial(_copy_example(plan, single, plan.size))
 
     @contextmanager
-    def _open_trial(self, seed: int, *, buffers: bool = False) -> Iterator[ModelState]:
+    def _open_trial(self, seed: int, *, buffers: bool = False, is_positive: bool = False) -> Iterator[ModelState]:
         passes = self._passes
         tensors = [*passes.model.named_parameters(), *(passes.model.named_buffers() if buffers else ())]
         with (
             isolated_randomness(0, passes.device),
             warnings.catch_warnings(action="ignore"),
             passes.open_trial(),
-            substitute_values(tensors, seed),
+            substitute_values(tensors, seed, is_positive=is_positive),
         ):
             state = passes.save_state()
             try:

@@ -28,6 +28,9 @@ def draw_slots(key: int, members: Sequence[int]) -> Draws:
 def assign_slots(draws: Draws, classes: Indices) -> list[tuple[Indices, Indices]]:
     """Return the examples and their slots for each pass. ``classes`` numbers the class of each slot from 0."""
     random, size = np.random.default_rng(draws[:1]), len(classes)
+    if not classes.any():  # the usual case, which is simpler
+        rows, slots = random.permutation(len(draws)), random.permutation(size)
+        return [(rows[start : start + size], slots[: len(rows) - start]) for start in range(0, len(rows), size)]
     own = classes[(draws % np.uint64(size)).astype(np.int64)]
     rows, slots = _shuffle_within(own, random), _shuffle_within(classes, random)
     own = own[rows]
@@ -61,7 +64,8 @@ def choose_size(expected: float, ratio: float, *, has_one_shape: bool) -> float:
     """
     if has_one_shape:
         return math.sqrt(2 * expected * ratio)  # half of the last pass is empty
-    return min(math.sqrt(expected * ratio / 8), 2 * ratio)
+    size = min(math.sqrt(expected * ratio / 8), 2 * ratio)
+    return size if size >= 3 else 1  # two slots would save less than they waste
 
 
 def round_size(size: float, *, is_bound: bool = False) -> int:

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 import torch
-from foedus.extensions.no_code.network import list_shapes, sum_gradients
+from foedus.extensions.no_code.network import forward, list_shapes, sum_gradients
 
 
 def reference(layers, inputs, targets, classifies, clip_norm):
@@ -68,3 +68,13 @@ def test_a_classifier_keeps_the_bound_and_the_gradient_of_its_bias(widths, clip_
             ratios.append(np.abs(clipped[-1][-1]).sum() / exact)
     assert len(ratios) > 10
     np.testing.assert_allclose(ratios, ratios[0])  # a rare class keeps its weight
+
+
+@pytest.mark.parametrize("widths", [(11, 1), (11, 2), (67, 32, 1), (13, 7, 3)])
+def test_other_rows_change_no_bit_of_a_rows_outputs(widths):
+    random = np.random.default_rng(0)
+    layers = [random.normal(size=shape) for shape in list_shapes(widths)]
+    inputs = random.normal(size=(40, widths[0]))
+    together = forward(layers, inputs)[-1]
+    for start, end in ((0, 1), (1, 2), (1, 8), (3, 40), (6, 39)):
+        assert forward(layers, inputs[start:end].copy())[-1].tobytes() == together[start:end].tobytes()
