@@ -280,7 +280,7 @@ class DpSgd:
             self.seed,
             secret_seeds=self.losses is not None,
             planner=self._planner,
-            demand=Demand(expected, largest, limit, is_stacking(self.data.collate)),
+            demand=Demand(expected, largest, limit, limit > 1 and is_stacking(self.data.collate)),
             pieces=max(1, min(self.data.workers.num_workers, loaded)),
             padding=self._padding,
         )

@@ -422,8 +422,8 @@ class Policy(Settings):
             ``[secure]`` still apply. It defaults to false if the policy sets ``protections`` or a limit in
             ``[secure]``, or if a task of the site's own sets ``protections`` without "none".
         one_example_at_a_time: Run DP-SGD and private evaluation on one example at a time and without the cache of
-            frozen layers, whatever the task and the plan say. This is slower, but a server cannot then choose weights
-            with which one record changes the rounding of others. A task with its own code for either is refused.
+            frozen layers, whatever the task and the plan say. This is slower, but leaves less code to audit. A task
+            with its own code for either is refused.
     """
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
