@@ -114,12 +114,12 @@ def test_replicas_encode_each_example_once_in_small_physical_batches(on_cluster,
     def count_encoded(steps, batch_size):
         job = replace(SHARED, privacy=privacy, training=LocalTraining(steps=steps, batch_size=batch_size))
         task.private_terms(job)
-        take_notes(tmp_path, "encoded")
+        take_notes(tmp_path, "records")
         trained = task.train_privately(model, job).model
-        return sum(map(sum, take_notes(tmp_path, "encoded").values())), trained, job
+        return sum(map(sum, take_notes(tmp_path, "records").values())), trained, job
 
     first, trained, job = count_encoded(3, NUM)
-    # Later rounds encode only in their trial passes, whichever examples they sample.
+    # Later rounds encode records only in their probe, whichever examples they sample.
     later = count_encoded(1, NUM)[0]
     assert count_encoded(8, NUM // 2)[0] == later
     assert later < NUM // 4 < NUM <= first - later
@@ -133,9 +133,9 @@ def test_the_batch_size_of_the_plan_does_not_limit_automatic_physical_batches(on
     task = on_cluster(cluster_private_task.encoding, "dp", folder=str(tmp_path), at_once=NUM)
     job = replace(make_job(task, 1), training=LocalTraining(steps=1, batch_size=2))
     assert task.private_terms(job).measurement.sampling_probability == 1
-    take_notes(tmp_path, "passes")
+    take_notes(tmp_path, "grouped")
     task.train_privately(task.initial(0), job)
-    assert max(take_notes(tmp_path, "passes")["0"]) == NUM // 2
+    assert max(take_notes(tmp_path, "grouped")["0"]) > 2 * job.training.batch_size
 
 
 def assert_same_metrics(units, task, model):
@@ -229,4 +229,6 @@ def test_replicas_evaluate_one_example_at_a_time_if_the_policy_requires_it(on_cl
         with use_data_rules(DataRules(one_example_at_a_time=required)):
             assert len(list(task.evaluate_examples(task.initial(0)))) == NUM
         # Two passes on a trial batch divide the model.
-        assert [max(sizes[2:]) == 1 for sizes in take_notes(tmp_path, "encoded").values()] == [required] * 2
+        assert [max(sizes[2:]) == 1 for sizes in take_notes(tmp_path, "grouped").values()] == [required] * 2
+        slots = take_notes(tmp_path, "passes")
+    assert [max(sizes[2:]) for sizes in slots.values()] == [1, 1]

@@ -18,12 +18,12 @@ from foedus.client_sdk.cluster.parallel.dp_clipping import ShardedClipper, Tenso
 from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.state.shards import to_shard
-from foedus.client_sdk.cluster.training import dpsgd as private
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.data.people.identifiers import People, group_by_person
 from foedus.client_sdk.dpsgd import units
+from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.noise import buckets
 from foedus.client_sdk.dpsgd.paths.clipper import trainable_parameters
 from foedus.client_sdk.dpsgd.step import DpSgd
@@ -207,6 +207,6 @@ def _mistaken(mistake: Mistake | None) -> AbstractContextManager[Any]:
         case "norms over all ranks":
             return patch.object(ShardedClipper, "_total", lambda _self, squared: dist.all_reduce(squared) or squared)
         case "noise by rank":
-            return patch.object(private, "run_on_rank_0", lambda draw, _doing: draw())
+            return patch("foedus.client_sdk.dpsgd.step.GaussianNoise", lambda _secret: GaussianNoise())
         case None:
             return nullcontext()

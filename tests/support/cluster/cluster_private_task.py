@@ -7,12 +7,13 @@ from pathlib import Path
 import raising_task
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
+from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched, unobserved
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 NUM, WIDTH, AT_ONCE = 60, 240, 4
+INPUTS = torch.randn(NUM, WIDTH, generator=torch.Generator().manual_seed(0))
 
 
 def note(folder, name, value):
@@ -29,13 +30,27 @@ def take_notes(folder, name):
     return notes
 
 
+def count_rows(x):
+    return len(x) * (get_group().size if is_batched(x) else 1)
+
+
+def count_records(x):
+    """Count the distinct records among a pass's inputs, and so neither copies nor synthetic examples."""
+    with unobserved():
+        if is_batched(x):
+            with get_group().suspend():
+                return count_records(get_group().unwrap(x))
+        return int(torch.isin(INPUTS[:, 0], x[..., 0]).sum())
+
+
 class Encoder(nn.Module):
     def __init__(self, folder):
         super().__init__()
         self.folder, self.layers = folder, nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
 
     def forward(self, x):
-        note(self.folder, "encoded", len(x) * (get_group().size if is_batched(x) else 1))
+        note(self.folder, "encoded", count_rows(x))
+        note(self.folder, "records", count_records(x))
         for layer in self.layers:
             x = layer(x).tanh()
         return x
@@ -54,17 +69,17 @@ def encoding(folder, at_once=AT_ONCE):
     """A head on a frozen encoder, whose layers are the model's blocks."""
 
     def losses(model, batch):
-        note(folder, "passes", len(batch[0]))
+        note(folder, "passes", count_rows(batch[0]))
+        note(folder, "grouped", count_records(batch[0]))
         return cross_entropy(model(batch[0]), batch[1], reduction="none")
 
-    inputs = torch.randn(NUM, WIDTH, generator=torch.Generator().manual_seed(0))
     return TorchTask(
         name="private",
         model=lambda: Classifier(folder),
         loss=lambda *both: losses(*both).mean(),
         example_losses=losses,
         examples_at_once=at_once,
-        train_data=lambda: TensorDataset(inputs, torch.arange(NUM) % 3),
+        train_data=lambda: TensorDataset(INPUTS, torch.arange(NUM) % 3),
     )
 
 
