@@ -86,6 +86,7 @@ def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches, batch_s
                 return None
             single = load()
             copies = Batches([single] * 4 * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
+        job = replace(job, run=f"{job.run}/timed")  # the run's physical batch size depends on its largest record
         with isolated_randomness(0, data.device), module_mode(module, training=True):
             return _time_steps(task, job, runner, copies, batch_size)
     finally:
