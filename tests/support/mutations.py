@@ -376,14 +376,14 @@ MUTATIONS = {
     "cache-trusts-an-untried-trace": Mutation(
         "EncoderCache._record_alone",
         "test_a_function_that_the_trace_cannot_see_turns_the_cache_off",
-        "not self.store.verdicts.get(key)",
+        "trace.kind not in kinds",
         "False",
     ),
     "cache-reads-placeholders": Mutation(
         "Replay.handle", "test_a_pass_that_departs_from_its_trace_is_computed_in_full", "self._run_skipped()", "pass"
     ),
     "people-clipped-per-example": Mutation(
-        "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._rows is None", "True"
+        "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._sums is None", "True"
     ),
     "people-evaluated-per-example": Mutation(
         "evaluation.evaluate_units", "test_a_held_out_person_counts_once", "== 'person'", "== ''"
@@ -1082,7 +1082,7 @@ MUTATIONS = {
     "largest-record-sets-timed-batch": Mutation(
         "torch_timing._measure_speed",
         "test_the_largest_record_does_not_set_the_batch_that_is_timed",
-        "_resize_batch(task, job, runner, copies)",
+        "replace(job, run=f'{job.run}/timed')",
         "job",
     ),
     "rare-shape-passes-rehearsal": Mutation(
@@ -1725,8 +1725,17 @@ MUTATIONS = {
         "get_data_rules().one_example_at_a_time",
         "False",
     ),
-    "required-path-moves-records-among-replicas": Mutation(
-        "DpSgd._open_feed", "test_a_unit_goes_to_the_same_replica_whoever_else_is_sampled", "self._is_alone", "False"
+    "records-move-among-replicas": Mutation(
+        "Share.select",
+        "test_a_unit_goes_to_the_same_replica_whoever_else_is_sampled",
+        "sample % self.ranks.num_replicas",
+        "np.arange(len(sample)) % self.ranks.num_replicas",
+    ),
+    "failed-record-sends-other-replicas-alone": Mutation(
+        "Feed._list_attempts",
+        "test_an_added_record_changes_no_bit_of_the_other_gradients_on_two_ranks",
+        "plan.size > 1",
+        "False",
     ),
     "required-path-runs-blocks-of-rows": Mutation(
         "choose_block_rows",
@@ -1753,15 +1762,15 @@ MUTATIONS = {
         "",
     ),
     "groups-without-bounds-check": Mutation(
-        "DpSgd._compute_losses",
+        "TrainingPasses._compute_losses",
         "test_no_kernel_of_a_private_release_gets_a_bad_value",
-        "check_indices(self.data.device)",
+        "check_indices(self.device)",
         "nullcontext()",
     ),
     "evaluated-groups-without-bounds-check": Mutation(
-        "MappedEvaluation._map",
+        "EvaluationPasses.prepare",
         "test_no_kernel_of_a_private_release_gets_a_bad_value",
-        ", check_indices(self._data.device)",
+        ", check_indices(self.device)",
         "",
     ),
     "cached-groups-without-bounds-check": Mutation(
@@ -1809,8 +1818,8 @@ MUTATIONS = {
     "subclass-sees-the-group": Mutation(
         "allow_list.is_listed",
         "test_only_calls_that_are_not_listed_run_for_each_example",
-        "not all(map(_has_stock_kernels, tensors))",
-        "False",
+        "all(map(_has_stock_kernels, tensors))",
+        "True",
     ),
     "index-reads-the-next-table": Mutation(
         "_Trial.compare",
@@ -1830,7 +1839,9 @@ MUTATIONS = {
         "mixes_rows(device, dtype)",
         "False",
     ),
-    "nan-by-position": Mutation("allow_list._has_misplaced_nan", "test_a_special_value_has_one_result_at_every_place"),
+    "nan-by-position": Mutation(
+        "MappedOperations._has_misplaced_nan", "test_a_special_value_has_one_result_at_every_place"
+    ),
     "fallback-on-views-of-the-group": Mutation(
         "MappedOperations._run_each",
         "test_a_call_for_one_example_cannot_reach_the_memory_of_others",
