@@ -11,16 +11,17 @@ from itertools import chain, islice
 
 import numpy as np
 
-from ...training.batch_types import batch_leaves
+from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import Batches, Load, Prefetcher
 from ...training.schedule import Indices, step_seed
+from ..checks.synthetic import describe_shapes
 from ..loading.failures import FailureLog
 from ..loading.sampling import MicroBatch, PoissonSampler, list_loads
 from ..passes.fixed import FixedPass, ReplayError, Stack, divide_pass
 from ..passes.planning import Demand, Planner
 from ..ranks import Ranks
 from ..units import EMPTY_GROUP, UnitClipper
-from ..vmap.group import DivergenceError
+from ..vmap.group import DivergenceError, is_dense
 from .merging import can_stack, select_rows, stack_parts
 from .padding import Padding
 from .physical_batch import count_bytes
@@ -149,9 +150,11 @@ class Feed:
             return
         parts, num_bytes = list[MicroBatch](), 0
         for batch in batches:
-            parts += batch
+            # A worker's results hold file descriptors and shared memory.
+            parts += map(_copy_to_heap, batch) if self._data.workers.num_workers else batch
             num_bytes += sum(count_bytes(part.batch) for part in batch)
-            if num_bytes >= LOADED_BYTES:
+            has_unknown_size = any(part.size == 1 and describe_shapes(part.batch) is None for part in batch)
+            if num_bytes >= LOADED_BYTES or has_unknown_size:
                 yield parts
                 parts, num_bytes = [], 0
         yield parts
@@ -238,3 +241,7 @@ class Feed:
     def _load_padding(self, step: int, sample: Indices) -> MicroBatch:
         examples = np.concatenate([group.examples for group in self.units.list_groups(sample[:1])])
         return replace(self._list_attempts(step, int(examples[0]))[0], size=0)
+
+
+def _copy_to_heap(part: MicroBatch) -> MicroBatch:
+    return replace(part, batch=map_batch(lambda leaf: leaf.clone() if is_dense(leaf) else leaf, part.batch))

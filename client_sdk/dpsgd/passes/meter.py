@@ -75,6 +75,6 @@ class CostMeter(MemoryMeter):
     def add_weights(self, model: nn.Module, *, trains: bool, is_cached: bool) -> None:
         """Count a pass's reads of the weights and, in training, the sums that it writes."""
         speed = 1 if self._device.type == "cpu" else _GPU_SPEED
-        trained, frozen = 6 if trains else 1, 0 if is_cached else 1
+        trained, frozen = 12 if trains else 1, 0 if is_cached else 1
         counts = (one.numel() * (trained if one.requires_grad else frozen) for one in model.parameters())
         self.weights += _PER_WEIGHT / speed * sum(counts)

@@ -89,6 +89,7 @@ class _Shape:
         path: None until a group would pay for its trial.
         single: A synthetic batch of one that suits the task, with the ``fill`` and the sign of the weights that it had.
         cost: That of a pass with two slots.
+        slot_bytes: The memory of each further slot, if that had to be measured.
     """
 
     path: str | None = LOOP
@@ -97,6 +98,7 @@ class _Shape:
     fill: Fill = FILLS[0]
     is_positive: bool = False
     cost: CostMeter | None = None
+    slot_bytes: float | None = None
     plans: dict[Demand, PassPlan] = field(default_factory=dict)
 
 
@@ -176,12 +178,14 @@ class TrialPlanner(Planner):
         return any(one.reason == shape.reason and one is not shape for one in self._findings.shapes.values())
 
     def _find_example(self, template: Any) -> _Shape:
+        # A single example has a gradient for every weight, which a group does not store.
+        gradient_bytes = self._passes.trains * sum(p.nbytes for p in self._passes.model.parameters() if p.requires_grad)
         for is_positive in (False, True):  # some weights have a domain, as a standard deviation does
             with self._open_trial(0, is_positive=is_positive) as state:
                 for fill in FILLS:
                     single = imitate(template, fill, 0)
                     alone = self._measure(Stack(stack([single]), [0], [0]).take_single(0), state)
-                    if alone is not None and 2 * alone.peak_bytes > self._findings.budget:
+                    if alone is not None and 2 * (alone.peak_bytes - gradient_bytes) > self._findings.budget:
                         return _Shape(LOOP, "the free memory allows no more")
                     if alone is not None:
                         cost = self._measure(_copy_example(PassPlan(VMAP), single, 2), state)
@@ -218,10 +222,20 @@ class TrialPlanner(Planner):
         is_replayable &= self._passes.trains
         ratio = (cost.calls / (_REPLAY_SPEED if is_replayable else 1) + cost.weights) / max(1, cost.work / 2)
         size = demand.fit(choose_size(demand.expected, ratio, has_one_shape=demand.has_one_shape))
-        while size > 1 and size * cost.peak_bytes / 2 > self._findings.budget:
-            size = round_size(size / 2)
+        size = self._fit_memory(shape, cost.peak_bytes, size)
         may_replay = is_replayable and 4 * cost.calls > cost.weights + size * cost.work / 2
         return PassPlan(shape.path or LOOP, size, shape.single, shape.fill, may_replay)
+
+    def _fit_memory(self, shape: _Shape, pair_bytes: int, size: int) -> int:
+        """Return a size whose pass fits. Part of its memory, such as autocast's weights, does not grow with it."""
+        budget = self._findings.budget
+        if shape.slot_bytes is None and pair_bytes <= budget < size * pair_bytes / 2:
+            with self._open_trial(0, is_positive=shape.is_positive) as state:
+                larger = self._measure(_copy_example(PassPlan(shape.path or VMAP), shape.single, 4), state)
+            shape.slot_bytes = (larger.peak_bytes - pair_bytes) / 2 if larger else pair_bytes / 2
+        while size > 1 and pair_bytes + (size - 2) * (shape.slot_bytes or pair_bytes / 2) > budget:
+            size = round_size(size / 2)
+        return size
 
     @contextmanager
     def _compare(self, plan: PassPlan, seed: int, fill: Fill) -> Iterator[Trial]:

@@ -38,10 +38,19 @@ _MOST_FAILURES = 3  # beyond the replays that have succeeded
 
 @dataclass(frozen=True, slots=True)
 class _Recording:
+    """``constants`` has the outer tensors that each pass builds anew, as ``from_numpy`` does, by their place."""
+
     calls: list[Hashable]
+    constants: Mapping[int, Tensor]
     course: Hashable
     graph: Graph
     templates: Gradients
+
+    def matches(self, trace: CallTrace) -> bool:
+        """Return whether the task's code still computes the recorded function."""
+        if trace.calls != self.calls:
+            return False
+        return all(torch.equal(trace.outer[place], values) for place, values in self.constants.items())
 
 
 @dataclass(slots=True)
@@ -81,7 +90,7 @@ class Replayer:
         part.require_checked(recording.course)
         try:
             trace = self._trace(plan)
-            if trace.calls != recording.calls:
+            if not recording.matches(trace):
                 history.credit = 0
                 raise UnrecordableError("the task's code has changed its calls")
             gradients = _run(recording, trace, part)
@@ -104,15 +113,19 @@ class Replayer:
         state = self._passes.save_state()
         try:
             with isolated_randomness(0, self._passes.device), watch_loops() as looped:
+                first = self._trace(plan)
+                state.restore()
                 trace = self._trace(plan)
                 state.restore()
-                recording = self._record(trace, _synthesize_pass(plan, 1))
+                pairs = enumerate(zip(first.outer, trace.outer, strict=True))
+                constants = {place: one.detach().clone() for place, (one, other) in pairs if one is not other}
+                recording = self._record(trace, constants, _synthesize_pass(plan, 1))
                 state.restore()
                 expected, _ = self._passes.capture(_synthesize_pass(plan, 2))
                 state.restore()
                 trace = self._trace(plan)
                 found = _run(recording, trace, _synthesize_pass(plan, 2))
-            if not looped and trace.calls == recording.calls and _is_equal(found, expected):
+            if not looped and recording.matches(trace) and _is_equal(found, expected):
                 return recording
         except Exception as error:  # noqa: BLE001  (the task may reject synthetic values)
             release_frames(error)
@@ -120,14 +133,14 @@ class Replayer:
             state.restore()
         return None
 
-    def _record(self, trace: CallTrace, part: FixedPass) -> _Recording:
+    def _record(self, trace: CallTrace, constants: Mapping[int, Tensor], part: FixedPass) -> _Recording:
         inputs = _list_inputs(part)
         with GraphRecorder(trace.outer, inputs) as recorder:
             gradients, course = self._passes.capture(part, inputs[0])
         graph = recorder.finish([factor for one in gradients.values() for factor in list_factors(one)])
         nothing = iter(lambda: torch.empty(0), None)
         templates = {name: replace_factors(gradient, nothing) for name, gradient in gradients.items()}
-        return _Recording(trace.calls, course, graph, templates)
+        return _Recording(trace.calls, constants, course, graph, templates)
 
 
 def _run(recording: _Recording, trace: CallTrace, part: FixedPass) -> Gradients:

@@ -74,7 +74,7 @@ class SingleExampleClipper:
         factors_K1, _ = clip_factors(squared_K1.sqrt() / shares_1, bound)
         # A non-finite gradient has the factor 0, which leaves zeros and NaN.
         sums = {
-            name: (grad * factors_K1[row, 0]).nan_to_num_()
+            name: grad.mul_(factors_K1[row, 0]).nan_to_num_()
             for (name, grad), row in zip(grads.items(), rows, strict=True)
         }
         return ClippedSums(sums, squared_K1.sum(0).sqrt() / shares_1)

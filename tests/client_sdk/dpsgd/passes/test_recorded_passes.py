@@ -69,6 +69,7 @@ def build_loss(settings):
         if values.max() > 50:
             values = values / 100
         scores = model(values) * model.scale / model.temperature * settings.table[0] * float(settings.shared)
+        scores = scores * torch.from_numpy(settings.array) * torch.FloatTensor([settings.factor])
         if settings.is_late:
             scores = scores.flip(1)
         return functional.cross_entropy(scores, labels, label_smoothing=settings.smoothing)
@@ -89,6 +90,8 @@ CHANGES = {
     "argument": lambda _, settings: setattr(settings, "smoothing", 0.5),
     "branch": lambda _, settings: setattr(settings, "is_late", True),
     "array": lambda _, settings: settings.table.fill(3),
+    "tensor from an array": lambda _, settings: settings.array.fill(3),
+    "tensor from a list": lambda _, settings: setattr(settings, "factor", 3.0),
     "number of a tensor": lambda _, settings: settings.shared.fill_(3),
     "record on a branch": lambda method, _: set_record(method, torch.full((5,), 70.0), 0),
     "record with a bad label": lambda method, _: set_record(method, torch.ones(5), 7),
@@ -99,6 +102,7 @@ CHANGES = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_replay_freezes_nothing(replays, change):
     settings = SimpleNamespace(is_late=False, smoothing=0.0, table=np.ones(1), shared=torch.tensor(1.0))
+    settings.array, settings.factor = np.ones(1, np.float32), 1.0
     method = start(build_loss(settings))
     before = [take_step(method, step) for step in range(WARM_UP)][-1]
     assert replays[-1]
