@@ -7,6 +7,8 @@ from pathlib import Path
 import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.dpsgd.batching import physical_batch
+from foedus.client_sdk.dpsgd.passes import planning
+from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -44,6 +46,7 @@ def task(switch="", mixed=False, person=False):
 
     def losses(model, batch):
         scores, fault = model(batch[0]), read_fault()
+        num_slots = len(scores) * (group.size if (group := get_group()) else 1)
         if fault == "cox":
             return -scores[:, 0].log_softmax(0)
         if fault == "typo":
@@ -52,11 +55,11 @@ def task(switch="", mixed=False, person=False):
             raise ValueError("a label is negative")
         if fault == "compiler":
             raise subprocess.CalledProcessError(1, "gcc")
-        if fault.startswith("room for") and len(scores) > int(fault.split()[-1]):
+        if fault.startswith("room for") and num_slots > int(fault.split()[-1]):
             raise torch.OutOfMemoryError
         if fault == "little memory":  # an example takes 1 MB, and two ranks share 24 MB
-            physical_batch.free_bytes = lambda _device: 24e6
-            if torch.empty(len(scores), 250_000).nbytes >= 6e6:
+            physical_batch.free_bytes = planning.free_bytes = lambda _device: 24e6
+            if torch.empty(num_slots, 250_000).nbytes >= 6e6:
                 raise torch.OutOfMemoryError
         if fault == "obscure":
             raise RuntimeError("something is wrong")

@@ -41,7 +41,7 @@ class FrozenParts:
         own = {id(buffer) for part in parts for buffer in part.buffers()}
         self._buffers = dict(model.named_buffers())  # keeps their IDs in use
         self._frozen = weights | {name: buffer for name, buffer in self._buffers.items() if id(buffer) in own}
-        self._versions = self._read_versions()
+        self._versions, self._buffers_digest = self.read_versions(), self._hash_buffers()
         self.tensors = {id(tensor): name for name, tensor in self._frozen.items()}
         self.buffers = set(map(id, self._buffers.values()))
         encoders = _list_encoders(model)
@@ -51,11 +51,20 @@ class FrozenParts:
         digests += [hash_module(part, parameters=False) for part in parts]
         self.digest = hash_batch([digests, describe_settings()])
 
-    def has_changed(self) -> bool:
-        """Return whether a frozen tensor has been written to."""
-        return self._read_versions() != self._versions
+    def has_changed(self, *, is_restored: bool) -> bool:
+        """Return whether a frozen tensor has been written to.
 
-    def _read_versions(self) -> list[int]:
+        ``is_restored`` says that the caller undoes each pass's writes, or fails. Only a buffer's new values then count.
+        """
+        if self.read_versions() == self._versions:
+            return False
+        return not is_restored or self._hash_buffers() != self._buffers_digest
+
+    def _hash_buffers(self) -> bytes:
+        return hash_batch([self._frozen[name].cpu() for name in self._buffers if name in self._frozen])
+
+    def read_versions(self) -> list[int]:
+        """Return numbers that change with each write to a frozen tensor."""
         return [tensor._version for tensor in self._frozen.values() if not tensor.is_inference()]
 
 

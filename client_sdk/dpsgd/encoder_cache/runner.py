@@ -3,15 +3,15 @@
 Each example is recorded from the same model state. Its tensors are stored under a digest of the whole example and of
 the frozen layers, and so are returned only for an identical example.
 
-A synthetic example decides whether and how a shape is cached. A private pass records each example alone, so no other
-record has a say in its rounding.
+In a private pass, no other record has a say in an example's rounding. A synthetic example decides whether and how a
+shape is cached, and each example is recorded alone. It thus gets the same tensors whether or not they were stored.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,7 +26,7 @@ from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, hash_batch, hash_rows
 from ..checks.index_bounds import check_indices
-from ..checks.synthetic import FILLS, describe_schema, imitate
+from ..checks.synthetic import FILLS, Fill, describe_schema, describe_shapes, imitate, synthesize
 from ..gradients.model_state import ModelState
 from ..gradients.provenance import force_eager
 from ..gradients.substitutes import substitute_values
@@ -35,6 +35,7 @@ from ..loss.losses import Losses
 from ..vmap.group import DivergenceError, UnbatchableError, open_group, unobserved
 from ..vmap.operations import MappedOperations
 from ..vmap.randomness import ExampleRandomness
+from ..vmap.stacks import stack
 from .encoders import FrozenParts, can_cache
 from .recording import Recorder, Trace
 from .replay import Replay
@@ -46,7 +47,8 @@ log = logging.getLogger(__name__)
 Forward = Callable[[Any, int], Any]  # takes a batch on the device, and its number of examples
 Form = Literal["single", "stack", "rows"]
 
-_MAX_FAILURES = 3  # in one job
+_MAX_FAILURES = 3  # in one job, outside private passes
+_MAX_ATTEMPTS = 3  # to find the modules to trace inside
 _TRIAL_SIZE = 4
 _TOLERANCE = 0.02  # allows for half precision
 
@@ -56,30 +58,40 @@ class _Entry(NamedTuple):
     tensors: Sequence[Tensor]
 
 
-class _MixedEntriesError(Exception):
-    """The rows of a private group have different traces, or none. The argument lists them."""
-
-
 class _Method(NamedTuple):
-    """How a shape is recorded: the modules to trace inside, and the kind of trace that is known to be right."""
+    """How examples are recorded: the modules to trace inside, and the kinds of traces that are known to be right."""
 
     opened: frozenset[str]
-    kind: object
+    kinds: set[object]
 
 
 @dataclass(frozen=True, slots=True)
 class CachedPass:
-    """A forward pass whose examples are all in the cache."""
+    """A forward pass whose examples are all in the cache.
+
+    A pass that departs from its trace runs the frozen layers on the whole group, which rounds differently. Other
+    records decide which entries are stored, so a private group that has used stored ones is then repeated.
+
+    Attributes:
+        num_repeated: The number of examples in such a group, and 0 in any other pass.
+    """
 
     cache: EncoderCache
     keys: Sequence[bytes]
     entries: Sequence[_Entry]
+    num_repeated: int = 0
 
     def run(self, forward: Forward, batch: Any, size: int = 1) -> Any:
-        """Return ``forward(batch, size)``. The batch holds the examples, or stands for them under ``vmap``."""
+        """Return ``forward(batch, size)``. The batch holds the examples, or stands for them under ``vmap``.
+
+        Raises:
+            DivergenceError: the pass has to be repeated, which records its examples again.
+        """
         result, is_complete = _replay(self.cache.parts, self.entries, forward, batch, size)
         if not is_complete:
             self.cache.discard(self.keys)
+            if self.num_repeated:
+                raise DivergenceError([None] * self.num_repeated)
         return result
 
 
@@ -122,7 +134,7 @@ class EncoderCache:
         self._scope = self.parts.digest + hash_batch([buffer.cpu() for buffer in self.parts.model.buffers()])
 
     def prepare(
-        self, purpose: str, forward: Forward, batch: Any, size: int, form: Form, *, is_private: bool, label: str = ""
+        self, purpose: str, forward: Forward, batch: Any, size: int, form: Form, private: Sequence[int], label: str = ""
     ) -> CachedPass | None:
         """Record the examples that are not cached. Return None if the pass has to run without the cache.
 
@@ -130,59 +142,67 @@ class EncoderCache:
             purpose: Tells the functions that are passed as ``forward`` apart.
             forward: Runs the model. It is also called for recording, so it must have no effects outside the model.
             batch: The batch of the pass.
-            size: Its number of examples.
+            size: Its number of rows.
             form: Whether it is a batch of one, a stack for ``vmap``, or has one row per example.
-            is_private: Whether no example may affect another's rounding. All rows must then hold one of the examples.
+            private: The rows that count in a private pass, whose other rows are copies. It is empty for other passes.
             label: Tells equal batches apart.
 
         Raises:
-            _MixedEntriesError: an example of a private group has no entry like the others'.
+            DivergenceError: the examples of a private group differ in the calls that they skip.
+            UnbatchableError: they could not be recorded, and have to run alone.
         """
-        if self.parts.has_changed() or (self._failures >= _MAX_FAILURES and not is_private):
+        is_private = bool(private)
+        if self._uses_store and self.parts.has_changed(is_restored=is_private):
+            return None
+        if self._failures >= _MAX_FAILURES and not is_private:
             return None
         try:
             stacked = map_batch(partial(_stack_leaf, form), batch)
             digests = hash_rows(stacked, size)
         except (UncacheableError, RuntimeError):  # the batch holds more than dense tensors and scalars
             return None
-        method = self._find_method(purpose, forward, _select(stacked, 0))
+        scope, first = self.parts.digest + f"{purpose}/{label}".encode(), _select(stacked, 0)
+        keys = [hashlib.sha256(scope + digest).digest() for digest in digests]
+        if is_private:
+            method = self._find_private_method(purpose, forward, first)
+        else:
+            method = self._find_method(purpose, forward, first, keys[0])
         if method is None:
             return None
-        scope = self.parts.digest + f"{purpose}/{label}".encode()
-        keys = [hashlib.sha256(scope + digest).digest() for digest in digests]
         found = {key: entry for key in keys if self._uses_store and (entry := self.store.get(key))}
-        missing = {key: row for row, key in enumerate(keys) if key not in found}
-        if missing:
-            found |= self._record(method, forward, stacked, missing, in_groups=not is_private)
-        entries = [found[key] for key in keys if key in found]
-        if len(entries) < size or len({entry.trace for entry in entries}) > 1:
-            if is_private and size > 1:
-                raise _MixedEntriesError([found[key].trace if key in found else None for key in keys])
-            return None
-        if form == "rows" and size > 1:
-            if is_private and entries[0].trace.kind != method.kind:  # the verdict would come from a record
-                raise _MixedEntriesError([None] * size)
-            if not self._can_batch(forward, batch, entries, is_private and describe_schema(_select(stacked, 0))):
+        num_repeated = len(private) if found and size > 1 else 0
+        if missing := {key: row for row, key in enumerate(keys) if key not in found}:
+            try:
+                found |= self._record(method, forward, stacked, missing, is_private=is_private)
+            except ConfigError as error:  # one example may have changed the weights for the others
+                self._failures = _MAX_FAILURES
+                if is_private and size > 1:
+                    raise UnbatchableError(str(error), is_common=False) from None
                 return None
-        return CachedPass(self, keys, entries)
+        traces = [found[key].trace if key in found else None for key in keys]
+        if None in traces or len(set(traces)) > 1:
+            if not is_private or size == 1:
+                return None
+            if len(set(traces)) > 1:
+                raise DivergenceError([traces[row] for row in private])
+            raise UnbatchableError("the outputs of the frozen layers cannot be cached")
+        entries = [found[key] for key in keys]
+        if form == "rows" and size > 1:
+            if any(tensor.shape[:1] != (1,) for tensor in entries[0].tensors):
+                return None
+            if is_private and not self._can_batch_shape(purpose, method, forward, first, entries[0].trace.kind):
+                return None
+            if not is_private and not self._can_batch(forward, batch, entries):
+                return None
+        return CachedPass(self, keys, entries, num_repeated)
 
     def prepare_part(self, part: MicroBatch, forward: Forward, purpose: str = "DP-SGD") -> CachedPass | None:
-        """Call ``prepare`` for a private pass.
-
-        Raises:
-            DivergenceError: its examples differ in the calls that they skip.
-            UnbatchableError: they could not be recorded, and have to run alone.
-        """
+        """Call ``prepare`` for a private pass."""
         if part.error or not part.size:
             return None
         form: Form = "single" if part.num_slots == 1 else "stack" if part.seeds else "rows"
-        try:
-            return self.prepare(purpose, forward, part.batch, part.num_slots, form, is_private=True)
-        except _MixedEntriesError as error:
-            traces = [error.args[0][slot] for slot in (range(part.size) if part.slots is None else part.slots)]
-            if len(set(traces)) > 1:
-                raise DivergenceError(traces) from None
-            raise UnbatchableError("the outputs of the frozen layers cannot be cached") from None
+        rows = range(part.size) if part.slots is None else part.slots.tolist()
+        return self.prepare(purpose, forward, part.batch, part.num_slots, form, rows)
 
     @contextmanager
     def attach(self, purpose: str, *, by_row: bool = False, example: int | None = None) -> Iterator[None]:
@@ -190,7 +210,7 @@ class EncoderCache:
 
         Private evaluation gives the index of its ``example``.
         """
-        model = self.parts.model
+        model, versions = self.parts.model, self.parts.read_versions()
 
         def forward(arguments: Any, _size: int) -> Any:
             return model.forward(*arguments[0], **arguments[1])
@@ -199,8 +219,11 @@ class EncoderCache:
             arguments = args, kwargs
             size = _count_rows(arguments) if by_row else 1
             form: Form = "rows" if size > 1 else "single"
-            name, is_private = f"{purpose}/{model.training}", example is not None
-            cached = self.prepare(name, forward, arguments, size, form, is_private=is_private, label=str(example))
+            private, cached = () if example is None else (0,), None
+            if self.parts.read_versions() == versions:  # nothing is restored between the calls of a block
+                cached = self.prepare(
+                    f"{purpose}/{model.training}", forward, arguments, size, form, private, str(example)
+                )
             if cached is None:
                 return forward(arguments, size)
             return cached.run(forward, arguments, size)
@@ -223,53 +246,72 @@ class EncoderCache:
         for key in keys:
             self.store.pop(key)
 
-    def _find_method(self, purpose: str, forward: Forward, single: Any) -> _Method | None:
-        key = self._scope, purpose, describe_schema(single)
+    def _find_method(self, purpose: str, forward: Forward, single: Any, key: bytes) -> _Method | None:
+        """Return the method for passes that are not private. The first example that can be recorded decides."""
+        method: _Method | None = self.store.verdicts.get((self.parts.digest, purpose))
+        if method is None:
+            found = self._try_recording(forward, [single])
+            if found is None:
+                self._failures += 1
+                return None
+            method, entry = found
+            self.store.verdicts[self.parts.digest, purpose] = method
+            self.store.add(key, entry, entry.tensors)
+        return method
+
+    def _find_private_method(self, purpose: str, forward: Forward, single: Any) -> _Method | None:
+        key = self._scope, purpose, _describe_template(single)
         if key not in self.store.verdicts:
-            trained = [(name, one) for name, one in self.parts.model.named_parameters() if one.requires_grad]
-            with substitute_values(trained):
-                self.store.verdicts[key] = self._try_recording(forward, single)
+            with self._substitute_weights():
+                found = self._try_recording(forward, (_imitate(single, fill, 0) for fill in FILLS))
+            self.store.verdicts[key] = found and found[0]
         method: _Method | None = self.store.verdicts[key]
         return method
 
-    def _try_recording(self, forward: Forward, template: Any) -> _Method | None:
-        """Record a synthetic example. Each attempt opens the modules that it could not skip in one piece."""
+    def _try_recording(self, forward: Forward, singles: Iterable[Any]) -> tuple[_Method, _Entry] | None:
+        """Record the first example that allows it. Each attempt opens the modules that were not skipped as a whole."""
         state = ModelState(self.parts.model, writes_frozen=False)
-        for fill in FILLS:
+        for single in singles:
             opened: set[str] = set()
-            for _ in range(_MAX_FAILURES):
-                before = frozenset(opened)
-                try:
-                    entry = self._record_alone(opened, None, forward, imitate(template, fill, 0), state)
-                    state.verify()
-                except (UncacheableError, ConfigError):
-                    if opened == before:
-                        return None
-                    continue
-                except Exception:  # noqa: BLE001  (the task may reject these values)
+            for attempts_left in reversed(range(_MAX_ATTEMPTS)):
+                before, entry = frozenset(opened), None
+                with suppress(Exception):  # the task may reject synthetic values
+                    entry = self._record_alone(opened, set(), forward, single, state)
+                if opened == before or not attempts_left:  # otherwise the next attempt may skip more
                     break
+            try:
+                state.verify()
+            except ConfigError:
+                return None
+            if entry is not None:
                 names = ", ".join(dict.fromkeys(step.name for step in entry.trace.steps.values()))
-                if opened != before:  # the next attempt may skip more
-                    continue
-                if not self.store.verdicts.get(logged := (self.parts.digest, names)):
+                if not self.store.verdicts.get(logged := (self.parts.digest, "logged", names)):
                     self.store.verdicts[logged] = True
                     log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=names)
-                return _Method(before, entry.trace.kind)
+                return _Method(before, {entry.trace.kind}), entry
         return None
 
     def _record(
-        self, method: _Method, forward: Forward, stacked: Any, missing: dict[bytes, int], *, in_groups: bool
+        self, method: _Method, forward: Forward, stacked: Any, missing: dict[bytes, int], *, is_private: bool
     ) -> dict[bytes, _Entry]:
-        """Record and store rows of a stack. One that raises is left to the caller's own pass."""
+        """Record and store rows of a stack. One that raises is left to the caller's own pass.
+
+        Raises:
+            ConfigError: the model has written to weights that cannot be restored.
+        """
         state = ModelState(self.parts.model, writes_frozen=False)
         entries: dict[bytes, _Entry] = {}
-        groups = [list(missing)] if in_groups else [[key] for key in missing]
+        groups = [[key] for key in missing] if is_private else [list(missing)]
         while groups:
             keys = groups.pop()
             if len(keys) == 1:
                 with suppress(Exception):
                     single = _select(stacked, missing[keys[0]])
-                    entries[keys[0]] = self._record_alone(set(method.opened), method.kind, forward, single, state)
+                    entry = entries[keys[0]] = self._record_alone(
+                        set(method.opened), method.kinds, forward, single, state
+                    )
+                    if not is_private:
+                        method.kinds.add(entry.trace.kind)
                 continue
             try:
                 with self._trial(state):
@@ -279,24 +321,22 @@ class EncoderCache:
                 groups += [[keys[row] for row in rows] for rows in error.parts]
             except Exception:  # noqa: BLE001  (each example can still run alone)
                 groups += [[key] for key in keys]
-        try:
-            state.verify()
-        except ConfigError:  # one example may have changed the weights for the others
-            self._failures = _MAX_FAILURES
-            return {}
+        state.verify()
         for key, entry in entries.items() if self._uses_store else ():
             self.store.add(key, entry, entry.tensors)
         return entries
 
-    def _record_alone(self, opened: set[str], kind: object, forward: Forward, single: Any, state: ModelState) -> _Entry:
-        """Record one example. Its replay is tried unless its trace is of the given kind."""
+    def _record_alone(
+        self, opened: set[str], kinds: set[object], forward: Forward, single: Any, state: ModelState
+    ) -> _Entry:
+        """Record one example. Its replay is tried unless its trace is of one of the given kinds."""
         recorder = Recorder(self.parts, opened)
         with self._trial(state), check_indices(self.device):  # a check around the caller would raise too late
             expected, trace, tensors = recorder.record(lambda one: forward(one, 1), self._copy(single))
         expected = [tensor.detach() for tensor in list_distinct(expected)]
         recorder.require_no_log()
         entry = _Entry(self.store.share(trace.describe(), trace), [tensor.cpu() for tensor in tensors])
-        if trace.kind != kind:
+        if trace.kind not in kinds:
             # Compiled extensions and TorchScript read tensors without a trace, and would get placeholders.
             with self._trial(state):
                 if not self._reproduces(expected, forward, single, [entry]):
@@ -321,30 +361,52 @@ class EncoderCache:
         except UnbatchableError:
             self._uses_vmap = False
             raise
-        if traces[0].kind != method.kind:
+        if traces[0].kind not in method.kinds:
             self._uses_vmap = False  # under autocast, for example, it gives other dtypes
             raise UncacheableError
         trace = self.store.share(traces[0].describe(), traces[0])
         return [_Entry(trace, [values_B[row].clone() for values_B in stacks]) for row in range(size)]
 
-    def _can_batch(self, forward: Forward, batch: Any, entries: Sequence[_Entry], shape: object) -> bool:
-        """Return whether the kept tensors can be concatenated. The first batch of a kind of trace and a shape decides.
+    def _can_batch(self, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
+        """Return whether the kept tensors can be concatenated. A few examples are tried once for each kind of trace."""
+        key = self.parts.digest, "batched", entries[0].trace.kind
+        if key not in self.store.verdicts:
+            self.store.verdicts[key] = self._try_batch(
+                forward, _select(batch, slice(_TRIAL_SIZE)), entries[:_TRIAL_SIZE]
+            )
+        return bool(self.store.verdicts[key])
 
-        In private passes, that batch is the planner's synthetic one.
-        """
-        if any(tensor.shape[:1] != (1,) for tensor in entries[0].tensors):
-            return False
-        key = self.parts.digest, entries[0].trace.kind, shape
+    def _can_batch_shape(self, purpose: str, method: _Method, forward: Forward, single: Any, kind: object) -> bool:
+        """Like ``_can_batch``, on synthetic examples that have the shapes of ``single`` and this kind of trace."""
+        key = self._scope, purpose, _describe_template(single), kind
         if key not in self.store.verdicts:
             self.store.verdicts[key] = False
-            state = ModelState(self.parts.model, writes_frozen=False)
-            with suppress(Exception):
-                batch = _select(batch, slice(_TRIAL_SIZE))
-                with self._trial(state):
-                    expected = forward(self._copy(batch), len(entries[:_TRIAL_SIZE]))
-                with self._trial(state):
-                    self.store.verdicts[key] = self._reproduces(expected, forward, batch, entries[:_TRIAL_SIZE])
+            with self._substitute_weights():
+                for fill in FILLS:
+                    with suppress(Exception):  # the task may reject synthetic values
+                        batch, entries = self._record_synthetic(method, forward, single, fill)
+                        if entries[0].trace.kind == kind:
+                            self.store.verdicts[key] = self._try_batch(forward, batch, entries)
+                            break
         return bool(self.store.verdicts[key])
+
+    def _record_synthetic(self, method: _Method, forward: Forward, single: Any, fill: Fill) -> tuple[Any, list[_Entry]]:
+        """Return a batch of two synthetic examples and their entries. If their traces differ, the first is repeated."""
+        state = ModelState(self.parts.model, writes_frozen=False)
+        singles = [_imitate(single, fill, seed) for seed in range(2)]
+        entries = [self._record_alone(set(method.opened), method.kinds, forward, one, state) for one in singles]
+        if entries[0].trace is not entries[1].trace:
+            singles[1], entries[1] = singles[0], entries[0]
+        return map_batch(lambda leaf: leaf[:, 0] if isinstance(leaf, Tensor) else leaf, stack(singles)), entries
+
+    def _try_batch(self, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
+        state = ModelState(self.parts.model, writes_frozen=False)
+        with suppress(Exception):
+            with self._trial(state):
+                expected = forward(self._copy(batch), len(entries))
+            with self._trial(state):
+                return self._reproduces(expected, forward, batch, entries)
+        return False
 
     def _reproduces(self, expected: Any, forward: Forward, batch: Any, entries: Sequence[_Entry]) -> bool:
         result, is_complete = _replay(self.parts, entries, forward, self._copy(batch), len(entries))
@@ -352,11 +414,21 @@ class EncoderCache:
         return is_complete and all(_is_close(one.detach(), other.detach()) for one, other in pairs)
 
     @contextmanager
+    def _substitute_weights(self) -> Iterator[None]:
+        """Give the model random weights. An enclosing autocast must not reuse its casts across that change."""
+        with ExitStack() as exits:
+            torch.clear_autocast_cache()
+            exits.callback(torch.clear_autocast_cache)
+            with torch.inference_mode(False):  # a parameter cannot hold an inference tensor
+                exits.enter_context(substitute_values(self.parts.model.named_parameters()))
+            yield
+
+    @contextmanager
     def _trial(self, state: ModelState) -> Iterator[None]:
-        with ExitStack() as stack:
-            stack.callback(state.restore)
-            stack.enter_context(isolated_randomness(0, self.device))
-            stack.enter_context(force_eager())
+        with ExitStack() as exits:
+            exits.callback(state.restore)
+            exits.enter_context(isolated_randomness(0, self.device))
+            exits.enter_context(force_eager())
             yield
 
     def _copy(self, batch: Any) -> Any:
@@ -382,6 +454,16 @@ def _stack_leaf(form: Form, leaf: Any) -> Any:
     if form == "stack":
         return leaf.cpu()
     return leaf.cpu().unsqueeze(1 if form == "rows" else 0)
+
+
+def _describe_template(single: Any) -> Hashable:
+    """Return a value that is equal for batches of one for which ``_imitate`` gives the same results."""
+    return describe_schema(single), describe_shapes(single)
+
+
+def _imitate(single: Any, fill: Fill, seed: int) -> Any:
+    """Return a synthetic batch of one. It keeps only the Python numbers that ``describe_shapes`` covers."""
+    return (synthesize if describe_shapes(single) is None else imitate)(single, fill, seed)
 
 
 def _count_rows(batch: Any) -> int:

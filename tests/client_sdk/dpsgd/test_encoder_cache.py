@@ -6,34 +6,40 @@ import gc
 import random
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import foedus
 import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.diagnostics.task_check import check_task
+from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, VMAP
 from foedus.client_sdk.dpsgd.encoder_cache.runner import open_cache
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
 from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.passes.replay import Replayer
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
+from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched, unobserved
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import observe_passes
 from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import TensorDataset
 
 NUM, FEATURES, WIDTH, CLASSES, STEPS = 8, 256, 400, 3, 3
-COMPUTED = Counter()  # rows that an encoder has computed, outside and inside training steps
+COMPUTED = Counter()  # records that an encoder has computed, outside and inside training steps
+SYNTHETIC = Counter()  # likewise, all other rows
+MARK = 40.0  # the last feature of a record, which no synthetic example comes near
 CONTEXT = {}
-TRIAL = 4  # rows that test once whether cached tensors can be concatenated
-PATHS = pytest.mark.parametrize("batched", [False, True], ids=["single", "batched"])
+PATHS = pytest.mark.parametrize("batched", [False, True], ids=["vmap", "batched"])
 
 
 @pytest.fixture(autouse=True)
@@ -52,14 +58,28 @@ def _count_steps_without_noise(monkeypatch):
     monkeypatch.setattr(PoissonSampler, "draw", begin_step)
     monkeypatch.setattr(DpSgd, "try_example", end_steps)
     monkeypatch.setattr(GaussianNoise, "add", lambda _self, total, *_, **__: total)
+    monkeypatch.setattr(Replayer, "replay", lambda *_: None)  # RowCounter cannot see a replayed pass
+
+
+def read_rows(values):
+    """Return the rows of a tensor for all slots of its pass."""
+    with unobserved():
+        values = get_group().unwrap(values) if is_batched(values) else values
+        return values.detach().float().reshape(-1, values.shape[-1]).numpy().copy()
 
 
 class RowCounter(TorchFunctionMode):
-    """Counts the rows that pass an encoder's first layer. It does not see the operations that the cache skips."""
+    """Counts the rows that pass an encoder's first layer, without a record's copies in empty slots.
+
+    It does not see the operations that the cache skips.
+    """
 
     def __torch_function__(self, func, _types, args=(), kwargs=None):
         if func is functional.linear and args[1].shape == (WIDTH, FEATURES):
-            COMPUTED[CONTEXT["phase"]] += args[0].shape[-2] * (get_group().size if is_batched(args[0]) else 1)
+            rows = read_rows(args[0])
+            is_record = rows[:, -1] > MARK / 3
+            COMPUTED[CONTEXT["phase"]] += len({row.tobytes() for row in rows[is_record]})
+            SYNTHETIC[CONTEXT["phase"]] += int((~is_record).sum())
         return func(*args, **(kwargs or {}))
 
 
@@ -87,11 +107,19 @@ class Classifier(nn.Module):
 
 def make_data(seed=0):
     generator = torch.Generator().manual_seed(seed)
-    return TensorDataset(torch.randn(NUM, FEATURES, generator=generator), torch.arange(NUM) % CLASSES)
+    x = torch.randn(NUM, FEATURES, generator=generator)
+    x[:, -1] = MARK
+    return TensorDataset(x, torch.arange(NUM) % CLASSES)
 
 
 def example_losses(model, batch):
     return functional.cross_entropy(model(*batch), batch[1], reduction="none")
+
+
+def refuse_vmap(model, batch):
+    if is_batched(batch[0]):
+        raise RuntimeError("this loss has to take the batched path")
+    return example_losses(model, batch)
 
 
 def make_task(model=Classifier, batched=True, train_data=make_data, **changes):
@@ -99,27 +127,28 @@ def make_task(model=Classifier, batched=True, train_data=make_data, **changes):
         name="t",
         model=model,
         loss=lambda module, batch: example_losses(module, batch).mean(),
-        example_losses=example_losses if batched else None,
+        example_losses=refuse_vmap if batched else None,
         train_data=train_data,
         **changes,
     )
 
 
 def train(task, received=None, run="r", round=2, **settings):
-    """Return the update of one job, and the number of rows that the encoder computed in its steps."""
+    """Return the update of one job, and the number of records that the encoder computed in its steps."""
     training = LocalTraining(**{"steps": STEPS, "batch_size": NUM, "learning_rate": 0.5} | settings)
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
     job = TrainingJob(run=run, round=round, site="s", seed=3, training=training, privacy=privacy)
     received = received or task.initial(1)
     dp_sgd_parameters(task, job)  # the rehearsal takes a step of its own
     COMPUTED.clear()
+    SYNTHETIC.clear()
     CONTEXT["phase"] = "trials"
     with RowCounter():
         return train_model(task, received, job).model.trainable_D - received.trainable_D, COMPUTED["steps"]
 
 
 def train_both(task, *arguments, **settings):
-    """Check the update against training without a cache, and return the number of computed rows."""
+    """Check the update against training without a cache, and return the number of computed records."""
     update, computed = train(task, *arguments, **settings)
     expected, _ = train(replace(task, encoder_cache_bytes=0), *arguments, **settings)
     assert np.abs(expected).max() > 1e-3
@@ -131,25 +160,93 @@ def train_both(task, *arguments, **settings):
 def test_an_encoder_runs_once_per_record_over_steps_and_rounds(batched):
     task = make_task(batched=batched, examples_at_once=5)
     assert train(replace(task, encoder_cache_bytes=0))[1] == NUM * STEPS
-    assert train_both(task) == NUM + TRIAL * batched
-    assert train_both(task) == 0
+    with observe_passes() as passes:
+        assert train_both(task) == NUM
+        assert train_both(task) == 0
+    assert passes.paths == {BATCHED if batched else VMAP}
 
 
-def test_records_that_take_different_branches_are_encoded_in_groups():
-    sizes = []
+class Branching(Encoder):
+    def finish(self, features, x):
+        return -features if bool((x[:, 0] > 0).any()) else features
 
-    class Branching(Encoder):
-        def finish(self, features, x):
-            is_padded = bool((x[:, 0] > 0).any())
-            if CONTEXT["phase"] == "steps":
-                sizes.append(get_group().size if is_batched(x) else len(x))
-            return -features if is_padded else features
 
+def test_records_that_take_different_branches_in_the_encoder_share_a_pass():
     task = make_task(lambda: Classifier(Branching), batched=False)
-    train(task)
-    assert sum(sizes) <= NUM
-    assert len(sizes) <= 3  # the first record alone, and a group for each branch
-    assert train_both(task) == 0
+    assert train_both(task) == NUM
+    with observe_passes(collisions=False) as passes:
+        assert train(task)[1] == 0
+    assert [one.error for one in passes] == [None] * STEPS
+
+
+def test_rows_that_take_different_branches_are_encoded_in_groups_unless_they_are_private():
+    model, (x, y) = Classifier(Branching).eval(), make_data().tensors
+    x[:, 0] = y - 0.5
+    expected = torch.cat([model(row[None], None) for row in x])
+    calls = []
+    model.encoder.register_forward_pre_hook(lambda _module, inputs: calls.append(is_batched(inputs[0])))
+    with open_cache(model, OutputStore(1 << 30), torch.device("cpu")).attach("rows", by_row=True):
+        model(x, y)
+        with RowCounter():
+            COMPUTED.clear()
+            torch.testing.assert_close(torch.cat(list(map(model, x.split(1), y.split(1)))), expected)
+    assert COMPUTED.total() == 0
+    assert sum(calls) == 3  # a group that diverges, and one for each branch
+
+
+def test_texts_of_many_lengths_are_encoded_once():
+    class Pooling(Encoder):
+        def forward(self, x_BTF):
+            return self.layers[0](x_BTF).tanh().mean(1)
+
+    def pad(rows):
+        return pad_sequence([x for x, _ in rows], batch_first=True), torch.stack([y for _, y in rows])
+
+    texts = [(x.repeat(2 + row % 5, 1), y) for row, (x, y) in enumerate(make_data())]
+    task = make_task(lambda: Classifier(Pooling), False, lambda: texts, collate=pad)
+    with observe_passes(collisions=False):
+        assert train_both(task) == NUM
+        assert train(task)[1] == 0
+    assert SYNTHETIC.total() == 0  # each length is tried only once
+
+
+@PATHS
+@pytest.mark.parametrize("room", [0, 5, 100])
+def test_a_record_gets_the_bits_that_it_has_alone_whatever_is_stored(batched, room):
+    class Observed(Classifier):
+        def forward(self, x, _y):
+            features = (self.encoder(x) * CONTEXT["scale"]).tanh()
+            if passes.current is not None and read_rows(x)[0, -1] == MARK:
+                passes.current.features = read_rows(features)
+            return self.head(features)
+
+    task = make_task(Observed, batched, encoder_cache_bytes=count_earlier_bytes() + 1 + room * (4 * WIDTH + 1024))
+    encoder = task.load_module(task.initial(1)).encoder.eval()
+    for scale in (0.01, 0.02):  # the stored entries depart from their traces in the second round
+        CONTEXT["scale"] = scale
+        alone = [(encoder(x[None]) * scale).tanh().numpy().tobytes() for x, _ in make_data()]
+        with observe_passes() as passes:
+            train(task)
+        steps = [one for one in passes if one.error is None and hasattr(one, "features")]
+        assert sum(len(one.members) for one in steps) == NUM * STEPS
+        for one in steps:
+            assert {row.tobytes() for row in one.features} == {alone[member] for member in one.members}
+
+
+def test_a_record_that_writes_to_the_encoder_leaves_the_others_in_the_cache():
+    class Writing(Encoder):
+        def finish(self, features, x):
+            if is_rare(x):
+                self.layers[1].running_mean.add_(1)
+            return features
+
+    task = make_task(lambda: Classifier(Writing), batched=False)
+    train_both(task)
+    with observe_passes() as passes:
+        computed = train(task)[1]
+    assert computed <= sum(3 in one.members for one in passes) * 2  # an attempt to record it, and its own pass
+    assert passes.members == sorted([*range(NUM)] * STEPS)
+    assert all(one.path == VMAP for one in passes if 3 not in one.members)
 
 
 def test_the_rehearsal_does_not_run_the_encoder_on_a_whole_batch():
@@ -160,10 +257,10 @@ def test_the_rehearsal_does_not_run_the_encoder_on_a_whole_batch():
     training = LocalTraining(steps=1, batch_size=500)
     job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
     task = make_task(train_data=make_many)
-    COMPUTED.clear()
+    SYNTHETIC.clear()
     with RowCounter():
         dp_sgd_parameters(task, job)
-    assert 0 < COMPUTED["trials"] < 100
+    assert 0 < SYNTHETIC.total() < 100
     assert task.rehearsals.limit_batch_size(job, None) is None
 
 
@@ -242,11 +339,12 @@ def test_later_rounds_neither_build_nor_probe_the_model():
     builds = []
     task = make_task(lambda: builds.append(None) or Classifier(), batched=False)
     received = task.initial(1)
-    first, _ = train(task, received)
-    builds.clear()
-    np.testing.assert_allclose(train(task, received)[0], first, rtol=0, atol=1e-6)
+    with observe_passes(collisions=False):  # collisions lead to a check of the slots
+        first, _ = train(task, received)
+        builds.clear()
+        np.testing.assert_allclose(train(task, received)[0], first, rtol=0, atol=1e-6)
     assert not builds
-    assert COMPUTED.total() == 0
+    assert COMPUTED.total() == SYNTHETIC.total() == 0
 
 
 @pytest.mark.parametrize("job", [{"run": "next"}, {"round": 1}], ids=["other run", "same name"])
@@ -303,6 +401,21 @@ def test_held_out_records_are_encoded_once_and_again_when_they_change(form):
     assert compare(1) == 0
     data.tensors[0][2] += 1
     assert compare(2) == (NUM if form == "whole" else 1)
+
+
+@pytest.mark.parametrize("mode", [partial(torch.autocast, "cpu"), torch.inference_mode], ids=["autocast", "inference"])
+def test_the_weights_of_a_trial_do_not_reach_private_evaluation(mode):
+    def score(model, batches):
+        with mode():
+            return {"score": sum(float(model(*batch)[0, 0]) for batch in batches)}
+
+    task = make_task(batched=False, test_data=make_data, metrics=score)
+    model = task.initial(0)
+    module = task.load_module(model).eval()
+    with torch.no_grad():
+        expected = [score(module, [(x[None], y[None])])["score"] for x, y in make_data()]
+    for _ in range(2):
+        assert [one["score"] for one in task.evaluate_examples(model)] == pytest.approx(expected, abs=1e-5)
 
 
 def test_only_changed_records_are_encoded_again():
@@ -362,12 +475,15 @@ def test_editing_an_output_in_place_leaves_the_cache_intact(batched):
         def forward(self, x, _y):
             return self.head(self.encoder(x).add_(1))
 
-    assert train_both(make_task(Editing, batched)) == NUM + TRIAL * batched
+    assert train_both(make_task(Editing, batched)) == NUM
+
+
+RARE = float(make_data().tensors[0][3, 0])
 
 
 def is_rare(x):
     """Return whether the batch holds a record that the trial passes do not use."""
-    return bool((x[:, 0] == make_data().tensors[0][3, 0]).any())
+    return bool((x[:, 0] == RARE).any())
 
 
 @pytest.mark.parametrize("effect", ["draws", "edits input", "sets attribute", "reads head"])
@@ -421,7 +537,7 @@ def test_a_hook_inside_an_encoder_sees_every_example():
             self.encoder(x)
             return self.head(CONTEXT["inner"])
 
-    assert train_both(make_task(Hooked)) == NUM + TRIAL
+    assert train_both(make_task(Hooked)) == NUM
 
 
 def test_a_sequence_as_long_as_the_batch_is_not_split_into_examples():
@@ -433,7 +549,7 @@ def test_a_sequence_as_long_as_the_batch_is_not_split_into_examples():
         def forward(self, x, _y):
             return self.head(self.encoder(torch.stack([x.roll(time, 1) for time in range(NUM)]))[-1])
 
-    assert train_both(make_task(lambda: TimeFirst(Recurrent))) == NUM + TRIAL
+    assert train_both(make_task(lambda: TimeFirst(Recurrent))) == NUM
 
 
 @pytest.mark.parametrize("where", ["before", "inside"])
@@ -467,7 +583,7 @@ def test_a_model_that_sorts_its_batch_gets_sorted_rows():
 
     model = Sorted().eval()
     x, _ = make_data().tensors
-    x[:TRIAL, 0] = torch.arange(TRIAL)  # the trial does not notice the sorting
+    x[:4, 0] = torch.arange(4)  # the trial, which has four rows, does not notice the sorting
     expected = model(x)
     with open_cache(model, OutputStore(1 << 30), torch.device("cpu")).attach("rows", by_row=True):
         torch.testing.assert_close(model(x), expected)
@@ -481,8 +597,9 @@ def count_earlier_bytes():
 
 def test_a_full_cache_keeps_serving_the_records_that_fit():
     task = make_task(batched=False, encoder_cache_bytes=count_earlier_bytes() + 5 * (4 * WIDTH + 1024))
-    assert train_both(task) == NUM + 3 * (STEPS - 1)
-    assert train_both(task) == 3 * STEPS
+    with observe_passes(collisions=False):  # a round's first pass may evict the entries that only its second reads
+        assert train_both(task) == NUM + 3 * (STEPS - 1)
+        assert train_both(task) == 3 * STEPS
 
 
 def test_stores_share_one_limit_and_evict_only_outputs_of_earlier_jobs():

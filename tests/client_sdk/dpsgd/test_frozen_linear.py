@@ -1,4 +1,4 @@
-"""Skipping zero rows and using oneDNN in frozen layers, compared with autograd on one example at a time."""
+"""Frozen linear layers with and without oneDNN, compared with autograd on one example at a time."""
 
 import pytest
 import torch
@@ -76,13 +76,13 @@ class Adapted(nn.Module):
 class RowCounter(TorchDispatchMode):
     """Records the number of rows in each product with the frozen weight, by PyTorch's default kernel and by oneDNN."""
 
-    rows = tiles = ()
+    rows = onednn_rows = ()
 
     def __torch_dispatch__(self, op, _types, args=(), kwargs=None):
         if op is torch.ops.aten.mm.default and args[1].shape == (WIDTH, WIDTH):
             self.rows += (len(args[0]),)
         if op.namespace == "mkldnn":
-            self.tiles += (len(args[0]),)
+            self.onednn_rows += (len(args[0]),)
         return op(*args, **(kwargs or {}))
 
 
@@ -101,12 +101,12 @@ def assert_equals_single_examples(model, x, mask, tolerance=1e-5):
 
 
 @pytest.mark.parametrize(("call", "mask"), sorted({("module", m) for m in MASKS} | {(c, "padding") for c in CALLS}))
-def test_only_rows_with_a_gradient_are_multiplied(call, mask):
+def test_the_values_of_a_batch_do_not_change_the_size_of_a_product(call, mask):
     model, x = Adapted(CALLS[call]), torch.randn(SIZE, LENGTH, 4)
     assert_equals_single_examples(model, x, MASKS[mask])
     with RowCounter() as counter:
         clip_batch(model, x, MASKS[mask])
-    assert counter.rows[-1] == MASKS[mask].sum()
+    assert set(counter.rows) == {SIZE * LENGTH}
 
 
 @pytest.mark.slow
@@ -119,18 +119,7 @@ def test_frozen_layers_work_under_other_autograd_features(processor, name, call)
     assert_equals_single_examples(model, x, MASKS["padding"], 2e-2 if call == "autocast" else 1e-5)
 
 
-def test_skipping_resumes_after_a_batch_without_zero_rows():
-    model = Adapted(lambda layer, x: layer(layer(layer(layer(x)))))
-    x, clipper, padding = torch.randn(SIZE, LENGTH, 4), GhostClipper(model), MASKS["padding"]
-    expected = clip_batch(model, x, padding).sums
-    clipper(lambda: model(x, MASKS["all tokens"]), SIZE, BOUND)
-    for first_layer_rows in (padding.numel(), padding.sum()):
-        with RowCounter() as counter:
-            assert error(clipper(lambda: model(x, padding), SIZE, BOUND).sums, expected) <= 1e-5
-        assert counter.rows == (*[padding.sum()] * 3, first_layer_rows)
-
-
-def test_a_row_that_is_not_finite_is_not_skipped():
+def test_a_gradient_that_is_not_finite_stays_within_its_example():
     mask = MASKS["first token"].float()
     mask[1, 5] = torch.nan
     assert_equals_single_examples(Adapted(), torch.randn(SIZE, LENGTH, 4), mask)
@@ -142,7 +131,6 @@ def test_an_infinite_weight_does_not_let_one_example_affect_another():
 
     model, x = Adapted(call), torch.randn(SIZE, LENGTH, 4)
     model.base.weight[0, 0] = torch.inf
-    # The first example has no gradient in either batch, but only the second batch has enough zero rows to skip them.
     for others in (True, False):
         mask = torch.full((8, LENGTH), others)
         mask[0] = False
@@ -168,25 +156,8 @@ def test_padded_batches_of_a_lora_classifier(name):
         return clipper(losses, len(ids[rows]), BOUND).sums
 
     singles = [clip(SingleExampleClipper(model), slice(i, i + 1)) for i in range(SIZE)]
-    with RowCounter() as counter:
-        found = clip(GhostClipper(model), slice(None))
+    found = clip(GhostClipper(model), slice(None))
     assert error(found, {key: sum(single[key] for single in singles) for key in found}) <= 2e-5
-    assert counter.rows[-1] <= mask.sum()
-
-
-@pytest.mark.parametrize("sign", [1, -1])
-def test_rows_with_zeros_and_one_sign_are_not_skipped(sign):
-    """After a ReLU, a row's largest or smallest gradient is exactly zero."""
-    model, x, mask = Adapted(), torch.randn(SIZE, LENGTH, 4), MASKS["padding"]
-
-    def losses():
-        return (sign * model.base(model.adapter(x)).relu().sum(2) * mask).sum(1)
-
-    with RowCounter() as counter:
-        clipped = GhostClipper(model)(losses, SIZE, ClipBound(1e9))
-    assert counter.rows == (int(mask.sum()),)
-    (expected,) = torch.autograd.grad(losses().sum(), model.adapter.weight)
-    torch.testing.assert_close(clipped.sums["adapter.weight"], expected, rtol=1e-3, atol=1e-3)
 
 
 LAYOUTS = {
@@ -203,15 +174,14 @@ OTHER_OPERANDS = {
 
 @pytest.mark.skipif(not hasattr(torch.ops.mkldnn, "_linear_pointwise"), reason="torch is built without oneDNN")
 @pytest.mark.parametrize("call", CALLS | LAYOUTS | OTHER_OPERANDS)
-def test_onednn_gets_tiles_of_one_size_and_gives_the_same_gradients(processor, call):
+def test_onednn_gets_all_rows_and_gives_the_same_gradients(processor, call):
     processor["cpu_name"] = "AMD EPYC"
     model, x = Adapted((CALLS | LAYOUTS | OTHER_OPERANDS)[call]), torch.randn(SIZE, 75, 4)
     mask = torch.arange(75) < torch.tensor([[75], [1], [0], [70]])
     assert_equals_single_examples(model, x, mask)
     with RowCounter() as counter:
         clip_batch(model, x, mask)
-    # 300 rows forwards and 146 backwards; only the forward pass has a bias.
-    assert counter.tiles == (128,) * (1 if call == "broadcast bias" else 0 if call in OTHER_OPERANDS else 3)
+    assert counter.onednn_rows == (300,) * (0 if call in OTHER_OPERANDS else 2)  # forwards and backwards
 
 
 def test_onednn_keeps_a_value_that_is_not_finite_within_its_example(processor):
@@ -226,4 +196,4 @@ def test_onednn_can_be_turned_off(processor, monkeypatch):
     monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)
     with RowCounter() as counter:
         clip_batch(Adapted(), torch.randn(SIZE, LENGTH, 4), MASKS["all tokens"])
-    assert (counter.tiles, counter.rows) == ((), (SIZE * LENGTH,))
+    assert (counter.onednn_rows, counter.rows) == ((), (SIZE * LENGTH,))

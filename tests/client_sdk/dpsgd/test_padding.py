@@ -13,14 +13,16 @@ from foedus import Standardize, TorchTask
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.diagnostics.task_check import check_task
-from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.client_sdk.training.workers import WorkerOptions
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
@@ -80,23 +82,25 @@ def sum_with_pytorch(model, loss, records, collate=pad):
     return total
 
 
-def run_step(model, loss, records, collate=pad, clipper=VmapClipper, *, workers=0, **options):
-    """Return the clipped sum, and the shape of the sequences in each pass once the trials are over."""
+def run_step(model, loss, records, collate=pad, clipper=VmapClipper, *, workers=0, is_batched=False, **options):
+    """Return the clipped sum, and the shape of the sequences in each pass. No examples collide in a slot."""
     shapes, units = [], len(options.get("people") or records)
 
     def observed(model, batch, **keywords):
-        shapes.append(tuple((batch["ids"] if isinstance(batch, dict) else batch[0]).shape))
+        if passes.current is not None:
+            shapes.append(tuple((batch["ids"] if isinstance(batch, dict) else batch[0]).shape))
         return loss(model, batch, **keywords)
 
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 100, 1.0)
     data = Batches(records, units, collate, CPU, workers=WorkerOptions(workers, timeout=60 if workers else 0))
-    each = observed if clipper is GhostClipper else None
+    each = observed if is_batched else None
     method = DpSgd(model, data, observed, each, terms, clipper(model), **options)
     before = [one.clone() for one in model.state_dict().values()]
-    first = method.sum_first_step()
-    torch.testing.assert_close(list(model.state_dict().values()), before, atol=0, rtol=0)
-    shapes.clear()
-    torch.testing.assert_close(method.sum_first_step(), first)
+    with observe_passes(collisions=False) as passes:
+        first = method.sum_first_step()
+        torch.testing.assert_close(list(model.state_dict().values()), before, atol=0, rtol=0)
+        shapes.clear()
+        torch.testing.assert_close(method.sum_first_step(), first)
     return torch.cat([value.flatten() for value in first.values()]), shapes
 
 
@@ -163,12 +167,13 @@ def test_the_trial_follows_the_servers_buffers_and_padding_rows():
 
 
 def test_later_rounds_repeat_no_trial():
-    paddings, calls = {}, []
+    kept, calls, counts = {"paddings": {}, "plans": {}}, [], []
     loss = classify(lambda m, x, n: calls.append(None) or masked_mean(m, x, n))
-    for model, num_trial_passes in ((Network(), 8), (Network(), 0)):
+    for model in (Network(), Network()):
         calls.clear()
-        run_step(model, loss, draw_series(), paddings=paddings)
-        assert len(calls) == 2 * 2 + num_trial_passes
+        run_step(model, loss, draw_series(), **kept)
+        counts.append(len(calls))
+    assert counts[0] > counts[1] == 2 * 2  # two steps with a pass for each length
 
 
 def test_a_new_run_repeats_the_trial():
@@ -275,31 +280,33 @@ def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
         model.head.weight.data *= scale
 
         def features(model, x, lengths):
-            if not torch._C._functorch.is_batchedtensor(x):  # in a step, only the trial runs without vmap
+            if not torch._C._functorch.is_batchedtensor(x):  # in a step, only the trials run without vmap
                 seen.append((x.clone(), model.head.weight.detach().clone()))
             return masked_mean(model, x, lengths)
 
         run_step(model, classify(features), records)
         return seen
 
-    first, second = trace(draw_series([10, 12]), 1), trace(draw_series([15]), 9)
-    assert len(first) == 3
+    first, second = trace(draw_series([10, 12] * 5), 1), trace(draw_series([15, 9] * 5), 9)
+    assert len(first) >= 3
     torch.testing.assert_close(first, second, atol=0, rtol=0)
 
 
-def test_padded_passes_have_half_the_physical_batch():
-    shapes = compare(Network(), classify(masked_mean), draw_series([9, 10, 11, 12, 13, 24, 24, 24]), at_once=8)
+def test_padded_passes_respect_the_physical_batch():
+    shapes = compare(Network(), classify(masked_mean), draw_series([9, 10, 11, 24, 24]), at_once=2)
     assert shapes == [(1, 16, 3), (1, 16, 3), (1, 24, 3)]
 
 
 def test_example_losses_never_get_rows_of_different_lengths():
     def each(model, batch):
         x, lengths, labels = batch
+        if get_group() is not None:
+            raise RuntimeError("this loss has to take the batched path")
         features = masked_mean(model, x, lengths) * (lengths / lengths.max())[:, None]
         return F.cross_entropy(model.head(features), labels, reduction="none")
 
-    shapes = compare(Network(), each, draw_series([9, 9, 15]), clipper=GhostClipper)
-    assert shapes == [(2, 9, 3), (1, 15, 3)]
+    shapes = compare(Network(), each, draw_series([9, 9, 15]), is_batched=True)
+    assert [(size > 1, length) for size, length, _ in shapes] == [(True, 9), (True, 15)]
 
 
 def test_nothing_is_padded_if_the_policy_requires_one_example_at_a_time():

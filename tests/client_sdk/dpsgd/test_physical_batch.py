@@ -1,4 +1,4 @@
-"""The rehearsal finds a physical batch that fits, and a pass that still runs out of memory is split."""
+"""Passes and the physical batch fit into memory, and a pass that still runs out of it is split."""
 
 from dataclasses import replace
 from unittest.mock import Mock
@@ -11,11 +11,14 @@ from breaking_task import JOB
 from foedus import TorchTask
 from foedus.algorithms.private_training import automatic
 from foedus.client_sdk.dpsgd.batching import physical_batch
-from foedus.client_sdk.dpsgd.batching.physical_batch import MemoryMeter
 from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
+from foedus.client_sdk.dpsgd.passes import planning
+from foedus.client_sdk.dpsgd.passes.meter import MemoryMeter
+from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.client_sdk.training.loading import CPU
 from foedus.errors import CannotLearn, TaskFailed
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import observe_passes
 from raising_task import NUM_SOUND, WIDTH, Records, sum_by_hand, sum_by_step
 from torch import nn
 
@@ -33,10 +36,10 @@ class Device:
     def make_task(self, records=None, **fields):
         def losses(model, batch):
             values = raising_task.example_losses(model, batch)
-            self.tokens.append(batch[0].shape[:2].numel())
+            self.tokens.append(batch[0].shape[:2].numel() * (group.size if (group := get_group()) else 1))
             if self.tokens[-1] > self.room or (batch[0] > 90).any():
                 raise torch.OutOfMemoryError
-            torch.empty(self.tokens[-1] * MB, dtype=torch.uint8)
+            torch.empty(self.tokens[-1] * MB // 16, dtype=torch.complex128)  # few values, which count as little work
             return values
 
         return replace(raising_task.task(), example_losses=losses, train_data=lambda: records or Records(), **fields)
@@ -45,7 +48,12 @@ class Device:
 @pytest.fixture
 def set_free(monkeypatch):
     monkeypatch.setattr(physical_batch.BatchSearch, "_find_swap_bytes", lambda _self: 0)
-    return lambda num_bytes: monkeypatch.setattr(physical_batch, "free_bytes", lambda _device: num_bytes)
+
+    def set_bytes(num_bytes):
+        for module in (physical_batch, planning):
+            monkeypatch.setattr(module, "free_bytes", lambda _device: num_bytes)
+
+    return set_bytes
 
 
 def assert_sums_match(task, count=NUM_SOUND, people=None):
@@ -59,26 +67,48 @@ def find_size(task, job=JOB):
     return task.rehearsals.limit_batch_size(job, None)
 
 
-@pytest.mark.parametrize(("room", "at_once", "largest"), [(1000, None, 24), (1000, 5, 10), (7, 8, 4), (2, None, 2)])
-def test_training_uses_the_size_that_the_rehearsal_found(room, at_once, largest):
-    device = Device(room)
-    task = device.make_task(examples_at_once=at_once)
+def list_sizes(passes):
+    """Return the numbers of slots in the passes that have succeeded."""
+    return {one.num_slots for one in passes if one.error is None}
+
+
+@pytest.mark.parametrize(
+    ("room", "at_once", "sizes"), [(1000, None, (8, 16)), (1000, 5, (5,)), (7, 8, (2,)), (2, None, (1,))]
+)
+def test_passes_suit_the_device_and_the_sites_limit(room, at_once, sizes):
+    task = Device(room).make_task(examples_at_once=at_once)
     task.private_terms(JOB)
-    device.tokens.clear()
-    assert_sums_match(task)
-    assert max(device.tokens) == largest
+    with observe_passes() as passes:
+        assert_sums_match(task)
+    (size,) = list_sizes(passes)
+    assert size in sizes
+
+
+def test_a_large_record_changes_the_physical_batch_but_no_pass_of_the_others(set_free):
+    set_free(100 * MB)
+    found = []
+    for length in (2, 20):
+        records = Records()
+        records.rows[1] = (torch.ones(length, WIDTH), 0, "")
+        task = Device().make_task(records)
+        size = find_size(task)
+        with observe_passes() as passes:
+            assert_sums_match(task)
+        found.append((size, list_sizes(one for one in passes if one.members != [1])))
+    assert found[0][0] > found[1][0]
+    assert found[0][1] == found[1][1] != {1}
 
 
 @pytest.mark.parametrize("method", ["train_privately", "sum_clipped_gradients"])
-def test_a_measurement_uses_that_size(monkeypatch, method):
+def test_the_passes_of_a_measurement_suit_the_device(monkeypatch, method):
     monkeypatch.setattr(automatic, "find_noise_multiplier", lambda *_: 1.0)
     job = replace(JOB, privacy=ExamplePrivacy(tune="auto", target_epsilon=8), training=LocalTraining(steps=1))
-    device = Device(12)
-    task = device.make_task()
+    task = Device(12).make_task()
     task.private_terms(job)
-    device.tokens.clear()
-    getattr(task, method)(task.initial(0), job)
-    assert max(device.tokens) == device.room
+    with observe_passes() as passes:
+        getattr(task, method)(task.initial(0), job)
+    assert list_sizes(passes) == {4}  # eight slots would take 16 tokens
+    assert set(passes.members) == set(range(NUM_SOUND))
 
 
 def test_no_pass_exceeds_the_hosts_memory_although_the_first_record_is_short(set_free):
@@ -159,7 +189,7 @@ def test_a_repeated_pass_counts_no_gradient_of_a_person_twice(monkeypatch):
 
     def run_out_after_the_head(gradient):
         values = materialise(gradient)
-        if values.shape == (NUM_SOUND, WIDTH, WIDTH):
+        if len(values) > 2 and values.shape[1:] == (WIDTH, WIDTH):
             failures.append(None)
             raise torch.OutOfMemoryError
         return values

@@ -20,6 +20,7 @@ from foedus.client_sdk.connection.reviewer import task_facts
 from foedus.client_sdk.connection.reviewer.assessment import Assessor
 from foedus.client_sdk.connection.reviewer.reviewer import Reviewer
 from foedus.client_sdk.dpsgd.batching import physical_batch
+from foedus.client_sdk.dpsgd.passes import planning
 from foedus.client_sdk.policy.consent import declare_equal_rows
 from foedus.client_sdk.policy.ledger.balance import compute_spent
 from foedus.client_sdk.policy.ledger.entries import Use
@@ -714,7 +715,7 @@ def make_stays(lengths, people=None):
 def timed(monkeypatch):
     """Replace the clock: an example takes as many seconds as it has measurements."""
 
-    def time_steps(_task, _job, _runner, copies):
+    def time_steps(_task, _job, _runner, copies, _batch_size):
         return torch_timing._Speed(0, 0, copies.examples[0][0].shape[1], 0)
 
     monkeypatch.setattr(torch_timing, "_time_steps", time_steps)
@@ -881,6 +882,11 @@ class Limited(Stays):
         return super().forward(series)
 
 
+def set_free_bytes(monkeypatch, num_bytes):
+    for module in (physical_batch, planning):
+        monkeypatch.setattr(module, "free_bytes", lambda _device: num_bytes)
+
+
 def make_limited(lengths):
     return replace(make_stays(lengths), model=Limited)
 
@@ -897,7 +903,7 @@ def test_a_record_that_does_not_fit_stays_out_of_the_review_and_counts_as_zero(s
 
 
 def test_a_record_for_which_linux_could_kill_a_charged_round_is_refused(site, monkeypatch):
-    monkeypatch.setattr(physical_batch, "free_bytes", lambda _device: 5_000_000)
+    set_free_bytes(monkeypatch, 5_000_000)
     monkeypatch.setattr(physical_batch.BatchSearch, "_find_swap_bytes", lambda _search: 0)
     site.configure(make_limited([10] * 100))
     assert site.review(make_plan(evaluation={"every": 0}), "r1").accepts
@@ -914,10 +920,10 @@ def test_the_largest_record_does_not_set_the_batch_that_is_timed(site, monkeypat
         return torch_timing._Speed(0, 0, 1, 0)
 
     monkeypatch.setattr(torch_timing, "_time_steps", time_steps)
-    monkeypatch.setattr(physical_batch, "free_bytes", lambda _device: 20_000_000)
+    set_free_bytes(monkeypatch, 20_000_000)
     for run, first in (("r1", 10), ("r2", 900)):
         describe(site, make_limited([first] + [10] * 99), run)
-    assert sizes[0] == sizes[1] > 1
+    assert sizes == [None, None]
 
 
 @pytest.mark.parametrize(

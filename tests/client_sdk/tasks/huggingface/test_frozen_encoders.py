@@ -11,6 +11,7 @@ import torch
 import transformers
 from foedus import huggingface_task
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.vmap.group import unobserved
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.conversion import module_to_layout, without_weights
 from foedus.errors import ConfigError
@@ -106,9 +107,11 @@ def test_a_private_simulation_reuses_outputs_over_rounds(tmp_path, monkeypatch):
     save_model(tmp_path, "bert", **WIDE, **DROPOUT)
     forward, calls = transformers.BertModel.forward, []
 
-    def count_calls(*args, **kwargs):
-        calls.append(None)
-        return forward(*args, **kwargs)
+    def count_calls(model, *args, **kwargs):
+        with unobserved():
+            if (model.embeddings.LayerNorm.weight == 1).all():  # a synthetic trial has random weights
+                calls.append(None)
+        return forward(model, *args, **kwargs)
 
     def simulate(steps):
         calls.clear()
