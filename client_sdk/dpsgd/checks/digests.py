@@ -62,9 +62,14 @@ def hash_module(module: nn.Module, *, parameters: bool = True) -> bytes:
     """Return a digest of a module's classes, Python attributes, buffers and, optionally, its parameters' values.
 
     Other objects count by their ``repr``. One that shows its address prevents reuse after the module is rebuilt.
+
+    Raises:
+        UncacheableError: a layer is scripted, so its state is not among its attributes, or a tensor cannot be hashed.
     """
     digest = hashlib.sha256()
     for name, layer in module.named_modules():
+        if isinstance(layer, torch.jit.ScriptModule):
+            raise UncacheableError
         described: list[object] = [name, type(layer)]
         for key, value in (vars(layer) | layer._parameters | layer._buffers).items():
             if type(value) in _PLAIN:
