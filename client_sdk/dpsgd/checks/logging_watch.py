@@ -23,6 +23,7 @@ from .probe import Runner
 
 _READS = frozenset({"item", "tolist", "numpy", "__array__", "__int__", "__float__", "__repr__", "__format__"})
 _LOSSES = frozenset(LOSSES.split())
+_PACKING = frozenset({"_pack_padded_sequence", "_pad_packed_sequence"})  # their second result holds only sizes
 
 
 def find_logging(runner: Runner, losses: Losses, single: Any, device: torch.device, state: ModelState) -> str | None:
@@ -102,7 +103,8 @@ class LoggingWatch(TorchFunctionMode):
                 self.finding = "the loss reads its labels with tolist(), as for counting them"
         for tensor in list_tensors([result]):
             if all(tensor is not one for one in inputs):  # a buffer that is written in place will be restored
-                self._marks[id(tensor)] = _Mark(weakref.ref(tensor), is_output, set())
+                is_size = name in _PACKING and tensor is result[1]
+                self._marks[id(tensor)] = _Mark(weakref.ref(tensor), is_output and not is_size, set())
         return result
 
 
