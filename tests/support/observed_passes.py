@@ -1,18 +1,22 @@
-"""Observe the passes of DP-SGD's steps and the group passes of private evaluation, without their synthetic trials."""
+"""Observe the passes of DP-SGD's steps and the group passes of private evaluation, and choose their path."""
 
+import math
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from unittest.mock import patch
 
 import numpy as np
+import torch
 from foedus.client_sdk.dpsgd import step
 from foedus.client_sdk.dpsgd.batching import merging
-from foedus.client_sdk.dpsgd.checks.path_trial import LOOP
-from foedus.client_sdk.dpsgd.passes.fixed import FixedPass
+from foedus.client_sdk.dpsgd.checks.path_trial import LOOP, VMAP
+from foedus.client_sdk.dpsgd.passes.fixed import FixedPass, PassPlan
+from foedus.client_sdk.dpsgd.passes.planning import Planner, TrialPlanner
 from foedus.client_sdk.dpsgd.passes.replay import Replayer
 from foedus.client_sdk.tasks import mapped_evaluation
 from foedus.client_sdk.tasks.mapped_evaluation import EvaluationPasses
+from torch.utils.checkpoint import checkpoint
 
 
 @dataclass
@@ -57,7 +61,7 @@ class Passes(list):
 
 @contextmanager
 def observe_passes(*, collisions=True):
-    """Yield the ``Passes`` of this process.
+    """Yield the ``Passes`` of this process. They omit the trials of each shape, and include a rehearsal's step.
 
     Without ``collisions``, example i draws slot i modulo the size of the pass. The number of passes is then not random.
     """
@@ -91,3 +95,17 @@ def observe_passes(*, collisions=True):
         for module in () if collisions else (merging, mapped_evaluation):
             stack.enter_context(patch.object(module, "draw_slots", lambda _key, members: np.array(members, np.uint64)))
         yield passes
+
+
+def skip_trials():
+    """Return a context in which every shape starts under ``vmap``, as if its trial had missed what the task does."""
+
+    def plan(_self, _single, demand):
+        return PassPlan(VMAP, demand.fit(math.inf))
+
+    return patch.multiple(TrialPlanner, plan=plan, fill=Planner.fill)
+
+
+def add_checkpoint(loss):
+    """Return an equal loss that ``vmap`` refuses. As ``example_losses``, it takes the batched path if the model can."""
+    return lambda model, batch: checkpoint(torch.mul, loss(model, batch), 1.0, use_reentrant=False)

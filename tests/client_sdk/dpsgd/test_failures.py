@@ -6,10 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, VMAP
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.task import no_check
 from foedus.plan import Evaluation
-from raising_task import FAULTS, NUM_SOUND, Records, sum_by_hand, sum_by_step, task
+from observed_passes import add_checkpoint, observe_passes
+from raising_task import FAULTS, NUM_SOUND, Records, example_losses, sum_by_hand, sum_by_step, task
 
 CLIP = 0.5
 
@@ -20,38 +22,45 @@ def assert_matches(work, count, people=None):
         np.testing.assert_allclose(found[name], value, atol=2e-6)
 
 
+def make_task(path, faults=FAULTS, *, ragged=False):
+    losses = add_checkpoint(example_losses) if path == BATCHED else None
+    return replace(task(faults, ragged=ragged), example_losses=losses)
+
+
 def list_events(caplog, event):
     return [record.fields for record in caplog.records if record.msg == event]
 
 
 @pytest.mark.parametrize("faults", [*((fault,) for fault in FAULTS), FAULTS], ids="-".join)
-@pytest.mark.parametrize("path", ["single", "stacked", "padded"])
-def test_an_example_that_raises_counts_as_zero(faults, path, caplog):
-    with caplog.at_level(logging.INFO):
-        assert_matches(task(faults, batched=path != "single", ragged=path == "padded"), NUM_SOUND + len(faults))
+@pytest.mark.parametrize(("path", "ragged"), [(VMAP, False), (BATCHED, False), (BATCHED, True)])
+def test_an_example_that_raises_counts_as_zero(faults, path, ragged, caplog):
+    with caplog.at_level(logging.INFO), observe_passes() as passes:
+        assert_matches(make_task(path, faults, ragged=ragged), NUM_SOUND + len(faults))
     skipped = [int(fields["detail"].split()[5]) for fields in list_events(caplog, "dp_sgd_example_skipped")]
     assert sorted(skipped) == [3 * number for number in range(len(faults))]
-    (chosen,) = list_events(caplog, "dp_sgd_path_chosen")
-    assert (chosen["path"] == "batched") == (path != "single")
+    assert passes.paths == {path}  # no sound example has left its path
 
 
-def test_an_example_of_another_dtype_changes_no_other():
+@pytest.mark.parametrize("path", [VMAP, BATCHED])
+def test_an_example_of_another_dtype_changes_no_other(path):
     def losses(model, batch):  # integer labels are classes, and others are regression targets
         outputs = model(batch[0])
         return (outputs[:, 0] - batch[1]) ** 2 if batch[1].is_floating_point() else -outputs[:, 1] * batch[1]
 
     records = [(x, torch.tensor(label)) for x, label, _ in Records().rows] + [(torch.ones(2, 8), torch.tensor(0.5))]
-    work = replace(task(), example_losses=losses, train_data=lambda: records)
+    work = replace(
+        task(), example_losses=add_checkpoint(losses) if path == BATCHED else losses, train_data=lambda: records
+    )
     together, alone = (sum_by_step(replace(work, examples_at_once=size), CLIP, 13) for size in (None, 1))
     for name, value in alone.items():
         np.testing.assert_allclose(together[name], value, atol=2e-6)
 
 
-@pytest.mark.parametrize("batched", [True, False])
-def test_the_other_examples_of_a_person_still_count(batched):
+@pytest.mark.parametrize("path", [VMAP, BATCHED])
+def test_the_other_examples_of_a_person_still_count(path):
     records = Records(FAULTS)
     records.patient = [index // 3 for index in range(len(records))]
-    work = replace(task(batched=batched), train_data=lambda: records, person="patient")
+    work = replace(make_task(path), train_data=lambda: records, person="patient")
     assert_matches(work, len(FAULTS), records.patient)
 
 

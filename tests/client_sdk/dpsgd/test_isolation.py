@@ -17,9 +17,10 @@ from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
 from foedus.client_sdk.dpsgd.vmap.group import get_mapping_group
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
 from foedus.client_sdk.task import DpSgdParameters
-from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
+from foedus.client_sdk.tasks.mapped_evaluation import EvaluationPasses, MappedEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes, skip_trials
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -61,20 +62,20 @@ def compute_loss(change, model, batch):
 
 
 def sum_clipped(change, clipper):
-    """Return the clipped sum of all records, and the number of passes."""
-    model, passes = Model(), []
+    model = Model()
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=0.1), COUNT, COUNT, 1, 1.0)
-    step = DpSgd(
-        model, DATA, lambda *args: passes.append(0) or compute_loss(change, *args), None, terms, clipper(model)
-    )
-    return torch.cat([value.flatten() for value in step.sum_first_step().values()]), len(passes)
+    step = DpSgd(model, DATA, partial(compute_loss, change), None, terms, clipper(model))
+    return torch.cat([value.flatten() for value in step.sum_first_step().values()])
 
 
 def compare_with_loop(change):
-    (expected, _), (found, num_passes) = (sum_clipped(change, one) for one in (SingleExampleClipper, VmapClipper))
+    """Start with all examples in one pass, whatever a trial would say. Return the number of passes."""
+    expected = sum_clipped(change, SingleExampleClipper)
     assert expected.norm() > 0.05
-    torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
-    return num_passes
+    with skip_trials(), observe_passes(collisions=False) as passes:
+        torch.testing.assert_close(sum_clipped(change, VmapClipper), expected, atol=1e-5, rtol=0)
+    assert len(passes[0].members) == COUNT
+    return len(passes)
 
 
 def find_path(change):
@@ -275,7 +276,7 @@ def test_a_ctc_target_out_of_range_counts_as_zero(clipper):
     def skip_invalid(model, x, index):
         return align(model, x, index) if index < 4 else x * torch.nan
 
-    torch.testing.assert_close(sum_clipped(align, clipper)[0], sum_clipped(skip_invalid, clipper)[0])
+    torch.testing.assert_close(sum_clipped(align, clipper), sum_clipped(skip_invalid, clipper))
 
 
 def test_ghost_clipping_rejects_a_ctc_target_out_of_range():
@@ -314,8 +315,10 @@ def test_the_trial_accepts_examples_that_never_share_a_pass():
 
 @pytest.mark.parametrize("name", ["script", "script that writes", "negative index", "windows"])
 def test_private_evaluation_keeps_examples_apart(name):
-    function = partial(compute_loss, (REFUSED | ACCEPTED)[name][0], Model())
-    results = list(MappedEvaluation(function, DATA, lambda: None, None))
+    model, loss = Model(), partial(compute_loss, (REFUSED | ACCEPTED)[name][0])
+    function = partial(loss, model)
+    with skip_trials(), observe_passes(collisions=False):
+        results = list(MappedEvaluation(EvaluationPasses(function, model, CPU), DATA, lambda: None, {}))
     if name in REFUSED:
         assert results == [None] * COUNT  # the caller evaluates each of them without vmap
     else:

@@ -11,6 +11,7 @@ from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import default_collate
@@ -55,9 +56,9 @@ def choose(loss):
     return choose_path(MODEL, DATA, Losses(loss, None), None)
 
 
-def sum_clipped(loss, path):
+def sum_clipped(loss, path, plans):
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=0.7), COUNT, COUNT, 1, 1.0)
-    return DpSgd(MODEL, DATA, loss, None, terms, path.build(MODEL), path.at_once).sum_first_step()
+    return DpSgd(MODEL, DATA, loss, None, terms, path.build(MODEL), path.at_once, plans=plans).sum_first_step()
 
 
 def read_sum(log):
@@ -70,8 +71,10 @@ def test_training_logs_each_example_once(name):
     loss, silent = make_loss(note, log), make_loss(lambda *_: None, None)
     path = choose(loss)
     assert path.name == LOOP
-    log.clear()
-    torch.testing.assert_close(sum_clipped(loss, path), sum_clipped(silent, choose(silent)))
+    plans, expected_sums = {}, sum_clipped(silent, choose(silent), {})
+    for _ in range(2):  # the first step also logs the synthetic examples of its trial
+        log.clear()
+        torch.testing.assert_close(sum_clipped(loss, path, plans), expected_sums)
     assert read_sum(log) == pytest.approx(float(expected), rel=1e-5)
 
 
@@ -79,8 +82,11 @@ def test_training_logs_each_example_once(name):
 def test_private_evaluation_logs_each_example_once(name):
     (note, expected), log = LOGS[name], []
     task = TorchTask(name="t", model=lambda: MODEL, loss=make_loss(note, log), train_data=list)
-    results = Evaluator.for_task(task).evaluate_separately(MODEL, DATA)
-    assert [result["loss"] for result in results] == pytest.approx(LOSSES.tolist(), rel=1e-5)
+    plans = {}
+    for _ in range(2):  # the first evaluation also logs the synthetic examples of its trial
+        log.clear()
+        results = Evaluator.for_task(task).evaluate_separately(MODEL, DATA, plans=plans)
+        assert [result["loss"] for result in results] == pytest.approx(LOSSES.tolist(), rel=1e-5)
     assert read_sum(log) == pytest.approx(float(expected), rel=1e-5)
 
 
@@ -103,7 +109,9 @@ def test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example():
     loss = make_loss(note, latest)
     path = choose(loss)
     assert path.name == VMAP
-    sum_clipped(loss, path)
+    with observe_passes(collisions=False) as passes:
+        sum_clipped(loss, path, {})
+    assert passes.paths == {VMAP}
     (row,) = torch.isclose(OUTPUTS, latest["out"], atol=1e-6).all(1).nonzero()[:, 0].tolist()
     assert latest["y"].tolist() == [LABELS[row]]
     assert latest["loss"].item() == pytest.approx(LOSSES[row].item(), rel=1e-5)

@@ -14,7 +14,7 @@ import pytest
 import torch
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.vmap.allow_list import ACTIVATIONS, ELEMENTWISE, LISTED, LOSSES
-from foedus.client_sdk.dpsgd.vmap.group import divide_group, open_group, unobserved
+from foedus.client_sdk.dpsgd.vmap.group import DivergenceError, open_group, unobserved
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
 from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
@@ -148,11 +148,14 @@ def run_pass(call, examples, *, mapped=True):
 
 
 def run_group(build, examples):
-    """Divide the group as a step does. An example that fails alone gets None, and would leave ``vmap``."""
+    """Divide a group that raises. An example that fails alone gets None, and would leave ``vmap``."""
     try:
         return run_pass(build(), examples)
-    except Exception as error:  # noqa: BLE001
-        parts = divide_group(range(len(examples)), error) if len(examples) > 1 else []
+    except DivergenceError as error:
+        parts = error.parts
+    except Exception:  # noqa: BLE001
+        half = len(examples) // 2
+        parts = [range(half), range(half, len(examples))] if half else []
     found = {}
     for part in parts:
         found.update(zip(part, run_group(build, [examples[row] for row in part]), strict=True))

@@ -13,6 +13,7 @@ from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch import nn
 from torch.nn.utils.rnn import PackedSequence, pack_padded_sequence, pad_packed_sequence
 from torch.utils.data import default_collate
@@ -95,13 +96,13 @@ def sum_with_pytorch(model, loss, records):
 
 def sum_in_group(model, loss, records):
     """Return the clipped sum, the number of passes, and the functions that ran once per example."""
-    calls, count = [], len(records)
+    count = len(records)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), count, count, 1, 1.0)
     data = Batches(records, count, default_collate, CPU)
-    method = DpSgd(model, data, lambda m, b: calls.append(None) or loss(m, b), None, terms, VmapClipper(model))
-    with watch_loops() as looped:
+    method = DpSgd(model, data, loss, None, terms, VmapClipper(model))
+    with watch_loops() as looped, observe_passes(collisions=False) as passes:
         sums = method.sum_first_step()
-    return torch.cat([value.flatten() for value in sums.values()]), len(calls), set(looped)
+    return torch.cat([value.flatten() for value in sums.values()]), len(passes), set(looped)
 
 
 @pytest.mark.parametrize("loss", [whole, two_sequences, final_state])
@@ -141,7 +142,8 @@ def test_a_bad_sequence_changes_no_other(name, dtype):
 def test_private_evaluation_runs_recurrent_layers_on_groups(loss):
     model, records = Network(LAYERS["deep lstm"]), draw_records()
     evaluator = Evaluator.for_task(TorchTask(name="t", model=lambda: model, loss=loss, train_data=list))
-    with watch_loops() as looped:
+    with watch_loops() as looped, observe_passes() as passes:
         found = list(evaluator.evaluate_separately(model, Batches(records, 8, default_collate, CPU)))
     expected = [loss(model, default_collate([record])).item() for record in records]
     assert ([one["loss"] for one in found], set(looped)) == (pytest.approx(expected), set())
+    assert passes.members == list(range(len(records)))

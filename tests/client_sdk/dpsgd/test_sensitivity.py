@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.dpsgd import units
+from foedus.client_sdk.dpsgd import person_sums, units
+from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, LOOP, VMAP
+from foedus.client_sdk.dpsgd.checks.validation import infer_example_losses
 from foedus.client_sdk.dpsgd.gradients import model_state as state
 from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
 from foedus.client_sdk.losses import CausalLMLoss, ClassificationLoss
@@ -17,6 +19,7 @@ from foedus.client_sdk.training.rng import isolated_randomness
 from foedus.client_sdk.training.trainer import Batches
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import add_checkpoint, observe_passes
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, dropout
 from torch.nn.utils.rnn import pad_sequence
@@ -34,6 +37,7 @@ def weigh_by_hand(model, batch):
 
 
 PER_EXAMPLE = weigh_by_hand
+WITHOUT_VMAP = add_checkpoint(PER_EXAMPLE)
 
 
 class Apply(nn.Module):
@@ -202,7 +206,13 @@ def check_person_bound(task, seed, **options):
 @pytest.fixture
 def logged(caplog):
     caplog.set_level(logging.INFO, logger="foedus")
-    return lambda event="dp_sgd_path_chosen": [record.fields for record in caplog.records if record.msg == event]
+    return lambda event: [record.fields for record in caplog.records if record.msg == event]
+
+
+@pytest.fixture
+def passes():
+    with observe_passes() as observed:
+        yield observed
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
@@ -216,26 +226,27 @@ def test_default_path_is_bounded_and_matches_reference(layer, seed):
 
 
 @pytest.mark.parametrize("layer", LAYERS)
-def test_declared_path_is_bounded_and_falls_back_where_needed(layer, logged):
-    task = make_task(LAYERS[layer], example_losses=PER_EXAMPLE, collate=mix)
+def test_declared_path_is_bounded_and_falls_back_where_needed(layer, passes):
+    task = make_task(LAYERS[layer], example_losses=WITHOUT_VMAP, collate=mix)
     records, found = check_bound(task, 1)
     assert distance(found, reference(task, records, PER_EXAMPLE)) < 1e-4
-    assert (logged()[0]["path"] == "batched") == (layer in ("plain", "batch norm", "stateful", "sparse"))
+    is_batched = layer in ("plain", "batch norm", "stateful", "sparse", "lstm", "no rule")
+    assert passes.paths == {BATCHED if is_batched else LOOP}
 
 
 @pytest.mark.parametrize("declared", [False, True])
 @pytest.mark.parametrize(
     "layer", [name if name in ("plain", "stateful") else pytest.param(name, marks=pytest.mark.slow) for name in LAYERS]
 )
-def test_a_person_is_bounded_and_matches_reference(layer, declared, logged):
+def test_a_person_is_bounded_and_matches_reference(layer, declared, passes):
     number = list(LAYERS).index(layer)
     loss = PER_EXAMPLE if declared else list(LOSSES.values())[number % 4]
-    options = {"example_losses": loss, "examples_at_once": 4} if declared else {"loss": loss}
+    options = {"example_losses": WITHOUT_VMAP, "examples_at_once": 4} if declared else {"loss": loss}
     task = make_task(LAYERS[layer], person=2, collate=(pad, mix)[number % 2], **options)
     records, found = check_person_bound(task, number)
     assert distance(found, reference(task, records, loss)) < 1e-4
-    if declared and layer == "plain":
-        assert logged()[0]["path"] == "batched"
+    if layer == "plain":
+        assert passes.paths == {BATCHED if declared else VMAP}
 
 
 @pytest.mark.parametrize(
@@ -256,31 +267,38 @@ def test_people_get_the_same_gradient_in_groups_of_any_size(group_values, option
     assert distance(found, reference(task, records, PER_EXAMPLE, per_layer=clipping == "per-layer")) < 1e-4
 
 
+@pytest.mark.parametrize("path", [VMAP, BATCHED])
 @pytest.mark.parametrize("small_values", [0, 10**6])
-def test_people_with_factored_gradients(small_values, monkeypatch, logged):
+def test_people_with_factored_gradients(small_values, path, monkeypatch, passes):
     def model():
         embed, head = nn.Embedding(40, 32), nn.Linear(32, 40)
         head.weight = embed.weight
         layers = [embed, nn.Conv1d(2, 64, 31), nn.Flatten(), nn.Linear(128, 32), nn.Tanh(), head]
         return nn.Sequential(*layers)
 
-    monkeypatch.setattr(units, "SMALL_VALUES", small_values)
+    monkeypatch.setattr(person_sums, "SMALL_VALUES", small_values)
     loss, rng = ClassificationLoss().per_example, np.random.default_rng(0)
-    task = make_task(model=model, example_losses=loss, collate=default_collate, person=2)
+    declared = add_checkpoint(loss) if path == BATCHED else loss
+    task = make_task(model=model, example_losses=declared, collate=default_collate, person=2)
     records = [(torch.tensor(rng.integers(40, size=2)), label, int(rng.integers(5))) for label in range(14)]
     assert distance(clipped_sum(task, records), reference(task, records, loss)) < 1e-4
-    assert logged()[0]["path"] == "batched"
+    assert passes.paths == {path}
 
 
-def test_people_keep_their_examples_when_a_batch_is_split():
-    def sort_long_texts(self, x):
-        order = x[:, 0, 0].argsort() if x.shape[1] > 4 else slice(None)
-        return self.inner(x[order])[order.argsort() if x.shape[1] > 4 else order]
+def sort_large_values(self, x):
+    """Reorder the batch for values that no synthetic example has."""
+    if x.detach().abs().max() < 20:
+        return self.inner(x)
+    order = x[:, 0, 0].argsort()
+    return self.inner(x[order])[order.argsort()]
 
-    task = make_task(lambda: Apply(sort_long_texts, nn.Linear(WIDTH, WIDTH)), example_losses=PER_EXAMPLE, person=2)
+
+def test_people_keep_their_examples_when_a_batch_is_split(passes):
+    task = make_task(lambda: Apply(sort_large_values, nn.Linear(WIDTH, WIDTH)), example_losses=WITHOUT_VMAP, person=2)
     rng = np.random.default_rng(0)
-    records = [*draw_people(rng, (5, 5, 1, 1)), *((*draw(rng, 5, 3), person) for person in ("p0", "q", "q", "p1"))]
+    records = [*draw_people(rng, (5, 5, 1, 1)), *((*draw(rng, 3, 100), person) for person in ("p0", "q", "q", "p1"))]
     assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
+    assert passes.paths == {BATCHED, LOOP}
 
 
 @pytest.mark.parametrize("declared", [False, True])
@@ -292,7 +310,7 @@ def test_an_example_that_raises_is_a_zero_in_its_persons_mean(declared):
     def masked(model, batch):
         return PER_EXAMPLE(model, batch) * (batch[0].max() < 100)
 
-    task = make_task(loss=losses, example_losses=losses if declared else None, person=2)
+    task = make_task(loss=losses, example_losses=add_checkpoint(losses) if declared else None, person=2)
     records = draw_people(np.random.default_rng(0))
     records[3:3] = [(torch.full((3, WIDTH), 200.0), 0, person) for person in ("p1", "q", "q")]
 
@@ -305,11 +323,19 @@ def test_added_person_does_not_shift_dropout_masks():
     assert distance(clipped_sum(task, records), clipped_sum(task, fewer)) <= CLIP * (1 + 1e-4)
 
 
-def test_only_example_losses_select_batches(logged):
-    check_bound(make_task(LAYERS["mixup"]), 2)
-    assert all(fields["path"] == "vmap" for fields in logged())
-    check_bound(make_task(example_losses=PER_EXAMPLE), 2)
-    assert logged()[-1]["path"] == "batched"
+@pytest.mark.parametrize(
+    ("layer", "options", "path"),
+    [
+        ("mixup", {}, VMAP),
+        ("mixup", {"example_losses": PER_EXAMPLE}, VMAP),
+        ("plain", {"example_losses": PER_EXAMPLE}, VMAP),
+        ("plain", {"example_losses": WITHOUT_VMAP}, BATCHED),
+        ("plain", {"loss": WITHOUT_VMAP}, LOOP),
+    ],
+)
+def test_only_example_losses_select_batches(layer, options, path, passes):
+    check_bound(make_task(LAYERS[layer], **options), 2)
+    assert passes.paths == {path}
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
@@ -319,20 +345,18 @@ def test_buffers_of_a_scripted_layer_are_restored():
     assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
 
 
-def test_batch_that_the_probe_did_not_foresee_is_clipped_one_example_at_a_time(logged):
-    def sort_long_texts(self, x):
-        order = x[:, 0, 0].argsort() if x.shape[1] > 4 else slice(None)
-        return self.inner(x[order])[order.argsort() if x.shape[1] > 4 else order]
-
-    task = make_task(lambda: Apply(sort_long_texts, nn.Linear(WIDTH, WIDTH)), example_losses=PER_EXAMPLE)
+def test_batch_that_the_probe_did_not_foresee_is_clipped_one_example_at_a_time():
+    task = make_task(lambda: Apply(sort_large_values, nn.Linear(WIDTH, WIDTH)), example_losses=WITHOUT_VMAP)
     rng = np.random.default_rng(0)
-    records = [*draw_records(count=8), *(draw(rng, 5, scale) for scale in (1, 30, 0.1))]
-    assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
-    assert logged()[0]["path"] == "batched"
+    records = [*draw_records(count=8), *(draw(rng, 3, scale) for scale in (100, 300, 0.1))]
+    with observe_passes(collisions=False) as passes:
+        assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
+    assert any(one.error and len(one.members) > 1 for one in passes)
+    assert [one.members for one in passes if one.path == LOOP] == [[8], [9]]
 
 
-def test_weights_from_the_server_cannot_hide_mixing_from_the_probe(logged):
-    task = make_task(LAYERS["mixup"], example_losses=PER_EXAMPLE)
+def test_weights_from_the_server_cannot_hide_mixing_from_the_probe(passes):
+    task = make_task(LAYERS["mixup"], example_losses=WITHOUT_VMAP)
 
     def zeroed():
         model = task.model()
@@ -341,10 +365,10 @@ def test_weights_from_the_server_cannot_hide_mixing_from_the_probe(logged):
         return model
 
     clipped_sum(replace(task, model=zeroed), draw_records())
-    assert logged()[0]["path"] == "vmap"
+    assert passes.paths == {LOOP}
 
 
-def test_weights_with_a_domain_are_probed_as_they_are(logged):
+def test_weights_with_a_domain_stay_on_the_fast_path(passes):
     def scaled():
         layer = Apply(lambda self, x: torch.distributions.Normal(0, self.inner).log_prob(x))
         layer.inner = nn.Parameter(torch.ones(1, WIDTH))
@@ -352,7 +376,7 @@ def test_weights_with_a_domain_are_probed_as_they_are(logged):
 
     task, records = make_task(scaled, example_losses=PER_EXAMPLE), draw_records()
     assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
-    assert logged()[0]["reason"] == "a layer has no batched rule"
+    assert passes.paths == {VMAP}
 
 
 def test_private_training_builds_the_model_no_more_often_than_plain_training():
@@ -398,9 +422,9 @@ def test_added_record_does_not_shift_dropout_masks():
     assert len(masks) > 60
 
 
-def test_batched_dropout_uses_the_whole_secret_seed(logged):
-    clipped_sum(make_task(nn.Dropout, example_losses=PER_EXAMPLE), draw_records())
-    assert logged()[0]["path"] == "batched"
+def test_batched_dropout_uses_the_whole_secret_seed(passes):
+    clipped_sum(make_task(nn.Dropout, example_losses=WITHOUT_VMAP), draw_records())
+    assert passes.paths == {BATCHED}
     data = Batches(range(4), 4, default_collate, CPU)
     with isolated_randomness(0, CPU):
         first, second = (next(micro_batches(data, np.arange(4), 4, secret, 0)).seed for secret in (b"a", b"b"))
@@ -412,7 +436,7 @@ def test_batched_dropout_uses_the_whole_secret_seed(logged):
     assert draws == pytest.approx([0.5] * 4, abs=0.02)
 
 
-def test_stock_layers_with_a_built_in_loss_are_batched_unless_hooked(logged):
+def test_stock_layers_with_a_built_in_loss_may_be_batched_unless_hooked():
     def model(hooked):
         layers = nn.Sequential(nn.Flatten(), nn.Linear(3 * WIDTH, 3))
         if hooked:
@@ -423,7 +447,7 @@ def test_stock_layers_with_a_built_in_loss_are_batched_unless_hooked(logged):
         task = make_task(model=partial(model, hooked), loss=ClassificationLoss(), collate=default_collate)
         records = draw_records()[::2]
         assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
-    assert [fields["path"] for fields in logged()] == ["batched", "vmap"]
+        assert (infer_example_losses(task.private_losses, task.model).example_losses is None) == hooked
 
 
 def test_loss_that_squeezes_the_batch_dimension_trains():
@@ -471,7 +495,7 @@ def test_write_to_a_large_frozen_parameter_is_refused(monkeypatch):
 
 @pytest.mark.parametrize("declared", [False, True])
 @pytest.mark.parametrize("lora", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_llama_with_its_own_token_mean_loss(lora, declared, logged):
+def test_llama_with_its_own_token_mean_loss(lora, declared, passes):
     import peft
     import transformers
 
@@ -492,10 +516,10 @@ def test_llama_with_its_own_token_mean_loss(lora, declared, logged):
         assert len(output.hidden_states) == 2
         return output.loss
 
-    per_example = CausalLMLoss().per_example if declared else None
+    per_example = add_checkpoint(CausalLMLoss().per_example) if declared else None
     task = make_task(model=model, loss=loss, collate=default_collate, example_losses=per_example)
     records = [record(99, 64), *(record(seed, 4) for seed in range(7))]
     found = clipped_sum(task, records)
+    assert passes[-1].path == (BATCHED if declared else VMAP)  # examples that run alone come last
     assert distance(found, clipped_sum(task, records[1:])) <= CLIP * (1 + 1e-4)
     assert distance(found, reference(task, records, loss)) < 1e-4 * distance(found, {})
-    assert (logged()[0]["path"] == "batched") == declared

@@ -14,8 +14,9 @@ from foedus.client_sdk.dpsgd.vmap.group import get_mapping_group, open_group
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
 from foedus.client_sdk.dpsgd.vmap.products import mixes_rows
 from foedus.client_sdk.dpsgd.vmap.recurrent import RecurrentLayers
-from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
+from foedus.client_sdk.tasks.mapped_evaluation import EvaluationPasses, MappedEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches
+from observed_passes import observe_passes, skip_trials
 from torch import nn
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -204,7 +205,9 @@ def test_nan_stays_in_its_example_although_the_kernel_reads_the_next_row(leaking
 
     def compute(values):
         if path == "evaluation":
-            return torch.stack(list(MappedEvaluation(forward, Batches(values, 5, default_collate, CPU), list, None)))
+            data = Batches(values, 5, default_collate, CPU)
+            with skip_trials(), observe_passes(collisions=False):
+                return torch.stack(list(MappedEvaluation(EvaluationPasses(forward, model, CPU), data, list, {})))
         if path == "batched":
             gradients = GhostClipper(model).capture(partial(forward, values), 5)
         else:

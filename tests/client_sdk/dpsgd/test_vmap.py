@@ -9,11 +9,11 @@ import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.data.people.identifiers import group_by_person
-from foedus.client_sdk.dpsgd.batching.physical_batch import MemoryMeter
-from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
 from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
 from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
 from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.passes.meter import MemoryMeter
 from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
@@ -23,6 +23,7 @@ from foedus.client_sdk.tasks.torch_evaluation import Evaluator, SeparateEvaluati
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.client_sdk.training.rng import isolated_randomness
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes, skip_trials
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils.rnn import pack_padded_sequence
@@ -51,26 +52,22 @@ def draw_records():
 
 
 def sum_clipped(model, loss, clipper=VmapClipper, records=None, at_once=None, people=None):
-    """Return the clipped sum of all records, and the number of calls of the loss."""
-    calls, records = [], records or draw_records()
+    records = records or draw_records()
     units = len(people or records)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 1, 1.0)
-
-    def counted(model, batch):
-        calls.append(None)
-        return loss(model, *batch)
-
     data = Batches(records, units, default_collate, CPU)
-    sums = DpSgd(model, data, counted, None, terms, clipper(model), at_once, people=people).sum_first_step()
-    return torch.cat([value.flatten() for value in sums.values()]), len(calls)
+    step = DpSgd(model, data, lambda m, batch: loss(m, *batch), None, terms, clipper(model), at_once, people=people)
+    return torch.cat([value.flatten() for value in step.sum_first_step().values()])
 
 
 def compare_with_loop(model, loss, **options):
-    expected, _ = sum_clipped(model, loss, SingleExampleClipper, **options)
-    found, num_calls = sum_clipped(model, loss, **options)
+    """Compare with random slots, and then with all examples in one pass. Return the passes of the latter."""
+    expected = sum_clipped(model, loss, SingleExampleClipper, **options)
     assert expected.norm() > 0.05
-    torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
-    return num_calls
+    for collisions in (True, False):
+        with observe_passes(collisions=collisions) as passes:
+            torch.testing.assert_close(sum_clipped(model, loss, **options), expected, atol=1e-5, rtol=0)
+    return passes
 
 
 def plain(model, x, y, *_others):
@@ -167,22 +164,27 @@ LOOPED = {
 
 @pytest.mark.parametrize("name", MAPPED)
 def test_a_group_takes_few_passes_and_matches_the_loop(name):
-    loss, most_calls = MAPPED[name]
-    assert compare_with_loop(Network(), loss) <= most_calls
+    loss, most_passes = MAPPED[name]
+    assert len(compare_with_loop(Network(), loss)) <= most_passes
 
 
 @pytest.mark.parametrize("name", FAILING)
 def test_an_example_that_leaves_its_group_changes_no_other(name):
     compare_with_loop(Network(), FAILING[name])
+    with skip_trials():
+        compare_with_loop(Network(), FAILING[name])
 
 
 @pytest.mark.parametrize("name", LOOPED)
 def test_the_loop_is_explained_and_does_not_depend_on_the_trial(name):
     loss, reason = LOOPED[name]
-    compare_with_loop(Network(), loss)
+    assert {one.path for one in compare_with_loop(Network(), loss)} == {LOOP}
+    with skip_trials():
+        passes = compare_with_loop(Network(), loss)
+    assert (passes[0].path, passes.paths) == (VMAP, {LOOP})
     data = Batches(draw_records(), 1, default_collate, CPU)
     path = choose_path(Network(), data, Losses(lambda model, batch: loss(model, *batch), None), None)
-    assert (path.at_once, reason in path.reason) == (1, True), path.reason
+    assert (path.name, reason in path.reason) == (LOOP, True), path.reason
 
 
 def run_packed(model, hidden):
@@ -216,7 +218,7 @@ LAYERS = {
 @pytest.mark.parametrize("name", LAYERS)
 def test_layers_take_one_pass(name):
     layer, loss = LAYERS[name]
-    assert compare_with_loop(Network(layer), loss) == 1
+    assert len(compare_with_loop(Network(layer), loss)) == 1
 
 
 def embed(*arguments):
@@ -239,7 +241,7 @@ JOINED = {
 def test_common_layers_do_not_run_once_per_example(name):
     layer, loss = JOINED[name]
     with watch_loops() as looped:
-        assert compare_with_loop(Network(layer), loss) == 1
+        assert len(compare_with_loop(Network(layer), loss)) == 1
     assert not looped
 
 
@@ -257,18 +259,17 @@ def test_people_match_the_loop(name):
 
 def test_strings_cost_time_only_if_the_loss_reads_them():
     records = [(*record, f"scan-{index % 2}") for index, record in enumerate(draw_records())]
-    assert compare_with_loop(Network(nn.Dropout), plain, records=records) == 1
+    assert len(compare_with_loop(Network(nn.Dropout), plain, records=records)) == 1
     compare_with_loop(Network(), lambda m, x, y, names: plain(m, x, y) * (names[0] == "scan-1"), records=records)
 
 
 def test_memory_follows_the_physical_batch_and_not_the_size_of_a_table():
     model, peaks = Network(partial(nn.Embedding, 20_000, 4)), []
-    for at_once, num_passes in ((6, 6), (36, 1)):
-        with MemoryMeter(CPU) as meter:
-            _, num_calls = sum_clipped(
-                model, lambda m, x, y: m.head(x + m.layer(y)).sum(), records=draw_records() * 4, at_once=at_once
-            )
-        assert num_calls == num_passes
+    for at_once, num_passes in ((4, 8), (32, 1)):
+        with MemoryMeter(CPU) as meter, observe_passes(collisions=False) as passes:
+            records = (draw_records() * 4)[:32]
+            sum_clipped(model, lambda m, x, y: m.head(x + m.layer(y)).sum(), records=records, at_once=at_once)
+        assert [one.num_slots for one in passes] == [at_once] * num_passes
         peaks.append(meter.peak_bytes)
     assert peaks[1] < 1.2 * peaks[0]
 
@@ -338,13 +339,12 @@ def test_a_checkpoint_recomputes_the_same_dropout_mask(reentrant):
 @pytest.mark.parametrize("metrics", [None, PooledMetrics("multiclass", 3)], ids=["loss", "pooled"])
 @pytest.mark.parametrize("name", ["mixes the batch", "0 / 0", "label out of range", "writes a buffer for one class"])
 def test_private_evaluation_matches_the_loop(name, metrics):
-    calls, loss = [], FAILING.get(name) or MAPPED[name][0]
-    task = TorchTask(
-        name="t", model=Network, loss=lambda m, b: calls.append(None) or loss(m, *b), train_data=list, metrics=metrics
-    )
+    loss = FAILING.get(name) or MAPPED[name][0]
+    task = TorchTask(name="t", model=Network, loss=lambda m, b: loss(m, *b), train_data=list, metrics=metrics)
     evaluator, data = Evaluator.for_task(task), Batches(draw_records(), COUNT, default_collate, CPU)
-    found = list(evaluator.evaluate_separately(Network(), data))
-    assert name != "mixes the batch" or len(calls) == 3
+    with observe_passes(collisions=False) as passes:
+        found = list(evaluator.evaluate_separately(Network(), data))
+    assert name != "mixes the batch" or (len(passes), passes.members) == (1, [*range(COUNT)])
     loop = SeparateEvaluation(evaluator, Network(), replace(data, batch_size=1), lambda *_: None)
     for own, expected in zip(found, map(loop.evaluate, range(COUNT)), strict=True):
         assert type(own) is type(expected)

@@ -9,7 +9,7 @@ import torch
 from foedus.client_sdk.cluster.model.blocks import infer_blocks
 from foedus.client_sdk.dpsgd.checks import index_bounds
 from foedus.client_sdk.dpsgd.gradients.bounds_check import BoundsCheck
-from foedus.client_sdk.dpsgd.vmap.group import get_group
+from observed_passes import observe_passes
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -166,14 +166,8 @@ def test_the_fake_tensors_of_tensor_parallelism_pass_the_check():
 
 
 def test_examples_share_their_passes_despite_the_check(as_on_a_gpu):
-    plain, sizes = bad_values.make_task("cpu", None, "vmap"), []
-
-    def loss(model, batch):
-        value = plain.loss(model, batch)
-        sizes.append((model.training, get_group().size if get_group() else 1))
-        return value
-
     as_on_a_gpu()
-    bad_values.release_task(replace(plain, loss=loss))
-    # Evaluation watches one example for logging, and measures the memory of another.
-    assert {(True, bad_values.COUNT), (False, bad_values.COUNT - 2)} <= set(sizes)
+    with observe_passes(collisions=False) as passes:
+        bad_values.release_task(bad_values.make_task("cpu", None, "vmap"))
+    sizes = {(one.trains, len(one.members)) for one in passes if one.error is None}
+    assert {(True, bad_values.COUNT), (False, bad_values.COUNT)} <= sizes

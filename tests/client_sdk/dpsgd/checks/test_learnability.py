@@ -10,6 +10,7 @@ from foedus.client_sdk.losses import CausalLMLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.errors import CannotLearn, ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import observe_passes
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
@@ -216,7 +217,8 @@ def test_the_check_shows_the_loss_no_value_of_a_record(task):
             return task.loss(model, batch)
 
         try:
-            replace(task, loss=loss, train_data=lambda: data).private_terms(JOB)
+            with observe_passes(collisions=False):  # random slots would vary the rehearsal's number of passes
+                replace(task, loss=loss, train_data=lambda: data).private_terms(JOB)
         except CannotLearn as error:
             seen.append(str(error))
         return seen

@@ -1,17 +1,22 @@
-"""The probe's comparison of batched and single-example clipping is reused only while its inputs stay the same."""
+"""The comparison of batched and single-example clipping is reused only while its inputs stay the same."""
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.checks.probe import Runner
+from foedus.client_sdk.dpsgd.checks.validation import BATCHED, choose_path
 from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.core.parameters import current_parameters, use_parameters
+from foedus.plan import ExamplePrivacy
+from observed_passes import add_checkpoint, observe_passes
 from torch import nn
 from torch.utils.data import default_collate
 
 
 class Mixer(nn.Module):
-    """Mixes the examples of a batch, unless the gate, the plan's parameter and the first feature are all zero."""
+    """Mixes the examples of a batch, unless the gate and the plan's parameter are both zero."""
 
     def __init__(self, gate=0.0, kind="buffer"):
         super().__init__()
@@ -24,65 +29,88 @@ class Mixer(nn.Module):
 
     def forward(self, inputs):
         gate = self.gate.detach()
-        if self.is_bounded and gate > 0:  # random weights fail, so the probe uses the server's
+        if self.is_bounded and gate > 0:  # random weights fail, so a sharded model is probed with the server's
             raise ValueError("the gate must not be positive")
         outputs = self.linear(inputs)
-        return outputs + (gate + inputs[:, :1] + current_parameters().get("mix", 0)) * outputs.mean(0)
+        return outputs + (gate + current_parameters().get("mix", 0)) * outputs.mean(0)
+
+
+class FeatureMixer(nn.Linear):
+    """Mixes the examples of a batch, unless their first feature is zero."""
+
+    def forward(self, inputs):
+        outputs = super().forward(inputs)
+        return outputs + inputs[:, :1] * outputs.mean(0)
+
+
+class ShardedRunner(Runner):
+    is_sharded = True
 
 
 class Site:
-    def __init__(self):
+    """Keeps the results of trials between rounds. ``trial_sizes`` are the batch sizes outside the latest step's passes."""
+
+    def __init__(self, is_sharded):
         torch.manual_seed(0)
+        self.is_sharded = is_sharded
         self.rows = torch.randn(20, 3) * torch.tensor([0, 1, 1])
-        self.batch_sizes = []
-        self.losses = Losses(self.compute_losses, self.compute_losses)
+        self.trial_sizes = []
+        self.losses = Losses(self.compute_losses, add_checkpoint(self.compute_losses))
 
     def compute_losses(self, model, batch):
-        self.batch_sizes.append(len(batch))
+        if self.passes.current is None:
+            self.trial_sizes.append(len(batch))
         return model(batch).square().sum(1)
 
     def uses_batches(self, model, at_once=None):
-        self.batch_sizes.clear()
+        self.trial_sizes.clear()
+        count, losses = len(self.rows), self.losses
         data = Batches(list(self.rows), 4, default_collate, CPU)
-        return choose_path(model, data, self.losses, at_once).name == "batched"
+        terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), count, count, 1, 1.0)
+        runner = ShardedRunner(model) if self.is_sharded else Runner(model)
+        with observe_passes() as self.passes:
+            path = choose_path(model, data, losses, at_once, runner)
+            arguments = losses.loss, losses.example_losses, terms, path.build(model), path.at_once
+            DpSgd(model, data, *arguments, runner=runner, plans=losses.plans).sum_first_step()
+        assert self.passes.members == list(range(count))
+        return BATCHED in self.passes.paths
 
 
-def test_new_trainable_weights_need_no_new_comparison():
-    site = Site()
+@pytest.fixture(params=[False, True], ids=["whole", "sharded"])
+def site(request):
+    return Site(request.param)
+
+
+def test_new_trainable_weights_need_no_new_comparison(site):
     assert site.uses_batches(Mixer())
-    assert max(site.batch_sizes) > 1
+    assert max(site.trial_sizes) > 1
     assert site.uses_batches(Mixer())
-    assert max(site.batch_sizes) == 1
+    assert max(site.trial_sizes) == 1
 
 
 @pytest.mark.parametrize("kind", ["buffer", "frozen", "bounded"])
-def test_server_cannot_pass_with_one_model_and_mix_examples_with_another(kind):
-    site = Site()
+def test_server_cannot_pass_with_one_model_and_mix_examples_with_another(site, kind):
+    sees_gate = site.is_sharded or kind == "buffer"  # otherwise the trial replaces it with a random value
     for gate in (0.0, -2.0, -2.0, 0.0):
         torch.manual_seed(0)
-        assert site.uses_batches(Mixer(gate, kind)) == (gate == 0)
+        assert site.uses_batches(Mixer(gate, kind)) == (gate == 0 and sees_gate)
 
 
-def test_server_cannot_hide_mixing_with_a_trainable_weight():
-    assert not Site().uses_batches(Mixer(0.0, "trainable"))
+def test_server_cannot_hide_mixing_with_a_trainable_weight(site):
+    assert not site.uses_batches(Mixer(0.0, "trainable"))
 
 
-def test_new_plan_parameters_are_probed():
-    site = Site()
+def test_new_plan_parameters_are_probed(site):
     assert site.uses_batches(Mixer())
     with use_parameters({"mix": 2}):
         assert not site.uses_batches(Mixer())
 
 
-def test_new_examples_are_probed():
-    site = Site()
-    assert site.uses_batches(Mixer())
-    site.rows[:, 0] = 2
-    assert not site.uses_batches(Mixer())
+def test_records_cannot_hide_mixing(site):
+    assert not site.uses_batches(FeatureMixer(3, 2))
 
 
-def test_passing_with_single_examples_does_not_permit_batches():
-    site = Site()
+def test_passing_with_single_examples_does_not_permit_batches(site):
     site.rows = site.rows[:2]
     site.uses_batches(Mixer(2.0), at_once=1)
     assert not site.uses_batches(Mixer(2.0))
