@@ -9,6 +9,7 @@ from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.training.loading import Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence, pad_sequence
 from torch.utils.data import default_collate
@@ -47,7 +48,7 @@ def compute_loss(model, batch):
 
 
 def count_step(device, name, size):
-    """Return the counters of a step after the first, and the distance of its sum from that on a CPU."""
+    """Return the counters of a later step without slot collisions, and the distance of its sum from that on a CPU."""
     from emulated_gpu import read_counters
 
     build, draw, collate = PROGRAMS[name]
@@ -59,12 +60,13 @@ def count_step(device, name, size):
         method = DpSgd(model, data, compute_loss, None, terms, VmapClipper(model))
         sums.append(torch.cat([value.flatten() for value in method.sum_first_step().values()]))
     read_counters()
-    method.differentiate(0, np.arange(size))
-    return read_counters() | {"distance": float((sums[0] - sums[1]).norm() / sums[0].norm())}
+    with observe_passes(collisions=False) as passes:
+        method.differentiate(0, np.arange(size))
+    return read_counters() | {"passes": len(passes), "distance": float((sums[0] - sums[1]).norm() / sums[0].norm())}
 
 
 def read_cudnn_flags(device):
-    """Return whether cuDNN may plan for new shapes in a private step, and after it."""
+    """Return whether cuDNN may plan for new shapes in each pass and trial of a private step, and after it."""
     seen = []
 
     def read():
@@ -85,15 +87,16 @@ def read_cudnn_flags(device):
 
 
 def count_evaluation_passes(device):
-    """Return the device of each pass in a private evaluation of 12 examples with 20 MB of activations each."""
-    calls = []
+    """Return the group sizes of a private evaluation on a CPU and the device. An example has 20 MB of activations."""
+    sizes = []
 
     def loss(model, batch):
-        calls.append(batch.device.type)
         return model(batch).repeat(1, 5_000_000).mean()
 
     evaluator = Evaluator.for_task(TorchTask(name="t", model=nn.Identity, loss=loss, train_data=list))
     for place in ("cpu", device):
         data = Batches(torch.ones(12, 2), 12, default_collate, torch.device(place))
-        assert len(list(evaluator.evaluate_separately(nn.Linear(2, 1).to(place), data))) == 12
-    return calls
+        with observe_passes(collisions=False) as passes:
+            assert len(list(evaluator.evaluate_separately(nn.Linear(2, 1).to(place), data))) == 12
+        sizes.append([len(one.members) for one in passes if one.error is None])
+    return sizes

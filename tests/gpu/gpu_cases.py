@@ -28,6 +28,7 @@ from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import observe_passes
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -211,7 +212,8 @@ def train_with_frozen_layers(device, batched):
     counts = []
     for number in (1, 2):
         rows.clear()
-        trained = task.train_privately(initial, replace(job, round=number)).model
+        with observe_passes(collisions=False):  # collisions would start the slot check, on synthetic rows
+            trained = task.train_privately(initial, replace(job, round=number)).model
         torch.testing.assert_close(trained.trainable_D, expected.trainable_D, rtol=0, atol=1e-4)
         torch.testing.assert_close(task.evaluate(trained).metrics["loss"], loss, rtol=1e-3, atol=0)
         counts.append(sum(rows))

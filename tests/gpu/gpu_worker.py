@@ -27,13 +27,14 @@ import torch
 from cluster_launching import launch, start_keeper
 from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.dpsgd.checks.probe import Runner
+from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.supervision import process_tree
 from foedus.plan import ExamplePrivacy, LocalTraining
 from gpu_tasks import NUM_EXAMPLES, make_task
+from observed_passes import observe_passes
 from torch.nn import functional
 
 DEVICE = sys.argv[1]
@@ -98,14 +99,14 @@ def count_private_step(model, variant, clipping):
 
     task = make_task(model, DEVICE, variant)
     received, totals = task.initial(0), []
-    for steps in (1, 1, 3):  # the first job also rehearses
+    for steps in (1, 1, 3):  # the first job also rehearses, and tries each shape of the sample
         training = ADAMW.model_copy(update={"steps": steps, "proximal_mu": 0.1})
         privacy = ExamplePrivacy(noise_multiplier=0.5, clipping=clipping)
         read_counters()
         job = TrainingJob(run="r", round=1, site="s", training=training, seed=1, privacy=privacy)
-        with patch.object(Runner, "forward", autospec=True, side_effect=Runner.forward) as forward:
+        with observe_passes(collisions=False) as passes, patch.object(PoissonSampler, "draw", lambda _: np.arange(8)):
             train_model(task, received, job)
-        totals.append(read_counters() | {"passes": forward.call_count})
+        totals.append(read_counters() | {"passes": len(passes)})
     return {name: (totals[2][name] - totals[1][name]) / 2 for name in totals[0]}
 
 

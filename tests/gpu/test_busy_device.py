@@ -11,17 +11,21 @@ def test_kernels_and_waits_do_not_grow_with_the_sample(worker, name, most_waits)
     few, many = (worker.call("run_busy_case", case="count_step", name=name, size=size) for size in (16, 256))
     print(name, few, many)
     assert many["distance"] < 1e-4
+    assert many["passes"] == 1
     assert many["kernels"] == few["kernels"]
     assert many["synchronisations"] <= most_waits
 
 
 def test_cudnn_does_not_plan_for_each_size_of_the_sample(worker):
     worker.require_emulator()
-    assert worker.call("run_busy_case", case="read_cudnn_flags") == [[False, False], [True, True]]
+    *within, afterwards = worker.call("run_busy_case", case="read_cudnn_flags")
+    assert set(map(tuple, within)) == {(False, False)}
+    assert afterwards == [True, True]
 
 
 def test_private_evaluation_uses_the_free_memory_of_the_device(worker):
     worker.require_emulator()
-    passes = worker.call("run_busy_case", case="count_evaluation_passes")
-    print(passes)
-    assert passes.count("cuda") <= 3 < passes.count("cpu")  # single examples come first, to measure the memory
+    on_cpu, on_device = worker.call("run_busy_case", case="count_evaluation_passes")
+    assert sum(on_device) == 12
+    assert len(on_device) <= 3
+    assert max(on_cpu, default=1) < max(on_device)
