@@ -1725,6 +1725,33 @@ MUTATIONS = {
         "get_data_rules().one_example_at_a_time",
         "False",
     ),
+    "pass-as-large-as-its-sample": Mutation(
+        "Planner.fill",
+        "test_a_record_changes_no_bit_of_another_gradient",
+        "plan.size, may_move",
+        "max(2, len(examples.members)), may_move",
+    ),
+    "slots-filled-in-order": Mutation(
+        "slots.assign_slots", "test_a_record_changes_no_bit_of_another_gradient", "not classes.any()", "True"
+    ),
+    "empty-slots-count": Mutation(
+        "UnitClipper._clip", "test_a_replay_freezes_nothing", "np.zeros(size, bool)", "np.ones(size, bool)"
+    ),
+    "replay-ignores-changed-code": Mutation(
+        "Replayer.replay", "test_a_replay_freezes_nothing", "not recording.matches(trace)", "False"
+    ),
+    "person-added-in-order-of-passes": Mutation(
+        "PersonSums._add_passes",
+        "test_a_record_changes_no_bit_of_another_gradient",
+        "np.argsort(positions)",
+        "np.argsort(positions // 3, kind='stable')",
+    ),
+    "tabular-rows-in-one-product": Mutation(
+        "network._multiply_rows",
+        "test_other_rows_change_no_bit_of_a_rows_outputs",
+        "(np.ascontiguousarray(values_RI)[:, None] @ weights_IO)[:, 0]",
+        "values_RI @ weights_IO",
+    ),
     "records-move-among-replicas": Mutation(
         "Share.select",
         "test_a_unit_goes_to_the_same_replica_whoever_else_is_sampled",
