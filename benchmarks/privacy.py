@@ -4,7 +4,7 @@
     python benchmarks/privacy.py --page docs/results/privacy.md
 
 Times are geometric means of forward, backward, clipping, noise and optimizer step, on one thread and interleaved in
-random order. "foedus" is the batched path, and "loop" processes one example at a time. Their peer is the fastest
+random order. "foedus" is the default path, and "loop" processes one example at a time. Their peer is the fastest
 mode of Opacus that runs the model; its noise here is not cryptographically secure. "time_to_peer" is their time divided
 by the peer's, with a 95% confidence interval from the paired steps; "samples" allows pooling several runs. "noise"
 compares noise generation with torch's, and "probe" is the check of the task before each round. Memory is what a step
@@ -23,7 +23,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, count
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +48,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 CLASSES, WORDS, LENGTH = 10, 1000, 64
 LEARNING_RATE = 0.01
+WARM_UP = 8  # steps, in which foedus checks its slots and records its pass
 QUIET = {"KINETO_LOG_LEVEL": "99", "TORCH_CPP_LOG_LEVEL": "ERROR"}  # silences torch's memory profiler
 OPACUS_MODES = ("hooks", "ghost", "functorch")
 STEPS = ("plain", "foedus", "loop", "probe", *OPACUS_MODES, "noise")
@@ -194,12 +195,15 @@ def make_dpsgd_step(model: nn.Module, data: Batches, *, batched: bool) -> Worklo
     path = choose_path(model, data, losses, None if batched else 1)
     clipper, written = path.build(model), path.writes_frozen
     method = DpSgd(model, data, losses.loss, losses.example_losses, terms, clipper, path.at_once, writes_frozen=written)
+    numbers = count()  # each step draws other slots
 
     def step() -> None:
         optimizer.zero_grad()
-        method.differentiate(0, np.arange(data.batch_size))
+        method.differentiate(next(numbers), np.arange(data.batch_size))
         optimizer.step()
 
+    for _ in range(WARM_UP if batched else 0):
+        step()
     return step
 
 
