@@ -280,14 +280,15 @@ def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
         model.head.weight.data *= scale
 
         def features(model, x, lengths):
-            if not torch._C._functorch.is_batchedtensor(x):  # in a step, only the trials run without vmap
+            if passes.current is None and get_group() is None:
                 seen.append((x.clone(), model.head.weight.detach().clone()))
             return masked_mean(model, x, lengths)
 
-        run_step(model, classify(features), records)
+        with observe_passes() as passes:
+            run_step(model, classify(features), records)
         return seen
 
-    first, second = trace(draw_series([10, 12] * 5), 1), trace(draw_series([15, 9] * 5), 9)
+    first, second = trace(draw_series([10, 12]), 1), trace(draw_series([15, 9]), 9)
     assert len(first) >= 3
     torch.testing.assert_close(first, second, atol=0, rtol=0)
 

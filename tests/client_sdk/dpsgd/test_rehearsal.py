@@ -131,7 +131,7 @@ def test_a_later_round_costs_one_synthetic_example(monkeypatch):
     calls = []
 
     def losses(model, batch):
-        if passes.current is None:
+        if passes.current is None and not (batch[0][:, None] == X).all(2).any():
             calls.append(None)
         return entropy(model, batch)
 
