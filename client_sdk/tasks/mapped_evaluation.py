@@ -106,19 +106,32 @@ class EvaluationPasses:
 
 
 class MappedEvaluation:
-    """Applies a function to each example's batch of one. ``restore`` undoes what it writes to the model."""
+    """Applies a function to each example's batch of one.
+
+    Args:
+        passes: Runs the function.
+        data: The examples.
+        restore: Undoes what the function writes to the model.
+        plans: Keeps the trials of each shape.
+        summarise: Reduces an example's results right after its pass, so that large outputs do not accumulate.
+    """
 
     def __init__(
-        self, passes: EvaluationPasses, data: Batches, restore: Callable[[], None], plans: dict[bytes, Any]
+        self,
+        passes: EvaluationPasses,
+        data: Batches,
+        restore: Callable[[], None],
+        plans: dict[bytes, Any],
+        summarise: Callable[[Any], Any] = lambda results: results,
     ) -> None:
-        self._passes, self._data, self._restore = passes, data, restore
+        self._passes, self._data, self._restore, self._summarise = passes, data, restore, summarise
         self._planner = TrialPlanner(passes, plans)
         count = min(len(data.examples), MAX_LOADED)
         self._demand = Demand(count, count, data.batch_size, is_stacking(data.collate))
         self._key = secrets.randbits(64)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield each example's nested results on the host, or None if it has to run alone."""
+        """Yield each example's summary, or None if it has to run alone."""
         start = 0
         while start < len(self._data.examples):
             results: dict[int, Any] = {}
@@ -157,7 +170,7 @@ class MappedEvaluation:
         for part in parts:
             others = None
             try:
-                results.update(zip(part.members, self._passes.prepare(part)(lambda _group: None)[0], strict=True))
+                results |= self._run_pass(part)
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
                 release_frames(error)
                 others = divide_pass(part, error)
@@ -165,6 +178,13 @@ class MappedEvaluation:
             if others is not None:
                 results |= self._run_all(others)
         return results
+
+    def _run_pass(self, part: FixedPass) -> dict[int, Any]:
+        summaries = {}
+        for member, values in zip(part.members, self._passes.prepare(part)(lambda _group: None)[0], strict=True):
+            with suppress(Exception):  # the example's own pass logs the error
+                summaries[member] = self._summarise(values)
+        return summaries
 
 
 def _find_first(values: Any) -> Tensor:

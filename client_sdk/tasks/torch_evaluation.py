@@ -224,11 +224,9 @@ class SeparateEvaluation:
             return self._run_pass(lambda _module: self._predict(wrap(loss), pooled, single))
 
         passes = EvaluationPasses(forward, self._module, batches.device, self._cache, (loss, metrics))
-        results = MappedEvaluation(passes, data, self._state.restore, self._plans)
-        for index, result in zip(indices, results, strict=True):
-            measured = None
-            with suppress(Exception):  # the example's own pass logs the error
-                measured = result and self._summarise(loss, pooled, *result)
+        summarise = partial(self._summarise, loss, pooled)
+        results = MappedEvaluation(passes, data, self._state.restore, self._plans, summarise)
+        for index, measured in zip(indices, results, strict=True):
             yield measured or self.evaluate(index)
 
     def _predict(self, loss: Loss, pooled: PooledMetrics | None, single: Any) -> tuple[Tensor, Any]:
@@ -241,8 +239,9 @@ class SeparateEvaluation:
             return observer(module, single), observer.calls
 
     def _summarise(
-        self, loss: Loss, pooled: PooledMetrics | None, value: Tensor, prediction: Any
+        self, loss: Loss, pooled: PooledMetrics | None, results: tuple[Tensor, Any]
     ) -> Mapping[str, float] | None:
+        value, prediction = results
         total = float(value)
         if math.isnan(total):  # it may have a term that averages over nothing
             return None

@@ -349,3 +349,16 @@ def test_private_evaluation_matches_the_loop(name, metrics):
     for own, expected in zip(found, map(loop.evaluate, range(COUNT)), strict=True):
         assert type(own) is type(expected)
         assert dict(own) == pytest.approx(dict(expected), abs=1e-5, nan_ok=True)
+
+
+def test_private_evaluation_keeps_the_outputs_of_only_one_pass():
+    def loss(model, batch):
+        return F.cross_entropy(model(batch[0]).repeat(1, 20_000), batch[1])
+
+    evaluator, peaks = Evaluator.for_task(TorchTask(name="t", model=Network, loss=loss, train_data=list)), []
+    for copies in (1, 8):
+        with MemoryMeter(CPU) as meter, observe_passes(collisions=False) as passes:
+            list(evaluator.evaluate_separately(Network(), Batches(draw_records() * copies, 2, default_collate, CPU)))
+        assert passes.members == list(range(COUNT * copies))
+        peaks.append(meter.peak_bytes)
+    assert peaks[1] < 1.2 * peaks[0]
