@@ -18,6 +18,7 @@ from ...losses import PerExampleLoss
 from ...training.trainer import Batches
 from ..gradients.model_state import has_statistics
 from ..loading.failures import log_locally
+from ..loading.stacking import is_stacking
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper
 from .path_trial import BATCHED, LOOP, VMAP, try_examples
@@ -162,8 +163,11 @@ def _recall(runner: Runner, verdict: tuple[bool, str, str], at_once: int | None)
 def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
     if probe.is_usable and runner.is_sharded:
         probe.require_clippable()
-    name, reason = LOOP, "examples_at_once or the free memory allows no more"
-    if at_once != 1:
+    if at_once == 1:
+        name, reason = LOOP, "examples_at_once or the free memory allows no more"
+    elif runner.is_sharded and not is_stacking(data.collate):
+        name, reason = LOOP, "the model is sharded, and the collate function may give examples different shapes"
+    else:
         name, reason = try_examples(runner, losses, data, probe.state)
     return _recall(runner, (probe.writes_frozen, name, reason), at_once)
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.checks.probe import Runner
-from foedus.client_sdk.dpsgd.checks.validation import BATCHED, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import BATCHED, LOOP, choose_path
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
@@ -48,7 +48,7 @@ class ShardedRunner(Runner):
 
 
 class Site:
-    """Keeps the results of trials between rounds. ``trial_sizes`` are the batch sizes outside the latest step's passes."""
+    """Keeps the results of trials between rounds. ``trial_sizes`` are the batch sizes of the latest ones."""
 
     def __init__(self, is_sharded):
         torch.manual_seed(0)
@@ -114,3 +114,12 @@ def test_passing_with_single_examples_does_not_permit_batches(site):
     site.rows = site.rows[:2]
     site.uses_batches(Mixer(2.0), at_once=1)
     assert not site.uses_batches(Mixer(2.0))
+
+
+def test_a_sharded_model_with_its_own_collate_function_logs_the_slow_path(caplog):
+    model, data = Mixer(), Batches(list(torch.ones(20, 3)), 4, lambda rows: torch.stack(list(rows)), CPU)
+    losses = Losses(lambda model, batch: model(batch).square().sum(), None)
+    path = choose_path(model, data, losses, None, ShardedRunner(model))
+    assert (path.name, path.at_once) == (LOOP, 1)
+    (fields,) = (record.fields for record in caplog.records if record.msg == "dp_sgd_slow_path")
+    assert "collate function" in fields["reason"]
