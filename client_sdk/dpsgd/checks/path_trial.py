@@ -46,7 +46,9 @@ def try_examples(runner: Runner, losses: Losses, data: Batches, state: ModelStat
             if runner.any(describe_shapes(template.single) is None):
                 return LOOP, "the batch holds values other than plain, dense tensors, strings and sizes"
             for fill in FILLS:
-                if passes.run(partial(imitate, template.single, fill, 0)).sketch is not None:
+                outcome = passes.run(partial(imitate, template.single, fill, 0))
+                outcome.error = None  # its traceback would keep copies of the weights alive in a reference cycle
+                if outcome.sketch is not None:
                     return choose_group_path(runner, losses, data, imitate(template.single, fill, 0), fill, state)
     return LOOP, NO_EXAMPLE
 
