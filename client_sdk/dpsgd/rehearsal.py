@@ -34,6 +34,7 @@ from .checks.stale_state import require_current_state
 from .checks.weight_origins import WeightOrigins
 from .checks.weighting import expects_weights, require_usable_weights
 from .loading.failures import collect_failures
+from .loading.stacking import substitute_collate
 from .loss.losses import Losses
 from .paths.clipper import Clipper, trainable_parameters
 
@@ -80,7 +81,7 @@ def rehearse(
         if search is not None:
             search.run(single)
     count = NUM_EXAMPLES * replicas
-    synthetic = Batches([single] * count, count, stack_copies, data.device, data.check)
+    synthetic = Batches([single] * count, count, substitute_collate(data.collate, stack_copies), data.device, data.check)
     people = None
     if unit == "person":
         people = group_by_person(index // 2 for index in range(count))

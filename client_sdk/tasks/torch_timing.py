@@ -20,6 +20,7 @@ from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.loading.stacking import substitute_collate
 from ..dpsgd.precision import AutocastRunner
 from ..task import DpSgdParameters, TrainingJob
 from ..training.loading import Batches
@@ -85,7 +86,8 @@ def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches, batch_s
             if load is None:
                 return None
             single = load()
-            copies = Batches([single] * 4 * _MOST_COPIES, _MOST_COPIES, stack_copies, data.device, data.check)
+            collate = substitute_collate(data.collate, stack_copies)
+            copies = Batches([single] * 4 * _MOST_COPIES, _MOST_COPIES, collate, data.device, data.check)
         job = replace(job, run=f"{job.run}/timed")  # the run's physical batch size depends on its largest record
         with isolated_randomness(0, data.device), module_mode(module, training=True):
             return _time_steps(task, job, runner, copies, batch_size)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -18,11 +19,24 @@ from ...training.schedule import Indices
 _STACKING = (default_collate, torch.tensor, torch.stack)
 
 
+@dataclass(frozen=True, slots=True)
+class _Stacking:
+    collate: Collate
+
+    def __call__(self, examples: Any) -> Any:
+        return self.collate(examples)
+
+
+def substitute_collate(original: Collate, substitute: Collate) -> Collate:
+    """Return a collate function for synthetic examples, with which they take the passes that real ones take."""
+    return _Stacking(substitute) if is_stacking(original) else substitute
+
+
 def is_stacking(collate: Collate) -> bool:
     """Return whether the collate function is known to keep examples separate."""
     while isinstance(collate, CollateWithoutPerson | RenumberingCollate):
         collate = collate.collate
-    return collate in _STACKING
+    return isinstance(collate, _Stacking) or collate in _STACKING
 
 
 def stack_examples(data: Batches, examples: list[Any]) -> Any:

@@ -146,7 +146,8 @@ def divide_pass(part: FixedPass, error: Exception) -> Iterator[FixedPass] | None
     if isinstance(error, ReplayError):
         refilled = fill_pass(part.plan, part.stack, part.rows, part.slots, size)
         return iter([replace(refilled, courses=part.courses, may_replay=False)])
-    is_common = isinstance(error, UnbatchableError) and error.is_common
+    # In a batch, one example's values can choose the course of all.
+    is_common = part.plan.path == VMAP and isinstance(error, UnbatchableError) and error.is_common
     if isinstance(error, DivergenceError):
         groups = [part.rows[places] for places in error.parts]
     elif may_move and (is_common or isinstance(error, UncheckedCourseError) or len(part.rows) == 1):
