@@ -81,7 +81,9 @@ def rehearse(
         if search is not None:
             search.run(single)
     count = NUM_EXAMPLES * replicas
-    synthetic = Batches([single] * count, count, substitute_collate(data.collate, stack_copies), data.device, data.check)
+    synthetic = Batches(
+        [single] * count, count, substitute_collate(data.collate, stack_copies), data.device, data.check
+    )
     people = None
     if unit == "person":
         people = group_by_person(index // 2 for index in range(count))
