@@ -1,8 +1,8 @@
 """DP-SGD on Hugging Face models equals clipping one example at a time, in one process and with sharded weights."""
 
-import logging
 from dataclasses import replace
 from functools import cache
+from unittest.mock import patch
 
 import huggingface as hf
 import peft
@@ -13,7 +13,10 @@ from cluster_huggingface_dpsgd import AT_ONCE, COUNT, NEGLIGIBLE, compare_all, p
 from cluster_launching import launch
 from foedus import TrainingJob
 from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, LOOP, VMAP
+from foedus.client_sdk.dpsgd.passes import planning
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import add_checkpoint, observe_passes
 
 pytestmark = pytest.mark.slow
 
@@ -36,33 +39,38 @@ def tolerance(name):
     return 2e-2 if "bf16" in name else 2e-5
 
 
-def step_error(task, caplog):
-    """Take one full-batch step with negligible noise. Return its error against the reference, and the path."""
-    caplog.set_level(logging.INFO, logger="foedus")
+def step_error(task):
+    """Take one full-batch step with negligible noise. Return its error against the reference, and its paths."""
     start = task.initial(0)
     clip_norm, expected = reference(task, start)
     rate = 1024  # large, so that the update is not lost in the rounding of the weights
     training = LocalTraining(steps=1, batch_size=COUNT, learning_rate=rate * COUNT)
     privacy = ExamplePrivacy(noise_multiplier=NEGLIGIBLE, clip_norm=clip_norm)
     job = TrainingJob(run="r", round=1, site="s", seed=0, training=training, privacy=privacy)
-    before, after = start.arrays(), task.train_privately(start, job).model.arrays()
-    (path,) = (record.fields["path"] for record in caplog.records if record.msg == "dp_sgd_path_chosen")
-    return relative_error({name: (before[name] - after[name]) / rate for name in expected}, expected), path
+    task.private_terms(job)  # the rehearsal's step is not to be observed
+    # For so few examples, the planner could find groups too expensive.
+    with observe_passes() as passes, patch.object(planning, "choose_size", return_value=AT_ONCE):
+        before, after = start.arrays(), task.train_privately(start, job).model.arrays()
+    return relative_error({name: (before[name] - after[name]) / rate for name in expected}, expected), passes.paths
+
+
+def without_vmap(task):
+    return replace(task, example_losses=add_checkpoint(task.example_losses))
 
 
 @pytest.mark.sample("gpt2", "t5")
 @pytest.mark.parametrize("name", hf.NAMES)
-def test_batched(name, caplog):
-    error, path = step_error(private_task(name), caplog)
+def test_batched(name):
+    error, paths = step_error(without_vmap(private_task(name)))
     assert error < tolerance(name)
-    assert path == "batched"
+    assert paths == {BATCHED}
 
 
 @pytest.mark.parametrize("name", hf.NAMES)
-def test_vmap_with_the_model_s_own_loss(name, caplog):
-    error, path = step_error(private_task(name, declared=False), caplog)
+def test_vmap_with_the_model_s_own_loss(name):
+    error, paths = step_error(private_task(name, declared=False))
     assert error < tolerance(name)
-    assert path == "vmap"
+    assert paths == {VMAP}
 
 
 def opt(**settings):
@@ -115,14 +123,16 @@ OTHERS = {
 
 @pytest.mark.filterwarnings("ignore:.*gradient_checkpointing_enable")
 @pytest.mark.parametrize("other", OTHERS)
-def test_other_architectures(other, caplog):
+def test_other_architectures(other):
     like, model = OTHERS[other]
-    error, path = step_error(replace(private_task(like), model=model), caplog)
-    assert error < 2e-5
-    if other == "dora":  # its computed magnitudes have no rule, so vmap is preferred
-        assert path != "one example at a time"
+    task = replace(private_task(like), model=model)
+    (error, paths), (fallback_error, fallback_paths) = step_error(task), step_error(without_vmap(task))
+    assert max(error, fallback_error) < 2e-5
+    if other == "mixtral":  # the data decide the order of an expert's tokens
+        assert BATCHED not in paths | fallback_paths
     else:
-        assert (path == "batched") == (other != "mixtral")  # the data decide the order of an expert's tokens
+        assert LOOP not in paths
+        assert fallback_paths == {BATCHED}
 
 
 def with_autocast(task):
@@ -143,8 +153,8 @@ def with_autocast(task):
     ],
     ids=["vit-dropout", "t5-dropout", "swin-drop-path", "autocast"],
 )
-def test_randomness_and_rounding_do_not_prevent_batching(task, caplog):
-    assert step_error(task(), caplog)[1] == "batched"
+def test_randomness_and_rounding_do_not_prevent_batching(task):
+    assert step_error(without_vmap(task()))[1] == {BATCHED}
 
 
 @cache

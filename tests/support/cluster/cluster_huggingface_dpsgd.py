@@ -15,8 +15,10 @@ from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.conversion import load_model
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch.distributed.tensor import DTensor
 from torch.nn.functional import cross_entropy, pad
+from torch.utils.data import default_collate
 
 COUNT, AT_ONCE, NEGLIGIBLE = 7, 4, 1e-9
 
@@ -107,10 +109,14 @@ def compare(name, layout, declared=True, settings=None):
     clip_norm, expected = reference(task, received)
     model = load(task, layout, received, micro_batch_size=AT_ONCE, **settings or {})
     privacy = ExamplePrivacy(noise_multiplier=NEGLIGIBLE, clip_norm=clip_norm)
-    data = Batches(task.train_data(), COUNT, task.collate, CPU)
+    padded = task.collate(task.train_data())  # a sharded model forms groups only if the collate function stacks
+    rows = [{key: values[row] for key, values in padded.items()} for row in range(COUNT)]
+    data = Batches(rows, COUNT, default_collate, CPU)
     method = build_rank_dp_sgd(model, task, data, 3, DpSgdParameters(privacy, COUNT, COUNT, 1, NEGLIGIBLE), AT_ONCE)
     model.parts[0].train()
-    method.differentiate(0, np.arange(COUNT))
+    with observe_passes() as passes:
+        method.differentiate(0, np.arange(COUNT))
+    assert any(one.num_slots > 1 and one.error is None for one in passes) == (method.at_once > 1)
     grads = {key: model.parts[0].get_parameter(key).grad for key in expected}
     found = {
         key: COUNT * (g.full_tensor() if isinstance(g, DTensor) else g).double().numpy() for key, g in grads.items()
