@@ -186,7 +186,8 @@ class RankRunner(Runner):
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
         with self._engine.forward_context(), check_indices(self._engine.device):
-            if get_mapping_group() is not None:  # the clipper has called the engine
+            # Under vmap, the clipper has called the engine. DDP would wait for replicas that run other passes.
+            if get_mapping_group() is not None or not self.is_sharded:
                 return losses(self.model, batch, size)
             values = self._engine.call(lambda model: losses(model, batch, size))
         return values.full_tensor() if isinstance(values, DTensor) else values
