@@ -12,8 +12,9 @@ from foedus.client_sdk.cluster.training.dpsgd import RankRunner, build_rank_dp_s
 from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.learnability import require_learnable
 from foedus.client_sdk.dpsgd.checks.passes import open_passes, trial_mode
+from foedus.client_sdk.dpsgd.checks.path_trial import VMAP
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.loading.stacking import is_stacking
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU
@@ -42,7 +43,8 @@ def disable_dropout(module):
 def compare(name, layout):
     """Return the larger relative error of the ranks' clipped sums, with only a loss and with ``example_losses``.
 
-    Under ``vmap``, an example has the dropout masks of one process. The batched path draws others.
+    Under ``vmap``, an example has the dropout masks of one process. A sharded model draws others on the batched path,
+    and if its collate function pads, so that each example runs alone.
     """
     task = ALL[name].task(ALL[name].draw(COUNT, 0))
     data = task.training_batches(JOB, CPU, private=True)
@@ -51,10 +53,13 @@ def compare(name, layout):
     with trial_mode(runner, data):
         require_learnable(open_passes(runner, task.private_losses, data))
     plain = replace(task, example_losses=None)
-    default = build_rank_dp_sgd(model, plain, data, JOB.seed, TERMS, None)
-    if not isinstance(default.clipper, VmapClipper):
-        return choose_path(runner.model, data, plain.private_losses, None, runner).reason
-    error = find_error(default, plain, task.fresh(), data)
+    path, reference = choose_path(runner.model, data, plain.private_losses, None, runner), task.fresh()
+    if runner.is_sharded and not is_stacking(data.collate):
+        disable_dropout(runner.model)
+        disable_dropout(reference)
+    elif path.name != VMAP:
+        return path.reason
+    error = find_error(build_rank_dp_sgd(model, plain, data, JOB.seed, TERMS, None), plain, reference, data)
     if task.example_losses is None:
         return error
     disable_dropout(runner.model)
