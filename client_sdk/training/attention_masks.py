@@ -1,7 +1,8 @@
 """Keep transformers from synchronising with the GPU to inspect a batch's attention mask.
 
 transformers reads the mask in every forward pass, to drop it if nothing is padded. DP-SGD takes a pass for each padded
-length, so it would wait for the device several times per step. Keeping the mask gives the same attention.
+length, so it would wait for the device several times per step, and under ``vmap`` divide its groups.
+Keeping the mask gives the same attention.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
+import torch
+
 _KEEP_MASKS: ContextVar[bool] = ContextVar("keep_masks", default=False)
 
 
 @contextmanager
 def keep_attention_masks() -> Iterator[None]:
-    """Make transformers use the attention masks that are on a GPU without reading them first, in this thread."""
+    """Make transformers use masks on a GPU or under ``vmap`` without reading them first, in this thread."""
     functions = getattr(sys.modules.get("transformers.masking_utils"), "ALL_MASK_ATTENTION_FUNCTIONS", {})
     for name in ("sdpa", "eager"):
         if name in functions and not isinstance(functions[name], _MaskFunction):
@@ -38,6 +41,6 @@ class _MaskFunction:
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         mask = kwargs.get("attention_mask")
-        if mask is not None and not mask.is_cpu and _KEEP_MASKS.get():
+        if mask is not None and _KEEP_MASKS.get() and (not mask.is_cpu or torch._C._functorch.is_batchedtensor(mask)):
             kwargs |= {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
         return self.create(*args, **kwargs)

@@ -32,7 +32,7 @@ from ..vmap.stacks import stack
 from .fixed import FixedPass, PassPlan, Stack, fill_pass, fill_passes
 from .meter import CostMeter
 from .slot_check import Trial, find_slot_classes
-from .slots import bound_sample, choose_size, count_collisions, round_size
+from .slots import VECTOR, bound_sample, choose_size, count_collisions, round_size
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +78,8 @@ class Demand(NamedTuple):
     def fit(self, size: float) -> int:
         """Return a number of slots near ``size`` that the sample can use."""
         needed = round_size(min(bound_sample(self.expected), self.largest), is_bound=True)
+        if self.has_one_shape and VECTOR <= size < needed:  # a whole number of passes holds most samples
+            size = round_size(needed / round(needed / size), is_bound=True)
         return min(round_size(size), needed, self.limit)
 
 

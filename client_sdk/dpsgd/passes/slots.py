@@ -17,7 +17,7 @@ from ..loading.sampling import mix_words
 
 Draws = NDArray[np.uint64]
 
-_VECTOR = 32  # values that a CPU's kernels process together; the rest of a tensor takes another loop
+VECTOR = 32  # values that a CPU's kernels process together; the rest of a tensor takes another loop
 
 
 def draw_slots(key: int, members: Sequence[int]) -> Draws:
@@ -72,6 +72,6 @@ def round_size(size: float, *, is_bound: bool = False) -> int:
     """Return a near power of two or multiple of 32, at which few kernels treat the last rows differently."""
     to_integer = math.ceil if is_bound else round
     size = min(size, 1 << 20)
-    if size < _VECTOR:
+    if size < VECTOR:
         return int(2 ** to_integer(math.log2(max(1, size))))
-    return int(_VECTOR * to_integer(size / _VECTOR))
+    return int(VECTOR * to_integer(size / VECTOR))
