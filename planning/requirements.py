@@ -23,6 +23,7 @@ DEFAULT_MODES: tuple[Protection, ...] = ("masks", "committee")
 DP_SGD_EPSILON = 10.0  # by default, the largest ε with which DP-SGD replaces a consent
 _SIZE_LIMITS = ("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but")
 _STRICT_SUMS = SumPolicy(example_weights=False)
+_TABLES_EXPOSED = "any two colluding committee candidates can read this site's update on its tables"
 _TRUST = {  # what a site accepts by listing a mode
     "committee": "any two colluding committee candidates can read its updates",
     "homomorphic": "any key holder who colludes with the server can read its updates",
@@ -263,27 +264,30 @@ class Requirements:
             return True
         return dp_sgd and self.has_budget and self.repeats_dp_sgd
 
-    def allows_repeats(self, *, dp_sgd: bool) -> bool:
+    def allows_repeats(self, *, dp_sgd: bool, epsilon: float = math.inf) -> bool:
         """Return whether updates from one model may enter any number of aggregates.
 
-        The budget covers a DP-SGD update even if the server isolates it. Unless the site ``consents_to_repeats``, the
-        model's earlier updates must have had noise too: see ``planning.review.check_earlier_noise``.
+        The budget, or else a small total ``epsilon`` of the run, covers a DP-SGD update even if the server isolates it.
+        Unless the site ``consents_to_repeats``, the model's earlier updates must have had noise too: see
+        ``planning.review.check_earlier_noise``.
         """
         if self.consents_to_repeats(dp_sgd=dp_sgd):
             return True
         if self.stated & {REPEAT_STARTS.name, "trainings_per_model"}:
             return False
-        return dp_sgd and self._relies_on_budget
+        if self._states_limits or self.limits_exposure or self.has_budget:
+            return dp_sgd and self._relies_on_budget
+        return dp_sgd and self.trusts_own_noise(epsilon)
 
     def for_sums(self) -> SumPolicy:
         """Return the limits of ``[secure]`` without any leniency."""
         names = (*_SIZE_LIMITS, "mixed_models", "example_weights", "trainings_per_model")
         return replace(self.secure, causes={name: self.find_key(name) for name in names})
 
-    def for_updates(self, *, noised: bool = False, dp_sgd: bool = False) -> SumPolicy:
+    def for_updates(self, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf) -> SumPolicy:
         """Return the limits for values that a plain run would send unmasked. ``noised`` means distributed DP."""
         limits = self.for_sums()
-        if self.allows_repeats(dp_sgd=dp_sgd):
+        if self.allows_repeats(dp_sgd=dp_sgd, epsilon=math.inf if noised else epsilon):
             limits = replace(limits, repeats="always")
         if MIXED_MODELS.key in self.accepted:
             limits = self.relax(limits, mixed_models=True)
@@ -294,7 +298,7 @@ class Requirements:
 
     def for_training(self, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf) -> SumPolicy:
         """Return the limits for the task's update. ``epsilon`` is the run's total ε under DP-SGD."""
-        limits = self.for_updates(noised=noised, dp_sgd=dp_sgd)
+        limits = self.for_updates(noised=noised, dp_sgd=dp_sgd, epsilon=epsilon)
         has_own_noise = dp_sgd and not noised
         is_accepted = NO_DP in self.accepted or (has_own_noise and self._accepts_small_sums(epsilon))
         if is_accepted:
@@ -407,6 +411,8 @@ class Requirements:
             objections.append(
                 _await_sites(self.object_to_exposure("committee/limits", obstacle, epsilon), shape, wanted)
             )
+        if hides and self.table_sites and not self.has_budget:
+            objections.append(self.object_to_exposure("committee/limits", _TABLES_EXPOSED, epsilon))
         if hides and dominance:
             objections.insert(0, self.object_to_exposure("committee/staleness", dominance, epsilon))
         if wanted.allows_weights and UNEQUAL_RULE_WEIGHTS.key not in self.consents:

@@ -156,7 +156,7 @@ def _review_round(
             yield from error.objections
     if earlier_uses:
         sizes = range(min(size, plan.cohort.sites_needed), size + 1)  # some of the sites may be offline
-        yield from _check_reuse(site, session, earlier_uses, sizes, roster_size, dp_sgd=epsilon is not None)
+        yield from _check_reuse(site, session, earlier_uses, sizes, roster_size, epsilon)
 
 
 def _check_sum(
@@ -175,16 +175,16 @@ def _check_reuse(
     earlier: Sequence[ModelUse],
     sizes: range,
     roster_size: int,
-    *,
-    dp_sgd: bool,
+    epsilon: float | None,
 ) -> Iterator[Objection]:
     """Yield an objection unless some choice of participants lets the site train from the model again.
 
     Args:
         session: None under the committee, to which any site on the roster may contribute.
         sizes: The numbers of participants that the round can have.
+        epsilon: The run's total ε, or None without DP-SGD.
     """
-    if site.allows_repeats(dp_sgd=dp_sgd):
+    if site.allows_repeats(dp_sgd=epsilon is not None, epsilon=epsilon or 0.0):
         yield from check_earlier_noise(site, earlier)
         return
     limits = site.secure

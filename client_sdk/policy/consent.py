@@ -351,10 +351,6 @@ def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
         _rewrite_stored_keys(document, policy)
         for name in policy.find_tables(dataset) or [dataset]:
             _get_table(document, "datasets", name)["max_epsilon"] = _format_budget(wanted)
-    modes = task.protections if (task := policy.tasks.get(TABULAR_TASK)) else None
-    is_lifted = wanted == math.inf and policy.has_budget("")
-    if is_lifted and modes in (("masks", "committee"), ("masks", "committee", "homomorphic")):  # see ``_set_training``
-        document["tasks"][TABULAR_TASK]["protections"] = [mode for mode in modes if mode != "committee"]
 
 
 def _require_no_raise(policy: Policy, dataset: str, max_epsilon: float) -> None:
@@ -427,9 +423,7 @@ def _set_training(document: Document, policy: Policy, consent: Consent) -> None:
         del document["tasks"][TABULAR_TASK]
     elif training or (training is None and "data" not in policy.model_fields_set):
         task = _get_table(document, "tasks", TABULAR_TASK)
-        # Two committee candidates can read an update, which is acceptable only if it has DP-SGD noise.
-        has_budget = policy.has_budget("") if consent.max_epsilon is None else math.isfinite(consent.max_epsilon)
-        modes = ["masks", "committee"] if has_budget else ["masks"]
+        modes = ["masks", "committee"]
         if "homomorphic" in policy.protections:  # the owner has opted in
             modes.append("homomorphic")
         if listed is None or listed.code_sha256 == NO_CODE:

@@ -606,9 +606,9 @@ class Policy(Settings):
         """Return whether the task's dataset has a ``max_epsilon``."""
         return self.limits_of(self.dataset_of(task)).max_epsilon is not None
 
-    def allows_repeats(self, dp_sgd_task: str | None = None) -> bool:
+    def allows_repeats(self, dp_sgd_task: str | None = None, epsilon: float = math.inf) -> bool:
         """Return whether updates from one model may enter any number of aggregates. See ``for_updates``."""
-        return self._derive(dp_sgd_task or "", self).allows_repeats(dp_sgd=dp_sgd_task is not None)
+        return self._derive(dp_sgd_task or "", self).allows_repeats(dp_sgd=dp_sgd_task is not None, epsilon=epsilon)
 
     def hides_updates(self, dp_sgd_task: str | None = None) -> bool:
         """Return whether the site relies on secure aggregation to hide its updates from a malicious server."""

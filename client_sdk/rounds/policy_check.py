@@ -92,7 +92,7 @@ def _check_repeated_start(home: SiteHome, policy: Policy, assignment: Assignment
     site, mode = policy.derive_requirements(assignment.task), MODES[get_protection(assignment)]
     if assignment.privacy is None or not mode.hides_updates or mode.hides_model:
         return None
-    if site.consents_to_repeats(dp_sgd=True) or not site.allows_repeats(dp_sgd=True):
+    if site.consents_to_repeats(dp_sgd=True) or not site.allows_repeats(dp_sgd=True, epsilon=0.0):
         return None
     return to_refusal(check_earlier_noise(site, read_model_uses(home, assignment.model_sha256, assignment.work.run)))
 

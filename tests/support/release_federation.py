@@ -122,9 +122,9 @@ class Federation(LocalFederation):
         for path in home.glob("*.toml"):  # the home can now be moved
             path.write_text(path.read_text().replace(f"{home.resolve()}/", ""))
 
-    def submit_tabular(self, rounds=3, epsilon=3.0, tabular=TABULAR):
+    def submit_tabular(self, rounds=3, epsilon=3.0):
         (plan := self.folder / "tabular.toml").write_text(
-            f'rounds = {rounds}\naggregator.name = "mean"\nprivacy.target_epsilon = {epsilon}{tabular}'
+            f'rounds = {rounds}\naggregator.name = "mean"\nprivacy.target_epsilon = {epsilon}{TABULAR}'
         )
         return self.json("run", "submit", plan)["id"]
 

@@ -171,8 +171,6 @@ def test_unbounded_ledger_refuses_a_private_run_until_the_budget_is_lifted(feder
     assert read_ledgers(federation) == ledgers
 
     opt_out(federation)
-    # Without a budget, a site trains once from a model, and the recorded run has used that of both features.
-    other = '\nname = "days"\ntabular = { target = "cost", features = ["days"], model = "linear" }'
-    federation.finish(federation.submit_tabular(tabular=other))
+    federation.finish(federation.submit_tabular())
     (after,) = federation.json("ledger", "show", "--home", federation.home(0))
     assert (after["dataset"], len(after["runs"]), after["price"]["epsilon"]) == ("site", 2, None)

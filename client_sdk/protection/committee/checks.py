@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 
 from ....algorithms.compression.uploads import shrink_layout
@@ -59,6 +60,11 @@ def require_own_staleness(descriptor: RoundDescriptor, site: bytes, limit: int) 
     weight = dict(descriptor.staleness).get(site)
     if weight is None or weight > limit:
         raise SiteVeto(f"this site's staleness weight is {weight} for the committee, but {limit} in its assignment")
+
+
+def allows_repeats(policy: Policy, dp_sgd_task: str | None, forecast_epsilon: Callable[[], float | None]) -> bool:
+    """Return ``Policy.allows_repeats``. The forecast reads the ledger, so it is made only if it matters."""
+    return policy.allows_repeats(dp_sgd_task) or policy.allows_repeats(dp_sgd_task, forecast_epsilon() or math.inf)
 
 
 def choose_limits(

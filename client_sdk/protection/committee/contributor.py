@@ -11,6 +11,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -66,6 +67,7 @@ class VerifiedOffer:
     Attributes:
         base_sha256: the model that the update starts from, which in an asynchronous run may precede the round's.
         limits: what the members must check.
+        allows_repeats: whether the policy lets updates from the same model enter other aggregates.
     """
 
     assignment: Assignment
@@ -75,16 +77,12 @@ class VerifiedOffer:
     signer: Ed25519PrivateKey
     base_sha256: str
     limits: UploadLimits
+    allows_repeats: bool
 
     @property
     def candidates(self) -> list[Candidate]:
         """The round's candidates, in the descriptor's order."""
         return [Candidate(record.site, record.signing_key) for record in self.descriptor.candidates]
-
-    @property
-    def allows_repeats(self) -> bool:
-        """Whether the policy lets updates from the same model enter other aggregates."""
-        return self.policy.allows_repeats(self.assignment.task if self.assignment.privacy else None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +200,7 @@ class Contributor:
             checks.require_own_staleness(descriptor, site, prepared.staleness)
         task = assignment.task
 
+        @cache
         def forecast_epsilon() -> float | None:
             if assignment.privacy is None:
                 return None
@@ -212,7 +211,8 @@ class Contributor:
         )
         limits = checks.choose_limits(policy, task, shape, checks.find_dominance(descriptor, site), forecast_epsilon)
         base_sha256 = update.header.model_sha256 if update else assignment.model_sha256
-        return VerifiedOffer(assignment, descriptor, roster, policy, signer, base_sha256, limits)
+        repeats = checks.allows_repeats(policy, task if assignment.privacy else None, forecast_epsilon)
+        return VerifiedOffer(assignment, descriptor, roster, policy, signer, base_sha256, limits, repeats)
 
     def _decode(self, assignment: Assignment, policy: Policy) -> tuple[RoundDescriptor, Roster]:
         """Return the offer's descriptor and roster, once the candidates are known to be the operator's."""

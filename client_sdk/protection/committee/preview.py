@@ -103,7 +103,7 @@ def begin_preview(round: PreviewRound) -> CommitteePreview:
         return budgets.forecast_run_epsilon(task, planned.run, plan.rounds, planned, plan) if dp_sgd else None
 
     limits = checks.choose_limits(policy, task, shape, None, forecast_epsilon)
-    allows_repeats = policy.allows_repeats(task if dp_sgd else None)
+    allows_repeats = checks.allows_repeats(policy, task if dp_sgd else None, forecast_epsilon)
     is_hidden = limits.forbids_exposure and not limits.allows_weights
     exposure = None if is_hidden else find_exposure(plan.aggregator, descriptor.min_updates, num_sites)
     reason, min_uploads = exposure.reason if exposure else None, shape.count_needed(limits) or num_sites

@@ -137,6 +137,7 @@ class SessionProtection(SiteProtection):
         # A prepared update counts for the current round, whichever round it was trained in.
         header = replace(payload.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
         policy = self._budgets.policy
-        limits = policy.for_training(job.assignment.task, dp_sgd=job.assignment.privacy is not None)
+        epsilon = await self._forecast_epsilon(job, policy, payload)
+        limits = policy.for_training(job.assignment.task, dp_sgd=job.assignment.privacy is not None, epsilon=epsilon)
         summed = replace(payload, header=replace(header, allows_repeats=limits.repeats == "always"))
         return summed.to_masked(step.words.data.cast("B"), step.reply)

@@ -13,6 +13,7 @@ from ....algorithms.extras import build_update_layout
 from ....plan import Plan
 from ....planning.outline import outline_cohort
 from ....planning.review import review_training
+from ....privacy.secagg.client.policy import SumPolicy
 from ....privacy.secagg.parameters.staleness import to_round_plan
 from ....privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted, list_tensor_sizes
 from ...rounds.budget import compute_session_epsilon
@@ -29,12 +30,12 @@ class SessionPreview:
 
     def write(self, update: PreviewUpdate, folder: Path) -> Disclosure:
         """Run the session, and write the masked update to ``update.bin``."""
-        round, dry_run = self.round, self._run_session(update)
+        round, limits = self.round, self._choose_limits()
+        dry_run = self._run_session(update, limits)
         session = dry_run.session
         use = round.use if round.use.events else round.budgets.plan_secagg_use(round.task, session)
         if session.shares_noise:
             use = replace(use, honest_sites=session.honest_survivors, colluders=session.colluders)
-        limits = round.policy.for_training(round.task, dp_sgd=round.plan.example_privacy is not None)
         header = replace(
             write_upload(replace(update, chunks=[dry_run.words.data.cast("B")]), folder),
             num_examples=0,
@@ -46,22 +47,20 @@ class SessionPreview:
         details = {"epsilon": compute_session_epsilon(session), "secure": list(dry_run.messages)}
         return Disclosure(header, describe_payload(session), details, use)
 
-    def _run_session(self, update: PreviewUpdate) -> DryRun:
-        round, plan, layout = self.round, self.round.plan, self.round.layout
+    def _choose_limits(self) -> SumPolicy:
+        round, plan = self.round, self.round.plan
+        dp_sgd, epsilon = plan.example_privacy is not None, math.inf
+        if dp_sgd:
+            epsilon = round.budgets.forecast_run_epsilon(round.task, round.use.run, plan.rounds, round.use, plan)
+        return round.policy.for_training(round.task, noised=plan.noises_sum, dp_sgd=dp_sgd, epsilon=epsilon)
+
+    def _run_session(self, update: PreviewUpdate, limits: SumPolicy) -> DryRun:
+        plan, layout = self.round.plan, self.round.layout
         num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
         sent = shrink_layout(layout, plan.upload_compression)
         num_values = sent.num_trainable + num_buffers
         values = update.clipped or np.frombuffer(b"".join(update.chunks), "<f4", num_values)
         weight = update.result.num_examples if is_example_weighted(plan) else None
-        dp_sgd, epsilon = plan.example_privacy is not None, math.inf
-        if dp_sgd:
-            epsilon = round.budgets.forecast_run_epsilon(round.task, round.use.run, plan.rounds, round.use, plan)
-        limits = round.policy.for_training(
-            round.task,
-            noised=plan.noises_sum,
-            dp_sgd=dp_sgd,
-            epsilon=epsilon,
-        )
         tensor_sizes = list_tensor_sizes(sent)
         return dry_run_plan(values, weight, self._choose_cohort(), limits, num_buffers, tensor_sizes)
 

@@ -222,7 +222,11 @@ def test_plan_check_covers_the_sum_of_the_metrics():
         (STRICT | BUDGET | {"secure": {"repeat_starts": []}}, DP_SGD, True, False),
         (STRICT | BUDGET | {"secure": {"trainings_per_model": 1}}, DP_SGD, True, False),
         (STRICT | BUDGET, {}, True, False),
-        (STRICT, DP_SGD, True, False),
+        (STRICT, DP_SGD, True, True),
+        (STRICT, DP_SGD, False, False),
+        (STRICT, {"privacy": DP_SGD["privacy"] | {"target_epsilon": 11.0}}, True, False),
+        (STRICT | {"secure": {"min_honest": 2}}, DP_SGD, True, False),
+        (STRICT | {"secure": {"dp_sgd_epsilon": 8}}, DP_SGD, True, False),
         ({}, {}, False, True),
     ],
 )
@@ -230,6 +234,18 @@ def test_only_budgeted_dp_sgd_repeats_a_start_by_default(mode, policy, privacy, 
     earlier = [ModelUse("first", 1, 1, frozenset(bytes([site]) for site in range(5)), noised)]
     rules = [each.rule for each in review(policy, mode | privacy, 5, earlier_uses=earlier)]
     assert rules == ([] if accepts else ["policy/model-reused"])
+
+
+@pytest.mark.parametrize(
+    ("consent", "privacy", "accepts"), [(False, DP_SGD, True), (False, {}, False), (True, {}, True)]
+)
+def test_tables_without_a_budget_need_noise_or_consent_for_the_committee(consent, privacy, accepts):
+    tables = {"data": {"tables": {"t": {"path": "t.csv", "columns": ["age"]}}}}
+    tables |= {"tasks": {"tabular": {"code_sha256": "any"}}} | (
+        {"committee": {"allow_exposure": True}} if consent else {}
+    )
+    objections = review(STRICT | tables, COMMITTEE | privacy | {"task": "tabular"}, 9)
+    assert ["on its tables" in each.reason for each in objections] == ([] if accepts else [True])
 
 
 def test_same_participants_may_repeat_a_start():

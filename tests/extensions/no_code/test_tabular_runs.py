@@ -356,6 +356,15 @@ async def test_four_secure_sites_train_with_the_rule_for_noisy_updates(tmp_path)
     assert r2_score(new.cost, predicted) > 0.25  # eight rounds reach about 0.5, and the default 50 reach 0.95
 
 
+@pytest.mark.parametrize("rule", ["robust", "mean"])
+async def test_sites_without_a_budget_repeat_a_private_plan(tmp_path, rule):
+    async with federation(tmp_path, budget="none", profile=["--profile", "secure"]) as trial:
+        for _ in range(2):
+            run = await trial.submit(make_plan(epsilon=8, rounds=1, aggregator=rule))
+            shown = await trial.local.ended(run.id)
+            assert (shown.state, shown.reason) == ("finished", "")
+
+
 async def test_a_paused_run_passes_the_review_and_continues(tmp_path):
     async with federation(tmp_path) as trial:
         plan = make_plan(epsilon=3, rounds=40)

@@ -240,6 +240,13 @@ async def test_budgeted_dp_sgd_may_repeat_a_start(tmp_path, consent):
             assert (await site.accepts(site.offer(site.assignment(run, privacy=dp_sgd(2.0))))).header.allows_repeats
 
 
+async def test_without_a_budget_only_a_small_epsilon_repeats_a_start(tmp_path):
+    async with CommitteeSite(tmp_path, STRICT).running() as site:
+        for run in ("run1", "run2"):
+            assert (await site.accepts(site.offer(site.assignment(run, privacy=dp_sgd(20.0))))).header.allows_repeats
+        assert "model-reused" in await site.refuses(site.offer(site.assignment("run3", privacy=dp_sgd(0.2))))
+
+
 async def test_masks_and_committee_cannot_share_a_model_even_within_a_round(tmp_path):
     async with CommitteeSite(tmp_path, STRICT).running() as site:
         offer = site.offer()
