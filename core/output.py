@@ -25,6 +25,11 @@ def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")(command)
 
 
+def force_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--force`` to a command that writes files, as the argument ``overwrite``."""
+    return click.option("--force", "overwrite", is_flag=True, help="Replace an output file that exists.")(command)
+
+
 def skip_option(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``--skip`` to a command that takes a checkpoint."""
     text = "Leave tensors of --model out, as in 'classifier.*'. May be repeated."

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
+
+from ..core.output import force_option
+from ..core.overwrite import check_output
 
 if TYPE_CHECKING:
     from .dashboard import DemoDashboard
@@ -32,18 +36,31 @@ keep_option = click.option(
     type=click.Path(path_type=Path, file_okay=False),
     help="Keep the server's and sites' files in this new folder.",
 )
-json_option = click.option(
-    "--json-file",
-    type=click.Path(path_type=Path, dir_okay=False),
-    envvar="DEMO_JSON",
-    help="Also write the result here as JSON.",
-)
 model_option = click.option(
     "--model", metavar="NAME|FOLDER", help="BERT model to fine-tune. Default: all-MiniLM-L6-v2, from the Hub."
 )
 dashboard_option = click.option(
     "--dashboard", is_flag=True, help="Show the run in a browser, and keep the federation running until Ctrl-C."
 )
+
+
+def json_option(command: Callable[..., None]) -> Callable[..., None]:
+    """Add ``--json-file`` and ``--force`` to a demo, and check its output files before it trains."""
+
+    @click.option(
+        "--json-file",
+        type=click.Path(path_type=Path, dir_okay=False),
+        envvar="DEMO_JSON",
+        help="Also write the result here as JSON.",
+    )
+    @force_option
+    @wraps(command)
+    def with_check(overwrite: bool, **arguments: Any) -> None:
+        for path in filter(None, (arguments["json_file"], arguments.get("report"))):
+            check_output(path, overwrite=overwrite)
+        command(**arguments)
+
+    return with_check
 
 
 @demo.command()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -119,14 +118,6 @@ def open_demo_folder(keep: Path | None, prefix: str) -> Iterator[Path]:
     if keep.exists():
         raise ConfigError(f"{keep} exists already", hint="pass a new folder to --keep")
     yield private_folder(keep)
-
-
-def require_writable(*paths: Path | None) -> None:
-    """Refuse now an output file that would otherwise fail after the training."""
-    for path in filter(None, paths):
-        if not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
-            text = f"cannot write {path}: {path.parent.resolve()} is not a writable folder"
-            raise ConfigError(text, hint="choose another path")
 
 
 def _format_metrics(metrics: Mapping[str, float]) -> str:

@@ -6,7 +6,6 @@ with a checksum, by which foedus recognises the cards that it may replace.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 import re
@@ -15,11 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
-from ..core.files import sha256_file, storage_errors, write
+from ..core.files import sha256_file, storage_errors
 from ..core.output import escape
-from ..errors import FoedusError
+from ..core.overwrite import CHECKSUM, add_checksum, write_output
+from ..errors import ConfigError, FoedusError
 
-_CHECKSUM = "\n<!-- foedus does not replace this card once it is edited. Checksum: "
 # Inline markup, emphasis by underscores, the start of a list or a rule, and the start of an automatic link.
 _MARKUP = re.compile(r"[\\`*\[\]|#&~$@>]|(?<![^\W_])_|^[-+=]|:(?=//)|(?<=www)\.")
 
@@ -84,10 +83,9 @@ def write_card(model: Path, card: ModelCard, *, mode: int = 0o644) -> str:
     """Write a card beside a model file and return "". If that fails, or a user wrote that file, return a warning."""
     path = locate_card(model)
     try:
-        text = _read_text(path)
-        if path.exists() and text != _add_checksum(text.partition(_CHECKSUM)[0]):
-            return f"{path} has your own text and was kept; it may describe another model. Move it to get a new card"
-        write(path, _add_checksum(card.render()), mode=mode)
+        write_output(path, add_checksum(card.render(), "card"), overwrite=False, mode=mode)
+    except ConfigError:
+        return f"{path} has your own text and was kept; it may describe another model. Move it to get a new card"
     except (OSError, FoedusError) as error:
         return f"no model card was written: {error}"
     return ""
@@ -99,7 +97,7 @@ def read_card(model: Path) -> str:
     named = re.search(r"^model_sha256: ['\"]?([0-9a-f]{64})", text, re.MULTILINE)
     if named is None or named[1] != sha256_file(model):
         return ""
-    return re.sub(f"{re.escape(_CHECKSUM)}[0-9a-f]+ -->\n?", "", text)
+    return CHECKSUM.sub("", text)
 
 
 def extend_card(text: str, metadata: Mapping[str, str], sections: Sections) -> str:
@@ -113,10 +111,6 @@ def _read_text(path: Path) -> str:
         return ""
     with storage_errors(f"reading {path}"):
         return path.read_text(encoding="utf-8-sig", errors="replace")
-
-
-def _add_checksum(text: str) -> str:
-    return f"{text}{_CHECKSUM}{hashlib.sha256(text.encode()).hexdigest()[:16]} -->\n"
 
 
 def _index_metric(name: str, metric: Mapping[str, float]) -> dict[str, Any]:

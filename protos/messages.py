@@ -689,10 +689,14 @@ class StudyReview:
 
 @dataclass(frozen=True, slots=True)
 class StudyEnd:
-    """The server's notice that a run or query is over for this site. ``outcome`` is its state, or "removed"."""
+    """The server's notice that a run or query is over for this site. ``outcome`` is its state, or "removed".
+
+    ``prefers_best`` tells a site that contributed to a run that its verdict judged an earlier model than the last.
+    """
 
     run: str
     outcome: str
+    prefers_best: bool = False
 
 
 SiteMessage = (

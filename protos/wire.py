@@ -397,7 +397,8 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
             return _review_request_from_pb(message.review_request)
         case "study_end":
             end = message.study_end
-            return StudyEnd(require_identifier(end.run, "run"), require_identifier(end.outcome, "a study's outcome"))
+            outcome_name = require_identifier(end.outcome, "a study's outcome")
+            return StudyEnd(require_identifier(end.run, "run"), outcome_name, end.prefers_best)
         case _:
             raise ProtocolError("the server sent an empty message")
 

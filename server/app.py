@@ -60,6 +60,7 @@ from .services.relay import RelayService
 from .services.session import SessionService
 from .services.site_messages import SessionHandler
 from .services.transfer import TransferService
+from .services.views import bind_verdicts
 from .storage.database import Store
 from .storage.filesystem import warn_if_networked
 from .storage.objects.client import ObjectClient
@@ -181,6 +182,7 @@ async def _serving(
     access = AccessControl(
         fed.registry, fed.runs, config.federation, authority.certificate_pem, config.limits, attestation=fed.attestation
     )
+    fed.prefers_best = bind_verdicts(fed)
     runs, intake, relay = RunManager(fed), UploadReceiver(fed), Relay(fed)
     operations = OperationsService(fed, runs, authority, draining.set)
     interceptor = AccessInterceptor(access, fed.metrics, flush)

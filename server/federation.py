@@ -67,6 +67,7 @@ class Federation:
         refusals: Each site's latest refusal. One that follows an accepted update is not stored elsewhere.
         backing_off: Runs that are waiting for their next retry or for offline sites. Resuming ends the wait.
         permanent_codes: Further error codes of refusals that are not worth waiting for.
+        prefers_best: Tells whether the verdict of the finished run with this ID judged an earlier model than the last.
         whole_digests: The digests of the whole files of recent round files, which operators fetch.
         transfers: The memory budget and the stripes of file transfers.
         links: The measured throughput of each site's link.
@@ -103,6 +104,7 @@ class Federation:
     attestation: extensions.attestation.AttestationGate | None = None
     workers: Workers = field(default_factory=Threads)
     hold: Callable[[str, str], None] = field(default=_ignore_hold)
+    prefers_best: Callable[[str], bool] = field(default=lambda _run: False)
     held: dict[str, str] = field(default_factory=dict)
     refusals: dict[str, Refusal] = field(default_factory=dict)
     backing_off: set[str] = field(default_factory=set)

@@ -16,8 +16,8 @@ from ..client_sdk.adaptation.report import ALONE, FEDERATED, SiteComparison
 from ..client_sdk.tasks.interchange.importing import import_model
 from ..client_sdk.tasks.repeats import require_person
 from ..client_sdk.tasks.torch_task import TorchTask
-from ..core.files import write
 from ..core.output import table
+from ..core.overwrite import add_checksum, check_output, write_output
 from ..core.parameters import use_parameters
 from ..errors import ConfigError, FoedusError
 from ..models.modelfile import Model
@@ -78,8 +78,12 @@ class Gain:
             f"After adapting, its mean {self.metric} is {linear:.3f}, and the network's {network:.3f}."
         )
 
-    def plot(self, path: str | Path) -> None:
-        """Write an HTML page with the table and, for each case mix, a chart of the mean metric against ε."""
+    def plot(self, path: str | Path, *, overwrite: bool = False) -> None:
+        """Write an HTML page with the table and, for each case mix, a chart of the mean metric against ε.
+
+        Raises:
+            ConfigError: ``path`` is a file other than a report of foedus, and ``overwrite`` is not set.
+        """
         page = ['<!doctype html><meta charset="utf-8"><title>Gain</title><style>svg { max-width: 620px }</style>']
         for column, mix in enumerate(MIXES):
             lines: dict[str, list[tuple[float, float]]] = {}
@@ -87,7 +91,8 @@ class Gain:
                 for name, sites in models.items():
                     lines.setdefault(name, []).append((epsilon, fmean(pair[column] for pair in sites.values())))
             page.append(line_chart(mix.capitalize(), "ε", f"{self.metric} of the average site", lines))
-        write(Path(path), "\n".join([*page, f"<pre>{escape(str(self))}</pre>"]))
+        page.append(f"<pre>{escape(str(self))}</pre>")
+        write_output(Path(path), add_checksum("\n".join(page)), overwrite=overwrite)
 
 
 def simulate_gain(
@@ -99,6 +104,7 @@ def simulate_gain(
     epsilons: Sequence[float] = (2, 4, 8),
     metric: str = "",
     plot: str | Path | None = None,
+    overwrite: bool = False,
 ) -> Gain:
     """Simulate a study at several values of ε, and print how its models compare with training alone and pooled.
 
@@ -112,6 +118,7 @@ def simulate_gain(
         epsilons: The values that replace the plan's ``target_epsilon``.
         metric: "accuracy", "mean_recall", "auc", "dice" or "loss". By default, the first that the task has.
         plot: The HTML file to write, if any.
+        overwrite: Replace that file even if it is not a report of foedus.
 
     Raises:
         ConfigError: The arguments conflict, or a site has too few records or lacks the metric.
@@ -122,8 +129,8 @@ def simulate_gain(
     settings, path = load_plan(plan or {}, given[0].name)
     if settings.example_privacy is None or not len(epsilons):
         raise ConfigError("simulate_gain needs a plan with DP-SGD, and at least one ε")
-    if plot is not None and not Path(plot).parent.is_dir():
-        raise ConfigError(f"there is no folder {Path(plot).parent}")
+    if plot is not None:
+        check_output(Path(plot), overwrite=overwrite)
     privacy = settings.example_privacy.model_dump(exclude_unset=True, exclude={"noise_multiplier"})
     initial = import_model(path, given[0], seed=settings.seed) if path else given[0].initial(settings.seed)
     with use_parameters(settings.training.parameters):
@@ -164,7 +171,7 @@ def simulate_gain(
                 }
     print(gain)
     if plot is not None:
-        gain.plot(plot)
+        gain.plot(plot, overwrite=overwrite)
     return gain
 
 

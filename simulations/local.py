@@ -353,9 +353,9 @@ class LocalFederation:
         """Run an analytics query on the sites in the roster. Raises ``RoundFailed`` or ``PolicyRefused`` on failure."""
         return ask(self.operator, lambda stub: ask_query(stub, query))
 
-    def fetch(self, run: str, which: str, path: Path) -> str:
-        """Download a model of a run, such as "last", with its card, and return its SHA-256."""
-        return ask(self.operator, lambda stub: fetch_with_card(stub, run, which, path))[0]
+    def fetch(self, run: str, which: str, path: Path, *, overwrite: bool = False) -> str:
+        """Download a model of a run, such as "last", with its card, and return its SHA-256. See ``Client.fetch``."""
+        return ask(self.operator, lambda stub: fetch_with_card(stub, run, which, path, overwrite=overwrite))[0]
 
     def own_model(self, site: str, run: str) -> Model:
         """Return a site's local model in a gossip run, or raise ``NotFound``."""

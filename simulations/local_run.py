@@ -68,7 +68,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
             run = _wait(client, submitted.id, plan.rounds)
         except RoundFailed:
             raise RoundFailed(f"the simulated run has failed: {client.status(submitted).reason}") from None
-        path = client.fetch(run, path=federation.folder / "last.safetensors").path
+        path = client.fetch(run, "last", federation.folder / "last.safetensors").path
         model = replace(ModelFile.open(path).read(), frozen=initial.frozen)  # the files do not outlive the federation
         personal = sites if find_personal(plan.algorithm) else {}
         states = {site: _open_state(federation, member, run.id) for member, site in personal.items()}

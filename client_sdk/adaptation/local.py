@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -16,6 +15,7 @@ from ...core.configuration import load
 from ...core.extensions import TABULAR_TASK
 from ...core.files import sha256_file
 from ...core.lookup import resolve_name
+from ...core.overwrite import check_output, draft_file
 from ...core.parameters import DICTIONARY, use_parameters
 from ...errors import BaseUnavailable, ConfigError, NotFound
 from ...models.card import ModelCard, tabulate_classes, write_card
@@ -25,7 +25,7 @@ from ...models.kinds import PREPROCESSING, describe_tabular_model, read_class_na
 from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
 from ..config import SiteConfig
 from ..config.data_rules import use_data_rules
-from ..connection.results import _add_labels
+from ..connection.results import _add_labels, open_best_model
 from ..data.held_out.overlap import has_same_held_out, keep_history
 from ..policy.code_approval import require_approved
 from ..policy.history import read_secret_runs
@@ -61,22 +61,25 @@ class _Subject:
 
 
 def evaluate_site_model(
-    home: str | Path, run: str = "", *, model: str | Path | None = None, task: str = ""
+    home: str | Path, run: str = "", *, model: str | Path | None = None, task: str = "", last: bool = False
 ) -> SiteEvaluation:
-    """Score a model exactly on the site's held-out records. Nothing is sent or charged.
+    """Score a model exactly on the site's held-out records. No result is sent, and nothing is charged.
+
+    The model is the one that the run's verdict judged. If that is not the site's last one, it is downloaded.
 
     Args:
         home: The site's home folder. The site and the server may be running or not.
         run: The run's name, its ID or a prefix of its ID. By default, the site's latest run.
         model: A model file or a checkpoint to use instead of the run's model.
         task: Consider only this task and its runs.
+        last: Use the site's last model of the run, whatever the verdict.
 
     Raises:
         NotFound: The site keeps no model of such a run.
         ConfigError: The task has no held-out records, or is neither a ``TorchTask`` nor the tabular task, or the
             site's sets have changed since the run.
     """
-    with _open_subject(SiteHome(Path(home)), run, model, task) as subject:
+    with _open_subject(SiteHome(Path(home)), run, model, task, last) as subject:
         result = engine.evaluate(subject.task, subject.model)
     return replace(result, notes=subject.notes + result.notes)
 
@@ -88,6 +91,8 @@ def adapt_site_model(
     *,
     model: str | Path | None = None,
     task: str = "",
+    last: bool = False,
+    overwrite: bool = False,
     sensitivity: float | None = None,
     positive: str | None = None,
     progress: Progress = engine.no_progress,
@@ -95,11 +100,12 @@ def adapt_site_model(
 ) -> SiteComparison:
     """Adapt a run's model to the site's records, and write it with a model card. **The result is not private.**
 
-    Nothing is sent or charged. See docs/guides/adapting.md.
+    No result is sent, and nothing is charged. See docs/guides/adapting.md.
 
     Args:
-        home, run, model, task: As in ``evaluate_site_model``.
-        path: The file to write. It may replace only an adapted model.
+        home, run, model, task, last: As in ``evaluate_site_model``.
+        path: The file to write.
+        overwrite: Replace it if it exists.
         sensitivity: Also find the threshold that detects this share of the cases of the class ``positive``.
         positive: The name of that class, or its number if the classes have no names.
         progress: Receives the completed share of the work.
@@ -107,12 +113,12 @@ def adapt_site_model(
 
     Raises:
         NotFound: The site keeps no model of such a run, or only an early one.
-        ConfigError: The task is unsupported or has too few training records, or ``path`` is another file.
+        ConfigError: The task is unsupported or has too few training records, or ``path`` exists.
     """
     site = SiteHome(Path(home))
     path = Path(path)
-    _check_output(path)
-    with _open_subject(site, run, model, task, needs_last=model is None) as subject:
+    check_output(path, overwrite=overwrite)
+    with _open_subject(site, run, model, task, last, needs_last=model is None) as subject:
         if subject.model.layout.is_adapted:  # it has seen the validation records
             raise ConfigError(f"{model} is already adapted", hint="adapt the federation's model")
         initial = ReceivedStore(site).load(subject.run, "initial")
@@ -127,7 +133,8 @@ def adapt_site_model(
             dp_sgd=subject.dp_sgd,
         )
         chosen = result.model.with_adapted(True)
-        digest = write_model(path, chosen).digest()
+        with draft_file(path, overwrite=overwrite) as draft:
+            digest = write_model(draft, chosen).digest()
         columns = list_column_names(subject.task)
     comparison = replace(result.comparison, notes=subject.notes + result.comparison.notes)
     sections: Sections = {"Privacy": [NOT_PRIVATE], **describe_comparison(comparison)}
@@ -143,15 +150,6 @@ def adapt_site_model(
     return comparison
 
 
-def _check_output(path: Path) -> None:
-    if not path.parent.is_dir() or not os.access(path.parent, os.W_OK):
-        raise ConfigError(f"there is no writable folder {path.parent}")
-    if not path.exists() or (path.is_file() and not path.stat().st_size):
-        return
-    if not (path.is_file() and is_foedus_model(path) and ModelFile.open(path).layout.is_adapted):
-        raise ConfigError(f"{path} exists and is not an adapted model", hint="choose another file with --out")
-
-
 def _describe_kept(home: SiteHome, run: str, record: ReceivedRun, *, needs_last: bool) -> Iterator[str]:
     """Say what the site's copy of a run's model lacks. A site that only trains never receives the last round's."""
     which = f"round {record.round} of {record.rounds}"
@@ -162,19 +160,17 @@ def _describe_kept(home: SiteHome, run: str, record: ReceivedRun, *, needs_last:
                 hint=f"{FETCH}. To use the site's copy, pass --model {home.received / run / 'latest'}",
             )
         yield f"It is from {which}. If the run went on, {FETCH}."
-    if PersonalStore(home).read(run) is not None:
-        yield "It lacks this site's personal weights. Pass the file from 'foedus site model --personal' as --model."
 
 
 @contextmanager
 def _open_subject(
-    home: SiteHome, key: str, file: str | Path | None, name: str, *, needs_last: bool = False
+    home: SiteHome, key: str, file: str | Path | None, name: str, last: bool, *, needs_last: bool = False
 ) -> Iterator[_Subject]:
     """Load a model and its task. Within the block, the task reads its data as it did in the run."""
     config = load(SiteConfig, home.config)
     store = ReceivedStore(home)
     if file and Path(file).resolve() in home.received.resolve().glob("*/latest"):  # it needs the site's frozen base
-        key, file = Path(file).resolve().parent.name, None
+        key, file, last = Path(file).resolve().parent.name, None, True
     model = ModelFile.open(Path(file)).view() if file and is_foedus_model(Path(file)) else None
     is_tabular = model is not None and PREPROCESSING in model.frozen
     run = "" if is_tabular else _find_run(home, key, name)
@@ -207,9 +203,15 @@ def _open_subject(
             model = model or import_model(file, task)
         elif (home.gossip / run).exists():
             model = GossipStore(home.gossip).load_model(run)
+        elif store.prefers_best(run) and not last:
+            notes.append("It is the run's best model, which the verdict judged instead of the last one.")
+            model = stack.enter_context(open_best_model(home, run))
         elif record is not None:
             notes += _describe_kept(home, run, record, needs_last=needs_last)
             model = store.load(run, "latest")
+        if file is None and PersonalStore(home).read(run) is not None:
+            hint = "Pass the file from 'foedus site model --personal' as --model."
+            notes.append(f"It lacks this site's personal weights. {hint}")
         if model is None:
             raise NotFound(f"the site's copy of the model of run {run} is missing", hint=FETCH)
         if run and not (file and model.layout.labels):

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...core.output import emit, escape, json_option, table
-from .options import home_option
+from ...core.output import emit, escape, force_option, json_option, table
+from .options import home_option, last_option
 
 if TYPE_CHECKING:
     from ..adaptation.report import Sections
@@ -22,6 +22,7 @@ _task_option = click.option("--task", default="", help="The name of the task, if
 @click.command()
 @click.argument("run", default="", required=False)
 @_model_option
+@last_option
 @_task_option
 @home_option
 @json_option
@@ -29,7 +30,7 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
     """Score a model on this site's held-out records.
 
     RUN is the run's name or ID; by default the site's latest run. The results are exact, and have 95% intervals.
-    Nothing is sent or charged.
+    No result is sent, and nothing is charged.
     """
     from ..adaptation.local import evaluate_site_model
     from ..adaptation.report import describe_evaluation
@@ -43,12 +44,14 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
 @click.option(
     "--out", type=click.Path(dir_okay=False), default="adapted.safetensors", show_default=True, help="File to write."
 )
+@force_option
 @click.option("--sensitivity", type=float, help="Find the threshold that detects this share of cases, such as 0.9.")
 @click.option("--positive", metavar="CLASS", help="With --sensitivity: the class to detect.")
 @click.option(
     "--max-trainings", type=click.IntRange(0), help="Train at most this many models; 0 only refits by regression."
 )
 @_model_option
+@last_option
 @_task_option
 @home_option
 @json_option
@@ -56,7 +59,8 @@ def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None
     """Adapt a run's model to this site's own records.
 
     RUN is the run's name or ID; by default the site's latest run. This averages the federation's model with the
-    site's own fit, and compares the result with both. Nothing is sent or charged. The adapted model is not private.
+    site's own fit, and compares the result with both. No result is sent, and nothing is charged. The adapted model is
+    not private.
     """
     from ...models.modelfile import NOT_PRIVATE
     from ..adaptation.local import adapt_site_model

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from ...core import extensions
-from ...core.output import emit, json_option
+from ...core.output import emit, force_option, json_option
 from .options import home_option
 
 if TYPE_CHECKING:
@@ -82,22 +82,29 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
 @click.argument("task")
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=Path("timeline"))
 @click.option("--steps", type=click.IntRange(min=1), default=3, show_default=True, help="Number of steps to record.")
+@force_option
 @batch_option
 @optimizer_option
 @home_option
 @json_option
-def profile(task: str, folder: Path, steps: int, batch_size: int, optimizer: str, home: Path, as_json: bool) -> None:
+def profile(
+    task: str, folder: Path, steps: int, overwrite: bool, batch_size: int, optimizer: str, home: Path, as_json: bool
+) -> None:
     """Record a profiler trace of a few training steps.
 
     Trains TASK in its layout and writes one trace per local rank and a merged trace to FOLDER (default: timeline). Open
     them in chrome://tracing or ui.perfetto.dev.
     """
+    from ...core.overwrite import check_folder, draft_folder
     from ...plan import LocalTraining
     from ..cluster.jobs.profiling import record_traces
 
     site_task = _load_site_task(home, task, None)
     training = LocalTraining.model_validate({"steps": steps, "batch_size": batch_size, "optimizer": optimizer})
-    written = record_traces(site_task, training, folder)
+    names = r"(rank-[0-9]+|all)\.trace\.json"
+    check_folder(folder, names, overwrite=overwrite)
+    with draft_folder(folder, names, overwrite=overwrite) as draft:
+        written = [folder / path.name for path in record_traces(site_task, training, draft)]
     emit({"files": [str(path) for path in written]}, "\n".join(map(str, written)), as_json=as_json)
 
 

@@ -40,6 +40,9 @@ profile_option = click.option(
     help="The site's policy profile. secure (at first) requires secure aggregation, open lets the plan decide, and "
     "competitors requires masks that withstand the server with all but three sites.",
 )
+last_option = click.option(
+    "--last", is_flag=True, help="Use the last model, even if the verdict judged an earlier one."
+)
 home_option = click.option(
     "--home",
     type=click.Path(path_type=Path, file_okay=False),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from ...core.output import emit, json_option
+from ...core.output import emit, force_option, json_option
 from .options import home_option, port_option
 
 
@@ -34,20 +34,21 @@ def dashboard(port: int, no_browser: bool, home: Path, as_json: bool) -> None:
 
 @click.command()
 @click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("site-report.html"))
+@force_option
 @home_option
 @json_option
-def report(path: Path, home: Path, as_json: bool) -> None:
+def report(path: Path, overwrite: bool, home: Path, as_json: bool) -> None:
     """Write an HTML record of all studies, for an auditor.
 
     It shows who asked for each study, the site's decisions, the ε spent, and the kind, size, digest and time of
     everything that has left the site. Studies without differential privacy are included.
     """
-    from ...core.files import write_private
+    from ...core.overwrite import add_checksum, write_output
     from ..diagnostics.pages.rendering import render_report
     from ..diagnostics.pages.snapshot import read_snapshot
     from ..storage.home import SiteHome
 
     snapshot = read_snapshot(SiteHome(home))
-    write_private(path, render_report(snapshot, time.time()))
+    write_output(path, add_checksum(render_report(snapshot, time.time())), overwrite=overwrite, mode=0o600)
     data = {"file": str(path), "studies": len(snapshot.studies), "record_sha256": snapshot.record_sha256}
     emit(data, str(path), as_json=as_json)

@@ -10,11 +10,10 @@ import click
 from click.core import ParameterSource
 
 from ...core import extensions
-from ...core.output import echo, emit, escape, json_option, print_warning
-from ...errors import ConfigError
+from ...core.output import echo, emit, escape, force_option, json_option, print_warning
 from .data_options import read_options
 from .export_options import describe_graph, export_options
-from .options import home_option
+from .options import home_option, last_option
 
 if TYPE_CHECKING:
     from ..policy.tables.options import ReadOptions
@@ -26,7 +25,9 @@ _MODEL = Path("model.safetensors")
 @click.command()
 @click.argument("run", default="", required=False)
 @click.option("--out", type=_FILE, default=_MODEL, show_default=True, help="File to write.")
-@click.option("--best", is_flag=True, help="Fetch the model with the best evaluation instead of the last one.")
+@force_option
+@click.option("--best", is_flag=True, help="Fetch the model with the best evaluation.")
+@last_option
 @click.option("--personal", is_flag=True, help="Write this site's personal model. Also works during the run.")
 @click.option(
     "--export",
@@ -38,19 +39,29 @@ _MODEL = Path("model.safetensors")
 @home_option
 @json_option
 def model(
-    run: str, out: Path, best: bool, personal: bool, folder: Path | None, home: Path, as_json: bool, **options: Any
+    run: str,
+    out: Path,
+    overwrite: bool,
+    best: bool,
+    last: bool,
+    personal: bool,
+    folder: Path | None,
+    home: Path,
+    as_json: bool,
+    **options: Any,
 ) -> None:
-    """Fetch the final model of a run that this site trained in.
+    """Fetch the model of a run that this site trained in.
 
-    RUN is the run's name or ID; by default the site's latest finished run. The server records the download. In a gossip
-    run, only the sites hold the trained models, and this exports the site's own. With --personal, the default is the
-    site's latest personalised run, and no personal weight leaves this machine.
+    RUN is the run's name or ID; by default the site's latest finished run. The model is the one that the run's verdict
+    judged, and the server records the download. In a gossip run, only the sites hold the trained models, and this
+    exports the site's own. With --personal, the default is the site's latest personalised run, and no personal weight
+    leaves this machine.
     """
     from ..connection.results import export_site_model, fetch_site_model
 
     if folder is None and any(options.values()):
         raise click.UsageError(f"{'--merge' if options['merge'] else 'ONNX export'} needs --export")
-    fetched = fetch_site_model(home, run, out, best=best, personal=personal)
+    fetched = fetch_site_model(home, run, out, best=best, last=last, personal=personal, overwrite=overwrite)
     for warning in fetched.warnings:
         print_warning(warning)
     if fetched.missing:
@@ -74,6 +85,7 @@ def model(
 @click.argument("file", type=_FILE)
 @click.option("--model", type=_FILE, default=_MODEL, show_default=True, help="A model from 'foedus site model'.")
 @click.option("--out", type=_FILE, default=Path("predictions.csv"), show_default=True, help="File to write.")
+@force_option
 @click.option("--personal", is_flag=True, help="Use the site's latest personal model instead of --model.")
 @click.option("--person", help="The column with the person ID, to combine each person's rows as in training.")
 @read_options
@@ -83,6 +95,7 @@ def predict(
     file: Path,
     model: Path,
     out: Path,
+    overwrite: bool,
     personal: bool,
     person: str | None,
     options: ReadOptions,
@@ -98,8 +111,6 @@ def predict(
     """
     from ..connection.results import fetch_site_model
 
-    if out.exists() and any(source.exists() and out.samefile(source) for source in (file, model)):
-        raise ConfigError(f"{out} is an input and would be overwritten", hint="choose another file with --out")
     given = {
         name
         for name in ("home", "model")
@@ -115,7 +126,7 @@ def predict(
             echo(f"using the personal model of run {fetched.run}, round {fetched.personal_round}", err=True)
         site = home if "home" in given or home.exists() else None
         predictions = extensions.no_code.predict(model, file, options, home=site, warn=print_warning, person=person)
-    predictions.to_csv(out)
+    predictions.to_csv(out, overwrite=overwrite)
     data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings, "filled": predictions.filled}
     if predictions.filled:
         print_warning(predictions.describe_filled())

@@ -16,7 +16,7 @@ import click
 
 from ...core import extensions
 from ...core.clock import SystemClock
-from ...core.output import echo, emit, escape, format_time, json_option, print_warning
+from ...core.output import echo, emit, escape, force_option, format_time, json_option, print_warning
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
 from .adaptation import adapt, evaluate
 from .approve import approve, format_data_notes, read_data_notes
@@ -257,6 +257,7 @@ def doctor(home: Path, as_json: bool) -> None:
     "--sites", type=click.IntRange(1, 10_000), help="Number of sites that train, to which the plan is fitted."
 )
 @click.option("--query", type=click.Path(path_type=Path, dir_okay=False), help="Preview this query instead of a TASK.")
+@force_option
 @home_option
 @json_option
 def preview(
@@ -266,6 +267,7 @@ def preview(
     plan: Path | None,
     sites: int | None,
     query: Path | None,
+    overwrite: bool,
     home: Path,
     as_json: bool,
 ) -> None:
@@ -274,10 +276,13 @@ def preview(
     Trains TASK for one round and writes every outgoing message to FOLDER (default: preview).
     To preview an analytics query instead: foedus site preview --query ages.toml [FOLDER].
     """
+    from ...core.overwrite import check_folder, draft_folder
+
     if query is not None:
-        data = extensions.analytics.preview_query(
-            home, query, Path(task) if task else folder, warn=lambda line: echo(f"warning: {line}", err=True)
-        )
+        with draft_folder(Path(task or folder), r"query\.(bin|json)", overwrite=overwrite, mode=0o700) as draft:
+            data = extensions.analytics.preview_query(
+                home, query, draft, warn=lambda line: echo(f"warning: {line}", err=True)
+            )
         emit(
             data,
             extensions.analytics.format_analyses(data) if "analyses" in data else json.dumps(data, indent=2),
@@ -290,7 +295,10 @@ def preview(
         raise click.UsageError("specify a TASK or --query")
     from ..diagnostics.preview import preview as write_preview
 
-    data = write_preview(home, task, folder, model=model, plan=plan, num_sites=sites or 0)
+    names = r"(update|ranges|decoded|step)\.bin|update\.json|parcel\.safetensors"
+    check_folder(folder, names, overwrite=overwrite)
+    with draft_folder(folder, names, overwrite=overwrite, mode=0o700) as draft:
+        data = write_preview(home, task, draft, model=model, plan=plan, num_sites=sites or 0)
     for notice in () if as_json else data["notices"]:
         if notice["level"] == "warning":
             print_warning(notice["text"])

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...core.output import echo, emit, enter_home, escape, json_option, print_warning, skip_option
+from ...core.output import echo, emit, enter_home, escape, force_option, json_option, print_warning, skip_option
 from ...errors import EXIT_FAILED, ConfigError
 from .export_options import describe_graph, export_options
 
@@ -106,6 +106,7 @@ def check(
 @click.option("--without-base", is_flag=True, help="Name pretrained frozen weights by digest; sites must have them.")
 @click.option("--label", "labels", multiple=True, metavar="NAME", help="Name a class; repeat in the order of outputs.")
 @click.option("--allow-upload", is_flag=True, help="Remove the mark of an adapted --model, which is not private.")
+@force_option
 @json_option
 def init(
     entry: str,
@@ -118,12 +119,14 @@ def init(
     as_json: bool,
     labels: tuple[str, ...] = (),
     allow_upload: bool = False,
+    overwrite: bool = False,
 ) -> None:
     """Write a task's initial model for 'foedus run submit'.
 
     ENTRY is FILE.py:NAME or MODULE:NAME. PATH defaults to initial.safetensors. A checkpoint is a safetensors file, a
     save_pretrained folder or a peft adapter folder.
     """
+    from ...core.overwrite import draft_file
     from ...models.modelfile import write_model
     from ..tasks.interchange.importing import import_model
     from ..training.frozen_source import list_seed_independent
@@ -137,10 +140,12 @@ def init(
     initial = initial.with_labels(labels or initial.layout.labels)
     if allow_upload:
         initial = initial.with_adapted(False)
-    model = write_model(path, initial, omit=list_seed_independent(found, initial, seed) if without_base else ())
+    with draft_file(path, overwrite=overwrite) as draft:
+        model = write_model(draft, initial, omit=list_seed_independent(found, initial, seed) if without_base else ())
+        sha256 = model.digest()
     data: dict[str, Any] = {
         "path": str(path),
-        "sha256": model.digest(),
+        "sha256": sha256,
         "layout_sha256": model.layout.digest,
         "update_bytes": model.layout.update_bytes,
         "tensors": [[t.name, list(t.shape), t.dtype, t.role.value] for t in model.layout.tensors],

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+import tempfile
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from ...core.blocking import run_blocking
 from ...core.configuration import load
 from ...core.files import atomic_write, private_folder, storage_errors
 from ...core.lookup import resolve_name
+from ...core.overwrite import draft_file
 from ...errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, FoedusError, NotFound, RunStateError
 from ...models.card import ModelCard, Table, format_digest, tabulate_classes, write_card
 from ...models.frozen_base import FrozenBase, hash_tensor
@@ -65,6 +67,7 @@ class SiteModel:
         name: The run's name; empty for a gossip run.
         personal_round: The round in which a personal model's own weights were last trained; 0 for a global model.
         warnings: Reasons why the model may not be the one that the caller expects.
+        is_best: Whether it was selected as the best model, and not as the last one.
     """
 
     run: str
@@ -74,6 +77,7 @@ class SiteModel:
     name: str = ""
     personal_round: int = 0
     warnings: tuple[str, ...] = ()
+    is_best: bool = False
 
 
 def fetch_site_model(
@@ -82,10 +86,13 @@ def fetch_site_model(
     path: str | Path = "model.safetensors",
     *,
     best: bool = False,
+    last: bool = False,
     personal: bool = False,
+    overwrite: bool = False,
 ) -> SiteModel:
-    """Write the final model of a run to which this site contributed an update. The site may be running or not.
+    """Write the model of a run to which this site contributed an update. The site may be running or not.
 
+    By default, this is the model that the run's verdict judged: the last one, unless only an earlier one shows a gain.
     The download is verified against the run's digest, and resumes if it is repeated after a failure. Of a frozen base,
     only the tensors that the site neither stores nor builds are downloaded. A gossip run's model is the site's own.
 
@@ -93,20 +100,26 @@ def fetch_site_model(
         home: The site's home folder.
         run: The run's name, its ID or a prefix of its ID. By default, the site's latest finished run.
         path: The file to write. Its model card gets the same name with ``.md`` appended.
-        best: Fetch the model with the best evaluation instead of the last one.
+        best: Fetch the model with the best evaluation.
+        last: Fetch the last model.
         personal: Write the site's personal model, by default of its latest personalised run. If the run has not
             finished or the server cannot be reached, it is based on the last global model that the site received.
+        overwrite: Replace a file with other content.
 
     Raises:
+        ConfigError: ``path`` has other content.
         NotFound: The site contributed to no such run.
         RunStateError: The run has not finished.
         AccessDenied: The site is suspended or revoked.
         CorruptTransfer: The download does not match its digest.
     """
+    if best and last:
+        raise ConfigError("pass either --best or --last")
     site = SiteHome(Path(home))
-    fetched = _write_site_model(site, run, Path(path), best=best, personal=personal)
+    which = transfer_pb2.ResultRequest(run=run, best=best, last=last)
+    fetched = _write_site_model(site, which, Path(path), personal=personal, overwrite=overwrite)
     try:
-        warning = write_card(fetched.path, _build_card(site, fetched, best=best, personal=personal))
+        warning = write_card(fetched.path, _build_card(site, fetched, personal=personal))
     except FoedusError as error:  # a damaged ledger or policy must not withhold the model
         warning = f"no model card was written: {error}"
     if warning:
@@ -114,14 +127,28 @@ def fetch_site_model(
     return fetched
 
 
-def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: bool) -> ModelCard:
+@contextmanager
+def open_best_model(home: SiteHome, run: str) -> Iterator[Model]:
+    """Download a run's best model for the duration of the block."""
+    with tempfile.TemporaryDirectory(dir=home.received / run) as folder:
+        try:
+            _, model = run_blocking(_download(home, transfer_pb2.ResultRequest(run=run, best=True), Path(folder)))
+        except (RunStateError, NotFound, AccessDenied, ConnectionFailed) as error:
+            raise NotFound(
+                f"the verdict of run {run} judged an earlier model than the site's, which cannot be fetched: {error}",
+                hint="pass the file from 'foedus site model' as --model, or use the site's copy with --last",
+            ) from error
+        yield model
+
+
+def _build_card(home: SiteHome, fetched: SiteModel, *, personal: bool) -> ModelCard:
     """Describe a model from the site's own record and ledger."""
     with StudyRecord(home).read() as histories:
         history = histories.by_run.get(fetched.run)
     proposal = history.find_latest(fetched.run) if history else None
     plan = read_terms(proposal).plan if proposal else None
     survey = SurveyStore(home).read(proposal.task, proposal.code_sha256) if proposal else None
-    subject = f"copy of the {'best' if best else 'last'} model"
+    subject = f"copy of the {'best' if fetched.is_best else 'last'} model"
     privacy = _describe_privacy(home, fetched.run, plan)
     if personal:
         subject = "personal model"
@@ -165,22 +192,34 @@ def _describe_privacy(home: SiteHome, run: str, plan: Plan | None) -> list[str]:
     ]
 
 
-def _write_site_model(site: SiteHome, run: str, path: Path, *, best: bool, personal: bool) -> SiteModel:
+def _write_site_model(
+    site: SiteHome, which: transfer_pb2.ResultRequest, path: Path, *, personal: bool, overwrite: bool
+) -> SiteModel:
     if personal:
-        if best:
+        if which.best:
             raise ConfigError(
                 "a site keeps only its latest personal weights, which do not fit an earlier model", hint="omit --best"
             )
-        run = _resolve_stored(site, site.personal, run)
-        return run_blocking(_export_personal(site, PersonalStore(site).find(run), path))
+        run = _resolve_stored(site, site.personal, which.run)
+        return run_blocking(_export_personal(site, PersonalStore(site).find(run), path, overwrite))
     gossip = GossipStore(site.gossip)
-    run = _resolve_stored(site, site.gossip, run)
+    which.run = run = _resolve_stored(site, site.gossip, which.run)
     if run and any(folder.name.startswith(run) for folder in site.gossip.glob("*")):
-        if best:
+        if which.best:
             raise ConfigError("a site keeps only its last model of a gossip run", hint="omit --best")
         run = gossip.find(run)
-        return SiteModel(run, path, write_model(path, _add_labels(site, run, gossip.load_model(run))).digest())
-    return run_blocking(_fetch(site, run, path, best=best))
+        return _write_file(site, run, gossip.load_model(run), path, overwrite)
+    return run_blocking(_fetch(site, which, path, overwrite))
+
+
+def _write_file(home: SiteHome, run: str, model: Model, path: Path, overwrite: bool) -> SiteModel:
+    """Write a model with its class names, and remove its download."""
+    try:
+        with draft_file(path, overwrite=overwrite) as draft:
+            written = write_model(draft, _add_labels(home, run, model))
+            return SiteModel(run, path, written.digest(), tuple(sorted(written.omitted)))
+    finally:
+        shutil.rmtree(_locate_download(path), ignore_errors=True)
 
 
 def export_site_model(
@@ -230,22 +269,18 @@ def _resolve_stored(home: SiteHome, folder: Path, key: str) -> str:
     return resolve_name(key, names)
 
 
-async def _fetch(home: SiteHome, run: str, path: Path, *, best: bool) -> SiteModel:
-    folder = _locate_download(path)
-    result, model = await _download(home, run, folder, best=best)
-    written = write_model(path, _add_labels(home, result.run, model))
-    shutil.rmtree(folder, ignore_errors=True)
+async def _fetch(home: SiteHome, which: transfer_pb2.ResultRequest, path: Path, overwrite: bool) -> SiteModel:
+    result, model = await _download(home, which, _locate_download(path))
+    fetched = _write_file(home, result.run, model, path, overwrite)
     record, warnings = PersonalStore(home).read(result.run), []
     if record and (algorithm := find_personal(record.algorithm)) and not algorithm.trains_global_model:
         warnings.append(
             f"the global model of a {algorithm.name!r} run is incomplete: add --personal for this site's own"
         )
-    return SiteModel(
-        result.run, path, written.digest(), tuple(sorted(written.omitted)), result.name, 0, tuple(warnings)
-    )
+    return replace(fetched, name=result.name, warnings=tuple(warnings), is_best=result.best)
 
 
-async def _export_personal(home: SiteHome, run: str, path: Path) -> SiteModel:
+async def _export_personal(home: SiteHome, run: str, path: Path, overwrite: bool) -> SiteModel:
     store, states, folder = PersonalStore(home), StateStore(home.state), _locate_download(path)
     record, warnings, name = store.read(run), [], ""
     algorithm = find_personal(record.algorithm if record else None)
@@ -255,7 +290,7 @@ async def _export_personal(home: SiteHome, run: str, path: Path) -> SiteModel:
             hint="it gets them once the server has counted one of its updates, and keeps them in its 'state' folder",
         )
     try:
-        result, model = await _download(home, run, folder, best=False)
+        result, model = await _download(home, transfer_pb2.ResultRequest(run=run, last=True), folder)
         name = result.name
         if not states.has_ended(run):
             warnings.append("the site has not heard that the run has ended, so its personal weights may be out of date")
@@ -268,14 +303,8 @@ async def _export_personal(home: SiteHome, run: str, path: Path) -> SiteModel:
         raise Corrupt(
             f"the personal weights of run {run} in {home.state} are damaged", hint="restore them from a backup"
         )
-    private = folder / "personal.safetensors"
-    written = write_model(private, _add_labels(home, run, personal))
-    digest = written.digest()
-    with storage_errors(f"writing {path}"):
-        private.chmod(0o600)
-        private.replace(path)
-    shutil.rmtree(folder, ignore_errors=True)
-    return SiteModel(run, path, digest, tuple(sorted(written.omitted)), name, round, tuple(warnings))
+    fetched = _write_file(home, run, personal, path, overwrite)
+    return replace(fetched, name=name, personal_round=round, warnings=tuple(warnings))
 
 
 def _add_labels(home: SiteHome, run: str, model: Model) -> Model:
@@ -303,7 +332,9 @@ async def _read_received(home: SiteHome, source: Path, folder: Path) -> Model:
     return model
 
 
-async def _download(home: SiteHome, run: str, folder: Path, *, best: bool) -> tuple[transfer_pb2.Result, Model]:
+async def _download(
+    home: SiteHome, request: transfer_pb2.ResultRequest, folder: Path
+) -> tuple[transfer_pb2.Result, Model]:
     credentials, config = home.credentials(), load(SiteConfig, home.config)
     server, attester = home.locate(config.server, credentials), None
     if config.attestation is not None:
@@ -313,7 +344,6 @@ async def _download(home: SiteHome, run: str, folder: Path, *, best: bool) -> tu
         if attester is not None:
             await attester.attest(channel, extensions.attestation.measure_code(home, config))
         with translate_rpc_errors():
-            request = transfer_pb2.ResultRequest(run=run, best=best)
             result = await transfer_pb2_grpc.TransferStub(channel).FindResult(request, timeout=WAIT_SECONDS)
 
         async def get(sha256: str, num_bytes: int) -> Path:

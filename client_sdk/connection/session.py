@@ -87,6 +87,7 @@ from ..storage.secagg_store import SecAggStore
 from ..studies.exit import SessionExit
 from ..studies.liaison import StudyLiaison
 from ..tasks.entry import code_sha256
+from ..tasks.personal.received import ReceivedStore
 from ..tasks.placement import DeviceReport, join_labels
 from ..training.algorithm.features import list_features
 from .enrolment import describe_server
@@ -530,6 +531,8 @@ class ServerConnection:
         if isinstance(message, StudyEnd) and message.outcome == POSTPONED:
             self.reviewer.postpone(message.run)
             return
+        if isinstance(message, StudyEnd):  # first, so that it is known once the site shows the run as ended
+            ReceivedStore(self.home).record_end(message)
         failure = await self.studies.handle(message, self._find_code)
         if isinstance(message, StudyEnd):
             self.reviewer.end(message.run)

@@ -14,11 +14,12 @@ from rich.console import Console
 
 from ...core import configuration
 from ...core.files import write
+from ...core.overwrite import add_checksum
 from ...plan import Plan
 from ...planning.rule_choice import choose_rule
 from ...simulations.local import LocalFederation
 from ...simulations.simulation import simulate
-from ..display import RunDisplay, open_demo_folder, require_writable, watch
+from ..display import RunDisplay, open_demo_folder, watch
 from ..heart import attacker
 from ..heart.baseline import Quality, evaluate_model, heart_plan, train_baselines
 from ..heart.data import HOSPITALS
@@ -51,7 +52,6 @@ def run(*, report: Path, keep: Path | None, json_file: Path | None, dashboard: D
     plan = configuration.validate(Plan, _read_plan(), "the demo's plan")
     with ExitStack() as stack:
         folder = stack.enter_context(open_demo_folder(keep, "foedus-hospitals-"))
-        require_writable(report, json_file)
         console.print(textwrap.fill(INTRODUCTION, WIDTH), soft_wrap=True)
         federation = stack.enter_context(LocalFederation(folder, name="hospitals", approves=True))
         with console.status("starting a server and five sites"):
@@ -67,7 +67,7 @@ def run(*, report: Path, keep: Path | None, json_file: Path | None, dashboard: D
         baselines, undefended = train_baselines(SPLIT, heart_plan(), federated=True), _simulate_undefended_mean()
     comparison = Comparison(outcome, undefended, baselines)
     for path in (report, *([keep / "report.html"] if keep else [])):
-        write(path, comparison.render_report(INTRODUCTION))
+        write(path, add_checksum(comparison.render_report(INTRODUCTION)))
     print(f"\n{comparison.format_text()}\n\nReport: {report.resolve()}")
     if json_file:
         result = summarise_result(choose_rule(plan).plan, ATTACK, outcome, baselines, time.monotonic() - start) | {

@@ -70,8 +70,6 @@ def run(
         ConnectionFailed, RoundFailed: A process exited, or the run did not finish.
     """
     console, start = Console(stderr=True, soft_wrap=True), time.monotonic()
-    if json_file and not (json_file.parent.is_dir() and os.access(json_file.parent, os.W_OK)):
-        raise ConfigError(f"cannot write {json_file}: its folder is not writable", hint="choose another path")
     plan = load_plan(num_sites, num_attackers, aggregator, rounds)
     model = str(Path(model).resolve()) if model and Path(model).is_dir() else model or MODEL
     with console.status(f"loading ICD-10-CM and {model}"):

@@ -36,6 +36,7 @@ from ...client_sdk.training.conversion import load_model
 from ...core.configuration import load, validate
 from ...core.files import private_folder, write
 from ...core.output import table
+from ...core.overwrite import check_folder
 from ...errors import ConfigError
 from ...models.modelfile import round_bytes
 from ...plan import Plan
@@ -84,7 +85,7 @@ def run(
     """
     console, start = Console(stderr=True), time.monotonic()
     adapter = adapter or _choose_adapter_folder()
-    _validate_outputs(adapter, json_file)
+    _validate_adapter(adapter)
     training, *test_sets = map(read_dialogues, find_files(data) if data else download_files())
     test = list(itertools.chain(*test_sets))
     model = str(Path(model).resolve()) if model and Path(model).is_dir() else model or MODEL
@@ -161,14 +162,11 @@ def _choose_adapter_folder() -> Path:
     return next(Path(name) for name in names if not os.path.lexists(name))
 
 
-def _validate_outputs(adapter: Path, json_file: Path | None) -> None:
+def _validate_adapter(adapter: Path) -> None:
     """Refuse now what would otherwise fail after the training."""
     if adapter.exists() and any(adapter.iterdir()):
         raise ConfigError(f"{adapter} exists already", hint="pass a new or empty folder to --adapter")
-    parent = next(folder for folder in adapter.resolve().parents if folder.exists())
-    for path, folder in ((adapter, parent), (json_file, json_file and json_file.parent)):
-        if folder and not (folder.is_dir() and os.access(folder, os.W_OK)):
-            raise ConfigError(f"cannot write {path}: {folder} is not a writable folder", hint="choose another path")
+    check_folder(adapter, ".*", overwrite=False)
 
 
 def _divide(dialogues: Sequence[Dialogue], folder: Path, seed: int) -> dict[str, Path]:

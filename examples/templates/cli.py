@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 
 import click
 
-from ...core.files import storage_errors
-from ...core.output import emit, escape, json_option
-from ...errors import ConfigError
+from ...core.files import storage_errors, write
+from ...core.output import emit, escape, force_option, json_option
+from ...core.overwrite import check_output
 
 FOLDER = Path(__file__).parent
 TEMPLATES = sorted(readme.parent.name for readme in FOLDER.glob("*/README.md"))
@@ -27,24 +26,25 @@ SITES = {
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--template", type=click.Choice(TEMPLATES), default="torch", show_default=True, help="Kind of project.")
+@force_option
 @json_option
-def new(folder: Path, template: str, as_json: bool) -> None:
+def new(folder: Path, template: str, overwrite: bool, as_json: bool) -> None:
     """Create a working study.
 
     The templates torch, images and huggingface use DP-SGD, secure aggregation and a robust rule.
-    The project's README.md shows how to run it. FOLDER may exist, but no file in it is ever overwritten.
+    The project's README.md shows how to run it. FOLDER may exist.
     """
-    files = [str(path.relative_to(folder)) for path in create_project(folder, template)]
+    files = [str(path.relative_to(folder)) for path in create_project(folder, template, overwrite=overwrite)]
     text = f"created {escape(str(folder))}: {', '.join(files)}\nnext, follow {escape(str(folder / 'README.md'))}"
     emit({"path": str(folder), "template": template, "files": files}, text, as_json=as_json)
 
 
-def create_project(folder: Path, template: str) -> list[Path]:
-    """Copy a template into ``folder`` and return the new files.
+def create_project(folder: Path, template: str, *, overwrite: bool = False) -> list[Path]:
+    """Copy a template into ``folder`` and return its files.
 
     Raises:
-        ConfigError: One of the files exists. Nothing is written.
-        StoreError: Writing failed. The files written so far are removed.
+        ConfigError: One of the files exists with other content, and ``overwrite`` is not set. Nothing is written.
+        StoreError: Writing failed. The new files are removed.
     """
     name, source = derive_name(folder), FOLDER / template
     contents = {
@@ -55,24 +55,21 @@ def create_project(folder: Path, template: str) -> list[Path]:
     if template in SITES:
         script = (FOLDER / "torch" / "train.py").read_bytes()
         contents[folder / "train.py"] = re.sub(rb"(?m)(?<=^SITES = ).*", SITES[template], script)
-    if existing := [str(path.relative_to(folder)) for path in contents if os.path.lexists(path)]:
-        raise ConfigError(
-            f"{folder} already contains {', '.join(existing)}; nothing was written",
-            hint="choose a new folder, or move these files away",
-        )
-    written: list[Path] = []
+    for path, content in contents.items():
+        if path.suffix in TEXT:
+            contents[path] = content.replace(b"{{name}}", name.encode())
+        check_output(path, contents[path], overwrite=overwrite)
+    new = [path for path in contents if not path.exists()]
     try:
         for path, content in contents.items():
             with storage_errors(f"writing {path}"):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                with path.open("xb") as file:
-                    written.append(path)
-                    file.write(content.replace(b"{{name}}", name.encode()) if path.suffix in TEXT else content)
+            write(path, content, mode=0o666, durable=False)
     except BaseException:
-        for path in written:
-            path.unlink(missing_ok=True)
+        for path in filter(Path.exists, new):
+            path.unlink()
         raise
-    return written
+    return list(contents)
 
 
 def derive_name(folder: Path) -> str:

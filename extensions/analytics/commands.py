@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ...core.output import echo, emit, escape, format_time, json_option, print_warning, table
+from ...core.output import echo, emit, escape, force_option, format_time, json_option, print_warning, table
 from ...errors import EXIT_FAILED, ConfigError, RunStateError
 from ...server.api.results import QueryResult
 from ...server.commands.server import open_client, operator_option
@@ -41,9 +41,10 @@ def analytics() -> None:
 @analytics.command()
 @click.argument("query", type=click.Path(path_type=Path, dir_okay=False))
 @report_option
+@force_option
 @operator_option
 @json_option
-def run(query: Path, report: Path | None, operator: Path, as_json: bool) -> None:
+def run(query: Path, report: Path | None, overwrite: bool, operator: Path, as_json: bool) -> None:
     """Run the QUERY file and print its results. The exit status is 1 if one of its analyses has failed."""
     from ...server.api.inputs import load_query
     from .reports import check_report_folder
@@ -51,9 +52,9 @@ def run(query: Path, report: Path | None, operator: Path, as_json: bool) -> None
     requested = load_query(query)
     if report is not None:  # before the query spends any privacy budget
         _require_analyses(bool(requested.analyses))
-        check_report_folder(report)
+        check_report_folder(report, overwrite=overwrite)
     result = open_client(operator).run_query(requested, warn=print_warning, progress=_print_progress)
-    _emit(result, report, as_json)
+    _emit(result, report, overwrite, as_json)
 
 
 @analytics.command("ls")
@@ -70,16 +71,17 @@ def ls(operator: Path, as_json: bool) -> None:
 @analytics.command()
 @click.argument("id")
 @report_option
+@force_option
 @operator_option
 @json_option
-def show(id: str, report: Path | None, operator: Path, as_json: bool) -> None:
+def show(id: str, report: Path | None, overwrite: bool, operator: Path, as_json: bool) -> None:
     """Show a query's results or progress, and which sites are missing."""
     result = open_client(operator).show_query(id)
     if report is not None:
         _require_analyses("analyses" in result.query)
         if result.results is None:
             raise RunStateError(f"query {result.id} has no results for a report: its state is {result.state!r}")
-    _emit(result, report, as_json)
+    _emit(result, report, overwrite, as_json)
 
 
 @analytics.command()
@@ -101,7 +103,7 @@ def _print_progress(text: str) -> None:
     echo(escape(text), err=True)
 
 
-def _emit(message: QueryResult, report: Path | None, as_json: bool) -> None:
+def _emit(message: QueryResult, report: Path | None, overwrite: bool, as_json: bool) -> None:
     data = message.to_json()
     answer = data["answer"]
     lines = [
@@ -118,7 +120,7 @@ def _emit(message: QueryResult, report: Path | None, as_json: bool) -> None:
 
         lines += ["", format_results(results)]
         if report is not None:
-            data["report"] = str(write_report(results, report))
+            data["report"] = str(write_report(results, report, overwrite=overwrite))
             lines += ["", f"wrote {escape(data['report'])}"]
     groups = group_sites(
         (s.site, (s.verdict, s.code, s.reason)) for s in message.sites if s.verdict != "accepted" or s.reason

@@ -431,12 +431,14 @@ class StudyDecision(_message.Message):
     def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class StudyEnd(_message.Message):
-    __slots__ = ("run", "outcome")
+    __slots__ = ("run", "outcome", "prefers_best")
     RUN_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    PREFERS_BEST_FIELD_NUMBER: _ClassVar[int]
     run: str
     outcome: str
-    def __init__(self, run: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
+    prefers_best: bool
+    def __init__(self, run: _Optional[str] = ..., outcome: _Optional[str] = ..., prefers_best: bool = ...) -> None: ...
 
 class SplitRequest(_message.Message):
     __slots__ = ("link", "site", "assignment")

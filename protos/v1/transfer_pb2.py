@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from foedus.protos.v1 import common_pb2 as foedus_dot_protos_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x66oedus/protos/v1/transfer.proto\x12\tfoedus.v1\x1a\x1d\x66oedus/protos/v1/common.proto\"\x10\n\x0eStripeAdmitted\">\n\x0f\x44ownloadRequest\x12\x0e\n\x06sha256\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0b\n\x03run\x18\x03 \x01(\t\"*\n\rResultRequest\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\x0c\n\x04\x62\x65st\x18\x02 \x01(\x08\"F\n\x06Result\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06sha256\x18\x03 \x01(\t\x12\x11\n\tnum_bytes\x18\x04 \x01(\x04\"y\n\rUploadMessage\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x17.foedus.v1.UploadHeaderH\x00\x12!\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x10.foedus.v1.ChunkH\x00\x12\x12\n\nsplit_link\x18\x03 \x01(\tB\x06\n\x04\x62ody\"\xb2\x02\n\x0cUploadHeader\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\r\n\x05round\x18\x02 \x01(\r\x12\x14\n\x0cmodel_sha256\x18\x03 \x01(\t\x12\x15\n\rlayout_sha256\x18\x04 \x01(\t\x12\x11\n\tnum_bytes\x18\x05 \x01(\x04\x12\x0e\n\x06sha256\x18\x06 \x01(\t\x12\x14\n\x0cnum_examples\x18\x07 \x01(\x04\x12\x11\n\tnum_steps\x18\x08 \x01(\x04\x12\x35\n\x07metrics\x18\t \x03(\x0b\x32$.foedus.v1.UploadHeader.MetricsEntry\x12\x0e\n\x06masked\x18\n \x01(\x0c\x12\x16\n\x0e\x61llows_repeats\x18\x0b \x01(\x08\x1a.\n\x0cMetricsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"U\n\x0bUploadReply\x12\x17\n\rresume_offset\x18\x01 \x01(\x04H\x00\x12%\n\x07receipt\x18\x02 \x01(\x0b\x32\x12.foedus.v1.ReceiptH\x00\x42\x06\n\x04\x62ody\"9\n\x07Receipt\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\x12\x0c\n\x04\x63ode\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t2\x8a\x02\n\x08Transfer\x12:\n\x08\x44ownload\x12\x1a.foedus.v1.DownloadRequest\x1a\x10.foedus.v1.Chunk0\x01\x12\x39\n\nFindResult\x12\x18.foedus.v1.ResultRequest\x1a\x11.foedus.v1.Result\x12>\n\x06Upload\x12\x18.foedus.v1.UploadMessage\x1a\x16.foedus.v1.UploadReply(\x01\x30\x01\x12G\n\x0cUploadStripe\x12\x18.foedus.v1.UploadMessage\x1a\x19.foedus.v1.StripeAdmitted(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x66oedus/protos/v1/transfer.proto\x12\tfoedus.v1\x1a\x1d\x66oedus/protos/v1/common.proto\"\x10\n\x0eStripeAdmitted\">\n\x0f\x44ownloadRequest\x12\x0e\n\x06sha256\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0b\n\x03run\x18\x03 \x01(\t\"8\n\rResultRequest\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\x0c\n\x04\x62\x65st\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\x08\"T\n\x06Result\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06sha256\x18\x03 \x01(\t\x12\x11\n\tnum_bytes\x18\x04 \x01(\x04\x12\x0c\n\x04\x62\x65st\x18\x05 \x01(\x08\"y\n\rUploadMessage\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x17.foedus.v1.UploadHeaderH\x00\x12!\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x10.foedus.v1.ChunkH\x00\x12\x12\n\nsplit_link\x18\x03 \x01(\tB\x06\n\x04\x62ody\"\xb2\x02\n\x0cUploadHeader\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\r\n\x05round\x18\x02 \x01(\r\x12\x14\n\x0cmodel_sha256\x18\x03 \x01(\t\x12\x15\n\rlayout_sha256\x18\x04 \x01(\t\x12\x11\n\tnum_bytes\x18\x05 \x01(\x04\x12\x0e\n\x06sha256\x18\x06 \x01(\t\x12\x14\n\x0cnum_examples\x18\x07 \x01(\x04\x12\x11\n\tnum_steps\x18\x08 \x01(\x04\x12\x35\n\x07metrics\x18\t \x03(\x0b\x32$.foedus.v1.UploadHeader.MetricsEntry\x12\x0e\n\x06masked\x18\n \x01(\x0c\x12\x16\n\x0e\x61llows_repeats\x18\x0b \x01(\x08\x1a.\n\x0cMetricsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"U\n\x0bUploadReply\x12\x17\n\rresume_offset\x18\x01 \x01(\x04H\x00\x12%\n\x07receipt\x18\x02 \x01(\x0b\x32\x12.foedus.v1.ReceiptH\x00\x42\x06\n\x04\x62ody\"9\n\x07Receipt\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\x12\x0c\n\x04\x63ode\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t2\x8a\x02\n\x08Transfer\x12:\n\x08\x44ownload\x12\x1a.foedus.v1.DownloadRequest\x1a\x10.foedus.v1.Chunk0\x01\x12\x39\n\nFindResult\x12\x18.foedus.v1.ResultRequest\x1a\x11.foedus.v1.Result\x12>\n\x06Upload\x12\x18.foedus.v1.UploadMessage\x1a\x16.foedus.v1.UploadReply(\x01\x30\x01\x12G\n\x0cUploadStripe\x12\x18.foedus.v1.UploadMessage\x1a\x19.foedus.v1.StripeAdmitted(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -29,19 +29,19 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_DOWNLOADREQUEST']._serialized_start=95
   _globals['_DOWNLOADREQUEST']._serialized_end=157
   _globals['_RESULTREQUEST']._serialized_start=159
-  _globals['_RESULTREQUEST']._serialized_end=201
-  _globals['_RESULT']._serialized_start=203
-  _globals['_RESULT']._serialized_end=273
-  _globals['_UPLOADMESSAGE']._serialized_start=275
-  _globals['_UPLOADMESSAGE']._serialized_end=396
-  _globals['_UPLOADHEADER']._serialized_start=399
-  _globals['_UPLOADHEADER']._serialized_end=705
-  _globals['_UPLOADHEADER_METRICSENTRY']._serialized_start=659
-  _globals['_UPLOADHEADER_METRICSENTRY']._serialized_end=705
-  _globals['_UPLOADREPLY']._serialized_start=707
-  _globals['_UPLOADREPLY']._serialized_end=792
-  _globals['_RECEIPT']._serialized_start=794
-  _globals['_RECEIPT']._serialized_end=851
-  _globals['_TRANSFER']._serialized_start=854
-  _globals['_TRANSFER']._serialized_end=1120
+  _globals['_RESULTREQUEST']._serialized_end=215
+  _globals['_RESULT']._serialized_start=217
+  _globals['_RESULT']._serialized_end=301
+  _globals['_UPLOADMESSAGE']._serialized_start=303
+  _globals['_UPLOADMESSAGE']._serialized_end=424
+  _globals['_UPLOADHEADER']._serialized_start=427
+  _globals['_UPLOADHEADER']._serialized_end=733
+  _globals['_UPLOADHEADER_METRICSENTRY']._serialized_start=687
+  _globals['_UPLOADHEADER_METRICSENTRY']._serialized_end=733
+  _globals['_UPLOADREPLY']._serialized_start=735
+  _globals['_UPLOADREPLY']._serialized_end=820
+  _globals['_RECEIPT']._serialized_start=822
+  _globals['_RECEIPT']._serialized_end=879
+  _globals['_TRANSFER']._serialized_start=882
+  _globals['_TRANSFER']._serialized_end=1148
 # @@protoc_insertion_point(module_scope)

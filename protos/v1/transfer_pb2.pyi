@@ -21,24 +21,28 @@ class DownloadRequest(_message.Message):
     def __init__(self, sha256: _Optional[str] = ..., offset: _Optional[int] = ..., run: _Optional[str] = ...) -> None: ...
 
 class ResultRequest(_message.Message):
-    __slots__ = ("run", "best")
+    __slots__ = ("run", "best", "last")
     RUN_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
     run: str
     best: bool
-    def __init__(self, run: _Optional[str] = ..., best: bool = ...) -> None: ...
+    last: bool
+    def __init__(self, run: _Optional[str] = ..., best: bool = ..., last: bool = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("run", "name", "sha256", "num_bytes")
+    __slots__ = ("run", "name", "sha256", "num_bytes", "best")
     RUN_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     NUM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    BEST_FIELD_NUMBER: _ClassVar[int]
     run: str
     name: str
     sha256: str
     num_bytes: int
-    def __init__(self, run: _Optional[str] = ..., name: _Optional[str] = ..., sha256: _Optional[str] = ..., num_bytes: _Optional[int] = ...) -> None: ...
+    best: bool
+    def __init__(self, run: _Optional[str] = ..., name: _Optional[str] = ..., sha256: _Optional[str] = ..., num_bytes: _Optional[int] = ..., best: bool = ...) -> None: ...
 
 class UploadMessage(_message.Message):
     __slots__ = ("header", "chunk", "split_link")

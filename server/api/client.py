@@ -500,15 +500,24 @@ class Client:
     def fetch(
         self,
         run: RunSummary | str,
-        which: Literal["last", "best", "initial"] = "last",
+        which: Literal["auto", "last", "best", "initial"] = "auto",
         path: str | os.PathLike[str] = "model.safetensors",
+        *,
+        overwrite: bool = False,
     ) -> FetchedModel:
-        """Download a run's last, best or initial model to ``path``, and verify its digest.
+        """Download a model of a run to ``path``, and verify its digest. "auto" is the one that the verdict judged.
 
         Its model card gets the same name with ``.md`` appended. A file there that you wrote or edited is kept.
+
+        Raises:
+            ConfigError: ``path`` has other content, and ``overwrite`` is not set.
         """
         found, target = self.status(run), Path(path).expanduser()
-        sha256, warning = self.call(lambda stub: operator.fetch_with_card(stub, found.id, which, target))
+        if which == "auto":
+            which = read_run(self.call(lambda stub: operator.show(stub, found.id, compared_only=True))).judged_model
+        sha256, warning = self.call(
+            lambda stub: operator.fetch_with_card(stub, found.id, which, target, overwrite=overwrite)
+        )
         notices = tuple(
             notice
             for notice in found.notices
@@ -516,7 +525,7 @@ class Client:
         )
         if warning:
             notices += (Notice(code="card_kept", level="warning", text=warning, round=0, num_rounds=0),)
-        return FetchedModel(path=target, sha256=sha256, notices=notices)
+        return FetchedModel(path=target, sha256=sha256, which=which, notices=notices)
 
     def members(self) -> list[Member]:
         """List all sites and operators."""

@@ -53,6 +53,14 @@ def read_summary(message: operations_pb2.Run) -> RunSummary:
     )
 
 
+def append_round(run: operations_pb2.Run, message: operations_pb2.Round) -> None:
+    """Add a round to a run. A large round arrives in several messages with the same number."""
+    if run.rounds and run.rounds[-1].number == message.number:
+        run.rounds[-1].MergeFrom(message)
+    else:
+        run.rounds.append(message)
+
+
 def read_run(message: operations_pb2.Run) -> Run:
     """Convert a run from ``operator.show``, with its rounds."""
     summary, guarantees = read_summary(message), read_guarantees(message)

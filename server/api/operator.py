@@ -22,6 +22,7 @@ from ...core import extensions
 from ...core.blocking import run_blocking
 from ...core.class_names import parse_names
 from ...core.files import atomic_write, sha256_file, write
+from ...core.overwrite import draft_file
 from ...core.protections import MODES
 from ...errors import (
     ConfigError,
@@ -48,7 +49,7 @@ from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
-from .messages import parse_results, read_run
+from .messages import append_round, parse_results, read_run
 from .signing import has_run_key
 from .submission_upload import ChannelStub, find_signer, upload_submission
 from .versions import require_same_version
@@ -191,10 +192,7 @@ async def show(
     """
     result: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run))
     async for message in stub.ListRounds(operations_pb2.RunRequest(run=result.id, compared_only=compared_only)):
-        if result.rounds and result.rounds[-1].number == message.number:
-            result.rounds[-1].MergeFrom(message)
-        else:
-            result.rounds.append(message)
+        append_round(result, message)
     return result
 
 
@@ -463,13 +461,14 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
 
 
 async def fetch_with_card(
-    stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path
+    stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path, *, overwrite: bool = False
 ) -> tuple[str, str]:
-    """Like ``fetch``, but also write the model's card. Return the file's SHA-256, and a warning or ""."""
+    """Like ``fetch``, but keep a file with other content, and write a card. Return the SHA-256, and a warning or ""."""
     from .card import build_card
 
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
-    sha256 = await _fetch_file(stub, status, which, path)
+    with draft_file(path, overwrite=overwrite) as draft:
+        sha256 = await _fetch_file(stub, status, which, draft)
     record = read_run(await show(stub, status.id)).to_json() | {"labels": read_class_names(path)}
     # The run may have advanced during the download, so the model's digest comes from the earlier status.
     card = build_card(record, getattr(status, f"{which}_sha256"), sha256, describe_tabular_model(path))

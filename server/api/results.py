@@ -270,6 +270,15 @@ class Run(RunSummary):
         """The result, the sites that took part and the ε spent. None until the run has ended."""
         return decide_verdict(self._describe())
 
+    @property
+    def judged_model(self) -> Literal["last", "best"]:
+        """The model that ``fetch`` takes by default: "best" if the verdict judged an earlier model than the last."""
+        verdict = self.verdict
+        if verdict is None or verdict.status in ("no_metrics", "diverged", "noise_only"):  # these select no model
+            return "last"
+        judged = {round.model_sha256 for round in self.rounds if round.number == verdict.round}
+        return "best" if self.best_sha256 in judged - {self.last_sha256} else "last"
+
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return a (round, value) pair for each round that reports the evaluation metric."""
         return [(r.number, r.evaluation_metrics[metric]) for r in self.rounds if metric in r.evaluation_metrics]
@@ -438,11 +447,13 @@ class FetchedModel:
     Attributes:
         path: The safetensors file.
         sha256: Its digest.
+        which: "last", "best" or "initial".
         notices: Warnings about the metric that selected a "best" model, or that an edited model card was kept.
     """
 
     path: Path
     sha256: str
+    which: str
     notices: tuple[Notice, ...]
 
     def __fspath__(self) -> str:

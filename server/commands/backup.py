@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...core.clock import SystemClock
-from ...core.output import emit, enter_home, escape, format_time, json_option, table
+from ...core.output import emit, enter_home, escape, force_option, format_time, json_option, table
 from ...errors import FoedusError
 
 if TYPE_CHECKING:
@@ -31,8 +31,9 @@ _home_argument = click.argument(
 @click.command()
 @_file_argument
 @_home_argument
+@force_option
 @json_option
-def backup(file: Path, home: Path, as_json: bool) -> None:
+def backup(file: Path, home: Path, overwrite: bool, as_json: bool) -> None:
     """Write a verified backup of HOME to the new FILE.
 
     This works while the server is running. FILE contains the federation's private keys and is not encrypted.
@@ -40,7 +41,7 @@ def backup(file: Path, home: Path, as_json: bool) -> None:
     from ..config import ServerHome
     from ..hosting.backup.snapshot import create_backup
 
-    written = create_backup(ServerHome(home), file, SystemClock())
+    written = create_backup(ServerHome(home), file, SystemClock(), overwrite=overwrite)
     data = {
         "file": str(file),
         **asdict(written.header),

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...core.files import write_private
 from ...core.output import echo, emit, escape, format_time
+from ...core.overwrite import check_output
 from ...errors import ConfigError, RunStateError
 from ...privacy.pki.certificates import read_identity
 from ...privacy.pki.identity import Identity
@@ -31,6 +32,7 @@ from .roster_signing import (
 
 def print_invitation(home: OperatorHome, request: InviteRequest, key_file: Path | None, *, as_json: bool) -> None:
     """Create one invitation and print it. Raises like ``write_invitations``."""
+    _check_names(home, [request])
     data = _create(home, request, _prepare(home, [request], key_file))
     emit(data, data["invitation"], as_json=as_json)
     command = "foedus site join INVITATION"
@@ -40,15 +42,18 @@ def print_invitation(home: OperatorHome, request: InviteRequest, key_file: Path 
 
 
 def write_invitations(
-    home: OperatorHome, requests: Sequence[InviteRequest], key_file: Path | None, *, as_json: bool
+    home: OperatorHome, requests: Sequence[InviteRequest], key_file: Path | None, *, overwrite: bool, as_json: bool
 ) -> None:
     """Write each member's invitation to the working directory. Create the roster key if the federation has none.
 
     Raises:
-        ConfigError: A name is invalid or repeated, the federation's roster key is elsewhere, or a new one would be on
-            the server's machine. Nobody is invited.
+        ConfigError: A name is invalid or repeated, a file exists, the federation's roster key is elsewhere, or a new
+            one would be on the server's machine. Nobody is invited.
         RunStateError: A member has joined already. Nobody is invited.
     """
+    _check_names(home, requests)
+    for request in requests:
+        check_output(Path(f"{request.name}.invitation"), overwrite=overwrite)
     public = _prepare(home, requests, key_file)
     written = []
     for request in requests:
@@ -64,8 +69,7 @@ def write_invitations(
 
 
 def _prepare(home: OperatorHome, requests: Sequence[InviteRequest], key_file: Path | None) -> bytes:
-    """Check the names, and return the public roster key. Only sites need it, so the server can invite its users."""
-    _check_names(home, requests)
+    """Return the public roster key. Only sites need it, so the server can invite its users."""
     if any(request.role == "site" for request in requests):
         return _provide_key(home, key_file)
     return b""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from ...core.output import echo, emit, escape, format_time, json_option, print_warning, skip_option, table
+from ...core.output import echo, emit, escape, force_option, format_time, json_option, print_warning, skip_option, table
 from ...errors import RunStateError
 from ..api.results import Notice, RunReview, RunSummary, describe_notices
 from ..api.trackers import Tracker
@@ -41,7 +41,7 @@ def run() -> None:
     foedus run submit plan.toml --task task.py:make_task --watch
     foedus run ls
     foedus run show study
-    foedus run fetch study best model.safetensors
+    foedus run fetch study
     foedus run evaluate study --site dora --watch
     foedus run export study --csv metrics.csv
     foedus run amend study --remove-site dora
@@ -363,30 +363,40 @@ def delete(id: str, yes: bool, operator: Path, as_json: bool) -> None:
 
 @run.command()
 @click.argument("id")
-@click.argument("which", type=click.Choice(["last", "best", "initial"]), default="last")
+@click.argument("which", type=click.Choice(["auto", "last", "best", "initial"]), default="auto")
 @click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("model.safetensors"))
+@force_option
 @operator_option
 @json_option
-def fetch(id: str, which: Literal["last", "best", "initial"], path: Path, operator: Path, as_json: bool) -> None:
-    """Download a run's last, best or initial model (safetensors).
+def fetch(
+    id: str,
+    which: Literal["auto", "last", "best", "initial"],
+    path: Path,
+    overwrite: bool,
+    operator: Path,
+    as_json: bool,
+) -> None:
+    """Download a run's model (safetensors).
 
-    Its model card is written to PATH.md.
+    The default, auto, is the model that the verdict judged: the last one, unless only an earlier one shows a gain. Its
+    model card is written to PATH.md.
     """
-    model = open_client(operator).fetch(id, which, path)
-    text = f"{path}: {which} model {model.sha256}"
+    model = open_client(operator).fetch(id, which, path, overwrite=overwrite)
+    text = f"{path}: {model.which} model {model.sha256}"
     _emit_with_notices({"path": str(path), "sha256": model.sha256}, text, model.notices, as_json)
 
 
 @run.command()
 @click.argument("id")
 @click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("report.html"))
+@force_option
 @operator_option
-def report(id: str, path: Path, operator: Path) -> None:
+def report(id: str, path: Path, overwrite: bool, operator: Path) -> None:
     """Write a self-contained HTML report of a run."""
-    from ...core.files import write
+    from ...core.overwrite import add_checksum, write_output
     from .report import render
 
-    write(path, render(open_client(operator).show(id).to_json()))
+    write_output(path, add_checksum(render(open_client(operator).show(id).to_json())), overwrite=overwrite)
     echo(str(path))
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from ...core.output import echo, escape, print_warning
+from ...core.output import echo, escape, force_option, print_warning
 from ...errors import FoedusError
 from ..api.results import Event, Run, RunSummary, describe_notices
 from ..api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker, Tracker
@@ -41,11 +41,17 @@ def tracker_options(command: Callable[..., None]) -> Callable[..., None]:
     )
     @click.option("--mlflow", metavar="URI", help="Export to this MLflow tracking URI.")
     @click.option("--experiment", metavar="NAME", default="foedus", show_default=True, help="The MLflow experiment.")
+    @force_option
     @wraps(command)
     def with_trackers(
-        csv: Path | None, tensorboard: Path | None, mlflow: str | None, experiment: str, **arguments: Any
+        csv: Path | None,
+        tensorboard: Path | None,
+        mlflow: str | None,
+        experiment: str,
+        overwrite: bool,
+        **arguments: Any,
     ) -> None:
-        trackers: list[Tracker] = [CsvTracker(csv)] if csv else []
+        trackers: list[Tracker] = [CsvTracker(csv, overwrite=overwrite)] if csv else []
         if tensorboard:
             trackers.append(TensorBoardTracker(tensorboard))
         if mlflow:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...core.clock import SystemClock
-from ...core.output import echo, emit, enter_home, escape, format_time, json_option, table
+from ...core.output import echo, emit, enter_home, escape, force_option, format_time, json_option, table
 from ...errors import ConfigError
 from .backup import backup, restore
 from .migrate import hosting_options, migrate, refuse_url
@@ -179,6 +179,7 @@ def drain(operator: Path, as_json: bool) -> None:
     envvar="FOEDUS_ROSTER_KEY",
     help="Roster key file whose public key the sites pin. Default: this federation's roster.key.",
 )
+@force_option
 @operator_option
 @json_option
 def invite(
@@ -191,6 +192,7 @@ def invite(
     role: str | None = None,
     others: tuple[str, ...] = (),
     researchers: tuple[str, ...] = (),
+    overwrite: bool = False,
 ) -> None:
     """Invite sites and researchers.
 
@@ -210,7 +212,7 @@ def invite(
     if len(requests) == 1:
         print_invitation(OperatorHome(operator), requests[0], roster_key, as_json=as_json)
     else:
-        write_invitations(OperatorHome(operator), requests, roster_key, as_json=as_json)
+        write_invitations(OperatorHome(operator), requests, roster_key, overwrite=overwrite, as_json=as_json)
 
 
 @server.command("operator")

@@ -84,7 +84,7 @@ class TransferService:
 
     async def FindResult(self, request: transfer_pb2.ResultRequest, context: Context) -> transfer_pb2.Result:
         """Name the model of a finished run to which the site contributed."""
-        return describe_result(self._fed, caller.get().name, request.run, best=request.best)
+        return describe_result(self._fed, caller.get().name, request)
 
     async def Upload(
         self, request_iterator: AsyncIterator[ChunkView | transfer_pb2.UploadMessage], context: Context
@@ -181,18 +181,19 @@ def _read_parts(source: Source, offset: int, pace: ChunkSizer) -> Iterator[tuple
             return  # the file is truncated, which the receiver detects
 
 
-def describe_result(fed: Federation, site: str, prefix: str, *, best: bool) -> transfer_pb2.Result:
-    """Name the last or best model of a run, or without ``prefix`` of the site's latest finished run.
+def describe_result(fed: Federation, site: str, request: transfer_pb2.ResultRequest) -> transfer_pb2.Result:
+    """Name a model of a run, by default the one that the verdict of the site's latest finished run judged.
 
     Raises:
         NotFound: The site contributed to no such run, or it has no such model.
         RunStateError: The run has not finished.
     """
-    run = _find_run(fed, site, prefix)
+    run = _find_run(fed, site, request.run)
+    best = request.best or (not request.last and fed.prefers_best(run.id))
     sha256 = run.best_sha256 if best else (fed.rounds.last_model(run.id) or (0, ""))[1]
     if not sha256:
         raise NotFound(f"run {run.id} has no {'best' if best else 'trained'} model")
-    return transfer_pb2.Result(run=run.id, name=run.name, sha256=sha256, num_bytes=fed.blobs.measure(sha256))
+    return transfer_pb2.Result(run=run.id, name=run.name, sha256=sha256, num_bytes=fed.blobs.measure(sha256), best=best)
 
 
 async def open_result(fed: Federation, site: str, prefix: str, sha256: str) -> tuple[Path, Work]:

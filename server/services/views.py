@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict
+from functools import cache
 
 from ...core import extensions
 from ...core.notice import Notice
@@ -13,6 +14,7 @@ from ...protos.assignments import PHASES
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ...protos.versions import describe_mismatch
+from ..api.messages import append_round, read_run
 from ..api.verdict import has_model_metrics
 from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
@@ -96,6 +98,24 @@ def _select_compared(record: Run, rounds: Iterable[Round]) -> list[Round]:
     best = [round for round in evaluated if round.model_sha256 == record.best_sha256]
     numbers = {round.number for round in (*evaluated[:1], *best[:1], *evaluated[-1:])}
     return [round for round in evaluated if round.number in numbers]
+
+
+def bind_verdicts(fed: Federation) -> Callable[[str], bool]:
+    """Return ``Federation.prefers_best``. Every site that connects asks about the recent runs, so it has a cache."""
+
+    @cache
+    def judge(id: str, _last: tuple[int, str]) -> bool:  # an extension changes the last model
+        record = fed.runs.find(id)
+        run = run_to_pb(fed, record)
+        for message in rounds_to_pb(fed, record, compared_only=True):
+            append_round(run, message)
+        return read_run(run).judged_model == "best"
+
+    def prefers_best(id: str) -> bool:
+        record, last = fed.runs.find(id), fed.rounds.last_model(id)
+        return last is not None and record.best_sha256 not in (None, last[1]) and judge(id, last)
+
+    return prefers_best
 
 
 def find_common_model(models: Collection[str]) -> str:

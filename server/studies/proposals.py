@@ -24,7 +24,7 @@ from ...protos.objections import find_best_numbering, hash_review, is_outranked
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
 from ..storage.queries import QueryState, StoredQuery
-from ..storage.records import ALIVE, RoundState, Run, Verdict
+from ..storage.records import ALIVE, RoundState, Run, RunState, Verdict
 from .review import awaits_blocked_sites, list_invited, list_reviews
 from .verdict import is_blocked, list_possible, needs_new_review
 
@@ -38,7 +38,7 @@ def greet_site(fed: Federation, session: LiveSession) -> None:
     recent: list[Run | StoredQuery] = [*fed.runs.recent(RECENT_STUDIES), *fed.queries.recent(RECENT_STUDIES)]
     for study in recent:
         if study.state.terminal:
-            session.send(StudyEnd(study.id, str(study.state)))
+            _send_end(fed, session, study.id, str(study.state))
     for run in fed.runs.all(ALIVE):
         if not _is_invited(fed, run, session):
             session.send(StudyEnd(run.id, "removed"))
@@ -116,7 +116,12 @@ def announce_end(fed: Federation, id: str, outcome: str) -> None:
     for session in fed.sessions:
         session.proposals.pop(id, None)
         session.reviews.pop(id, None)
-        session.send(StudyEnd(id, outcome))
+        _send_end(fed, session, id, outcome)
+
+
+def _send_end(fed: Federation, session: LiveSession, id: str, outcome: str) -> None:
+    prefers_best = outcome == RunState.FINISHED and fed.prefers_best(id)
+    session.send(StudyEnd(id, outcome, prefers_best and fed.participations.has_contributed(id, session.site)))
 
 
 def record_decision(fed: Federation, session: LiveSession, decision: StudyDecision) -> None:

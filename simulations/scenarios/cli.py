@@ -17,10 +17,10 @@ from ...client_sdk.commands.data_options import parse_person, read_options
 from ...client_sdk.policy.tables.options import ReadOptions
 from ...core import extensions
 from ...core.configuration import read_toml
-from ...core.files import write
 from ...core.notice import Notice
-from ...core.output import echo, emit, escape, json_option, table
-from ...errors import EXIT_FAILED, ConfigError, FoedusError
+from ...core.output import echo, emit, escape, force_option, json_option, table
+from ...core.overwrite import add_checksum, check_output, draft_file, write_output
+from ...errors import EXIT_FAILED, FoedusError
 from ..history import History
 from ..site_files import SiteFiles, resolve_files
 from .figures import compute_figures, compute_site_figures
@@ -56,6 +56,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option("--tables", "listing", type=_FILE, help="A TOML file with each site's table and how to read it.")
 @click.option("--person", metavar="COLUMN", callback=parse_person, help="The tables' column of person IDs, or 'none'.")
 @click.option("--out", type=_FILE, help="For a tabular plan: write the trained model to this file.")
+@force_option
 @read_options
 @json_option
 def simulate(
@@ -72,6 +73,7 @@ def simulate(
     listing: Path | None,
     person: str | Literal[False] | None,
     out: Path | None,
+    overwrite: bool,
     options: ReadOptions,
     as_json: bool,
 ) -> None:
@@ -97,13 +99,15 @@ def simulate(
             raise click.UsageError(
                 "a query takes one --table per site or --tables, and optionally --person and --report"
             )
-        _simulate_analyses(Path(scenarios[0]), files, person, report, options, as_json=as_json)
+        _simulate_analyses(Path(scenarios[0]), files, person, report, options, overwrite=overwrite, as_json=as_json)
         return
     show = _load_dashboard() if dashboard else None  # a missing extra must not cost a whole simulation
     if files or person or out or "tabular" in keys:
         if is_misused or report:
             raise click.UsageError("a tabular plan takes one --table per site, and optionally --person and --out")
-        history = _simulate_tables(Path(scenarios[0]), files, person, out, options, as_json=as_json)
+        history = _simulate_tables(
+            Path(scenarios[0]), files, person, out, options, overwrite=overwrite, as_json=as_json
+        )
         if show:
             show(history)
         return
@@ -111,10 +115,8 @@ def simulate(
         titles = {name: read_scenario(name).title for name in list_bundled()}
         emit(titles, table(("SCENARIO", "TITLE"), titles.items()), as_json=as_json)
         return
-    if report and report.is_dir():
-        raise ConfigError(f"{report} is a folder", hint="a scenario's report is one file, such as report.html")
-    if report and not report.absolute().parent.is_dir():
-        raise ConfigError(f"there is no folder {report.parent} for the report")
+    if report:
+        check_output(report, overwrite=overwrite)
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # faster for small models; must be set before torch is imported
     chosen = [read_scenario(name, changes, cases) for name in (list_bundled() if all_of_them else scenarios)]
     if partition:
@@ -134,7 +136,7 @@ def simulate(
     if report:
         from .report import render
 
-        write(report, render(results, missing))
+        write_output(report, add_checksum(render(results, missing)), overwrite=overwrite)
     by_scenario = groupby(results, lambda outcome: outcome.scenario)
     figures = [figure for _, group in by_scenario for figure in compute_figures(group)]
     figures += [figure for outcome in results if by_site for figure in compute_site_figures(outcome)]
@@ -182,12 +184,14 @@ def _simulate_analyses(
     report: Path | None,
     options: ReadOptions,
     *,
+    overwrite: bool,
     as_json: bool,
 ) -> None:
     if report:
-        extensions.analytics.check_report_folder(report)
+        extensions.analytics.check_report_folder(report, overwrite=overwrite)
     results = extensions.analytics.simulate_analysis(query, files, person=person, options=options)
-    written = f"\nwrote {escape(str(extensions.analytics.write_report(results, report)))}" if report else ""
+    page = extensions.analytics.write_report(results, report, overwrite=overwrite) if report else None
+    written = f"\nwrote {escape(str(page))}" if page else ""
     emit(
         {"results": results.model_dump(mode="json")},
         extensions.analytics.format_results(results) + written,
@@ -204,13 +208,17 @@ def _simulate_tables(
     out: Path | None,
     options: ReadOptions,
     *,
+    overwrite: bool,
     as_json: bool,
 ) -> History:
     from ...models.modelfile import write_model
 
+    if out:
+        check_output(out, overwrite=overwrite)
     history = extensions.no_code.simulate_tabular(plan, files, person=person, options=options)
     if out:
-        write_model(out, history.model)
+        with draft_file(out, overwrite=overwrite) as draft:
+            write_model(draft, history.model)
     metrics, notices = history.rounds[-1].metrics, [asdict(notice) for notice in history.notices]
     scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     num_sites = len(resolve_files(files))

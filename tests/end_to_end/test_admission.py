@@ -119,7 +119,7 @@ async def test_no_second_key_is_created_before_the_first_signing_but_a_key_can_b
 async def test_a_member_that_is_replaced_during_the_review_is_not_admitted(local, tmp_path, monkeypatch):
     async def replace_member():
         await run("server sites revoke a --yes")
-        await run("server invite a b")
+        await run("server invite a b --force")
         (tmp_path / "a").rename("old")
         await request_admission(local, "a")
 
@@ -134,7 +134,8 @@ async def test_a_bad_list_invites_nobody(local):
     await run("server invite a b")
     await request_admission(local, "a")
     for names in ("b a", "b c c", "b --researcher b", "b ../c", f"b c --roster-key {local.home.folder}/key"):
-        await run(f"server invite {names}", succeeds=False)
+        await run(f"server invite {names} --force", succeeds=False)
+    assert "b.invitation already exists" in await run("server invite b c", succeeds=False)
     await request_admission(local, "b")  # its first invitation is still valid
     assert await list_states(local) == {"a": "pending", "b": "pending"}
 

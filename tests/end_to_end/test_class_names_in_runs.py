@@ -20,7 +20,7 @@ def build_tasks(sites):
 def finish(federation, initial, **keys):
     client = federation.client
     run = client.wait(client.submit(PLAN | keys, initial), warn=lambda _: None)
-    fetched = client.fetch(run, path=federation.folder / "last.safetensors")
+    fetched = client.fetch(run, path=federation.folder / "last.safetensors", overwrite=True)
     file = ModelFile.open(fetched.path)
     assert fetched.sha256 == file.digest()
     return run, file.read()

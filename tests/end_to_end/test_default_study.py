@@ -78,7 +78,7 @@ def run_study(federation, homes, plan):
 
 
 def measure_accuracy(federation):
-    run_command(federation, "run", "fetch", "study", "--operator", federation.operator)
+    run_command(federation, "run", "fetch", "study", "--force", "--operator", federation.operator)
     model, values = torch.nn.Linear(8, 2), torch.randn(2000, 8)
     model.load_state_dict(load_file(federation.folder / "model.safetensors"))
     return float((model(values).argmax(1) == (values.sum(1) > 0)).float().mean())

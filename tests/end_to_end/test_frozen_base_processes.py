@@ -70,6 +70,7 @@ def submit(federation, seed, sites=NUM_SITES, rounds=ROUNDS, **settings):
 
 def check_result(federation, run, initial, sites=NUM_SITES, rounds=ROUNDS, mode=""):
     shown, path = federation.finish(run), federation.folder / "result"
+    path.unlink(missing_ok=True)
     if mode == "gossip":
         federation.json("site", "model", run, "--out", path, "--home", federation.home(sites - 1))
     else:

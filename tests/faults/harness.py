@@ -195,7 +195,7 @@ class Trial:
     def model(self, run: str) -> npt.NDArray[np.float32]:
         """The trainable values of a run's last model."""
         path = self.folder / "fetched.safetensors"
-        self.fed.fetch(run, "last", path)
+        self.fed.fetch(run, "last", path, overwrite=True)
         return ModelFile.open(path).vector(Role.TRAINABLE)
 
     def initial_sha256(self, run: str) -> str:

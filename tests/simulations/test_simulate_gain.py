@@ -75,7 +75,7 @@ def test_pooling_keeps_all_records_and_the_collate_function():
         ({"task": replace(TASK, test_data=lambda: None)}, "held-out"),
         ({"metric": "dice"}, "no held-out dice"),
         ({"plan": {"privacy": None}}, "needs a plan with DP-SGD"),
-        ({"plot": "missing/gain.html"}, "no folder"),
+        ({"plot": "missing/gain.html"}, "not a writable folder"),
     ],
 )
 def test_bad_arguments_are_refused_before_training(changes, message, monkeypatch):

@@ -58,6 +58,7 @@ class StudyFederation(Federation):
         invoke("roster", "pin", key, "--operator", self.researcher)
 
     def submit_study(self, settings, task, *, seed):
+        (self.folder / "initial").unlink(missing_ok=True)  # earlier releases have no --force
         self.json("task", "init", f"{task}:task_for", self.folder / "initial", "--with", "index=0", "--seed", seed)
         return self.submit_initial(settings)
 

@@ -66,7 +66,7 @@ class Trial:
         return self.fed.submit(self.make_plan(**fields), failover_task.make(size=self.size).initial(seed))
 
     def read_model(self, run, which="last"):
-        self.fed.fetch(run, which, self.folder / "fetched.safetensors")
+        self.fed.fetch(run, which, self.folder / "fetched.safetensors", overwrite=True)
         return np.array(ModelFile.open(self.folder / "fetched.safetensors").vector(Role.TRAINABLE))
 
     def list_trained(self, run, index):

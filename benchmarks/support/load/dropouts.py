@@ -39,7 +39,7 @@ def measure_dropouts(federation: LoadFederation, num_dropouts: int, cohort: dict
     accepted = sorted(part.site for part in round.participations if part.verdict == "accepted")
     assert accepted == survivors, f"{len(accepted)} updates were accepted"
     assert "round_failed" not in federation.log("server")
-    federation.fetch(run, "last", federation.folder / "last.safetensors")
+    federation.fetch(run, "last", federation.folder / "last.safetensors", overwrite=True)
     last_D, first_D = (
         ModelFile.open(federation.folder / f"{name}.safetensors").read().trainable_D for name in ("last", "initial")
     )

@@ -164,7 +164,7 @@ class LoadFederation(LocalFederation):
 
     def check_model(self, run: str, rounds: int) -> None:
         """Check that the latest run's model has advanced by exactly ``rounds`` steps."""
-        self.fetch(run, "last", self.folder / "last.safetensors")
+        self.fetch(run, "last", self.folder / "last.safetensors", overwrite=True)
         model_D = ModelFile.open(self.folder / "last.safetensors").read().trainable_D
         np.testing.assert_allclose(model_D - self._num_runs, rounds * STEP, atol=STEP / 10)
 

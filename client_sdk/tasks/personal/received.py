@@ -14,7 +14,7 @@ from ....core.logs import log_event
 from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import FoedusError
 from ....models.modelfile import Model, ModelFile, read_base_name
-from ....protos.messages import Assignment, Phase
+from ....protos.messages import Assignment, Phase, StudyEnd
 from ...storage.home import SiteHome
 from .store import _replace
 
@@ -75,6 +75,21 @@ class ReceivedStore:
         mark_newest(folder / "run.json", self.home.received.glob("*/run.json"))
         for run in self.list_runs()[:-RUNS_KEPT]:
             remove_path(self.home.received / run)
+
+    def record_end(self, end: StudyEnd) -> None:
+        """Note whether the verdict of a kept run judged an earlier model than the last. A failure is only logged."""
+        marker = self.home.received / end.run / "prefers-best"
+        try:
+            if not end.prefers_best:
+                remove_path(marker)
+            elif marker.parent.exists() and not marker.exists():
+                write(marker, "")
+        except (OSError, FoedusError) as error:
+            log_event(log, "model_not_kept", logging.WARNING, error)
+
+    def prefers_best(self, run: str) -> bool:
+        """Return whether the server has said that a run's verdict judged an earlier model than the last."""
+        return (self.home.received / run / "prefers-best").exists()
 
     def list_runs(self) -> list[str]:
         """Return the IDs of the runs, oldest first."""

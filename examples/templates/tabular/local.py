@@ -20,4 +20,7 @@ if __name__ == "__main__":
         run = client.wait(run, trackers=[foedus.CsvTracker(HERE / "metrics.csv")])
         print(run.frame().tail(1).to_string(index=False))
         print("privacy:", run.privacy)
-        print("saved", client.fetch(run, "last", HERE / "model.safetensors").path)
+        path = HERE / "model.safetensors"
+        if path.exists():  # keep the model of an earlier run
+            path = HERE / f"model-{run.id}.safetensors"
+        print("saved", client.fetch(run, path=path).path)

@@ -49,7 +49,10 @@ def train(client, plan):
     print(finished.verdict.result, *finished.verdict.missing_defences.values(), sep="\n")
     if finished.privacy:
         print(finished.privacy)
-    print("saved", client.fetch(run, "last", HERE / "model.safetensors").path)
+    path = HERE / "model.safetensors"
+    if path.exists():  # keep the model of an earlier run
+        path = HERE / f"model-{run.id}.safetensors"
+    print("saved", client.fetch(run, path=path).path)
 
 
 if __name__ == "__main__":

@@ -5,20 +5,20 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 import tomlkit
 
 from .... import __version__
 from ....core.columns.dictionary import Variable
-from ....core.files import storage_errors, write
-from ....core.spreadsheet import write_csv
-from ....errors import ConfigError
+from ....core.files import write
+from ....core.overwrite import check_folder, draft_folder
+from ....core.spreadsheet import format_csv
 from ....web.templates import make_environment
+from ..analyses.methods.registry import Analysis
 from ..analyses.results import Results, Table
 from .cells import format_rows, list_notes
 from .forest import draw_forest
@@ -30,66 +30,41 @@ if TYPE_CHECKING:
     from jinja2 import Template
 
 PAGE = "report.html"
-MANIFEST = ".foedus-report"  # lists the files that the next report in this folder may replace or remove
-_OWN_NAME = re.compile(r"report\.html|[0-9]+-[a-z0-9-]*\.(csv|svg|json)")
+_NAMES = r"report\.html|[0-9]+-({methods})-?[a-z0-9-]*\.(csv|svg|json)"
 _PLOTS = {"forest": draw_forest, "survival": draw_survival, "roc": draw_roc, "calibration": draw_calibration}
 
 _Files = dict[str, Table | str]
 
 
-def write_report(results: Results, folder: str | os.PathLike[str]) -> Path:
+def write_report(results: Results, folder: str | os.PathLike[str], *, overwrite: bool = False) -> Path:
     """Write the results of analyses to a folder, and return the path of its ``report.html``.
 
     The folder also gets each table as CSV at full precision, each figure as SVG, and each boosted model in XGBoost's
     JSON format. The files of an earlier report in it are replaced or removed, and other files are kept.
 
     Raises:
-        ConfigError: The folder has a file that is in the way and does not belong to a report.
+        ConfigError: The folder has a file that is in the way and does not belong to a report, and ``overwrite``
+            is not set.
         StoreError: The folder cannot be written.
     """
-    folder, files = Path(folder), _render(results)
-    earlier = _claim(folder, files)
-    _write_manifest(folder, {*earlier, *files})  # first, so that an interrupted report can still be replaced
-    with storage_errors(f"removing the earlier report in {folder}"):
-        for name in earlier:
-            (folder / name).unlink(missing_ok=True)
-    for name, content in files.items():
-        if isinstance(content, Table):
-            write_csv(folder / name, [heading.key for heading in content.headings], content.rows)
-        else:
-            write(folder / name, content)
-    _write_manifest(folder, files)
-    return folder / PAGE
+    with draft_folder(Path(folder), _NAMES.format(methods=""), overwrite=overwrite) as draft:
+        for name, content in _render(results).items():
+            if isinstance(content, Table):
+                write(draft / name, format_csv([heading.key for heading in content.headings], content.rows))
+            else:
+                write(draft / name, content)
+    return Path(folder, PAGE)
 
 
-def check_report_folder(folder: str | os.PathLike[str]) -> None:
-    """Create a report's folder, and raise as ``write_report`` would if it is unusable. Call it before an analysis."""
-    _claim(Path(folder), [PAGE])
-
-
-def _claim(folder: Path, names: Iterable[str]) -> set[str]:
-    """Create the folder, check that the names are free or belong to an earlier report, and return that one's files."""
-    if os.path.lexists(folder) and not folder.is_dir():
-        raise ConfigError(f"{folder} is not a folder", hint="a report has several files, so name a folder for it")
-    with storage_errors(f"opening {folder}"):
-        folder.mkdir(parents=True, exist_ok=True)
-        listed = (folder / MANIFEST).read_text("ascii", "replace") if (folder / MANIFEST).exists() else ""
-    if not os.access(folder, os.W_OK):
-        raise ConfigError(f"{folder} is not writable", hint="choose another folder")
-    earlier = set(filter(_OWN_NAME.fullmatch, listed.split()))
-    for name in names:
-        if name not in earlier and os.path.lexists(folder / name):
-            problem = f"{folder / name} exists and is not part of an earlier report of analyses"
-            raise ConfigError(problem, hint="move it, or choose another folder")
-    return earlier
-
-
-def _write_manifest(folder: Path, names: Iterable[str]) -> None:
-    write(folder / MANIFEST, "".join(f"{name}\n" for name in sorted(names)))
+def check_report_folder(folder: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+    """Raise if ``write_report`` could refuse the folder. Call it before an analysis."""
+    models = get_args(get_args(Analysis)[0])
+    methods = "|".join(get_args(model.model_fields["method"].annotation)[0] for model in models)
+    check_folder(Path(folder), _NAMES.format(methods=methods), overwrite=overwrite)
 
 
 def _render(results: Results) -> _Files:
-    """Return the report's files by name, with the page last."""
+    """Return the report's files by name."""
     files: _Files = {}
     sections = []
     for number, result in enumerate(results.results, 1):

@@ -19,7 +19,8 @@ from ....client_sdk.storage.home import SiteHome
 from ....core.columns.cells import find_present
 from ....core.columns.dictionary import Variable
 from ....core.extras import explain_imports
-from ....core.spreadsheet import write_csv
+from ....core.overwrite import write_output
+from ....core.spreadsheet import format_csv
 from ....errors import ConfigError
 from ....models.modelfile import Model, ModelFile
 from ...table_readers.dictionary.requests import apply_dictionary
@@ -77,11 +78,16 @@ class Predictions:
 
         return pd.DataFrame({**self.original, **self.columns}, index=pd.Index(self.rows, name=ROW))
 
-    def to_csv(self, path: str | os.PathLike[str]) -> None:
-        """Write the row numbers, the file's columns and the predictions. Text that looks like a formula stays text."""
+    def to_csv(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+        """Write the row numbers, the file's columns and the predictions. Text that looks like a formula stays text.
+
+        Raises:
+            ConfigError: ``path`` has other content, and ``overwrite`` is not set.
+        """
         predicted = {name: values_R.tolist() for name, values_R in self.columns.items()}
         columns = {ROW: self.rows.tolist(), **self.original, **predicted}
-        write_csv(Path(path), list(columns), zip(*columns.values(), strict=True), mode=0o600)
+        content = format_csv(list(columns), zip(*columns.values(), strict=True))
+        write_output(Path(path), content, overwrite=overwrite, mode=0o600)
 
 
 def predict(

@@ -21,6 +21,7 @@ from typing import IO
 from .... import __version__
 from ....core.clock import Clock
 from ....core.files import disable_fsync, sync_folder
+from ....core.overwrite import check_output
 from ....errors import ConfigError, Corrupt, DiskFull, StoreError
 from ...config import ServerConfig, ServerHome
 from ...monitoring.open_files import raise_open_file_limit
@@ -55,16 +56,17 @@ class Backup:
     missing: list[str]
 
 
-def create_backup(home: ServerHome, path: Path, clock: Clock) -> Backup:
+def create_backup(home: ServerHome, path: Path, clock: Clock, *, overwrite: bool = False) -> Backup:
     """Write and verify a backup. ``path`` appears only once it is complete.
 
     Raises:
-        ConfigError: ``home`` is not a server home, or ``path`` exists or is inside it.
+        ConfigError: ``home`` is not a server home, or ``path`` is inside it, or exists without ``overwrite``.
         Corrupt: The database or a model is damaged, or a model of an unfinished run is missing.
         DiskFull, StoreError: A file cannot be read or written.
     """
     with disk_errors(f"backing up {home.folder} to {path}"):
         _require_paths(home, path)
+        check_output(path, overwrite=overwrite)
         config = home.read_config()
         require_database_file(home, config)
         header = Header(config.federation, __version__, clock.now())
@@ -79,7 +81,7 @@ def create_backup(home: ServerHome, path: Path, clock: Clock) -> Backup:
             files[DATABASE] = stack.enter_context(database.open("rb"))
             write_archive(archive, header, dict(sorted(files.items())))
             read_archive(archive)
-            _require_paths(home, path)
+            check_output(path, overwrite=overwrite)
             archive.rename(path)
         sync_folder(path.parent)
         return Backup(header, len(files), path.stat().st_size, audit_digest, sorted(missing))
@@ -97,10 +99,6 @@ def _require_paths(home: ServerHome, path: Path) -> None:
     for name in REQUIRED:
         if name != DATABASE and not (home.folder / name).is_file():
             raise ConfigError(f"{home.folder} is not a server home: it has no {name}", hint="pass the server's folder")
-    if os.path.lexists(path):
-        raise ConfigError(f"{path} already exists", hint="choose a new file name; a backup never replaces a file")
-    if not path.parent.is_dir():
-        raise ConfigError(f"there is no folder {path.parent}", hint="create it, or choose another path")
     if home.folder.resolve() in path.resolve().parents:
         raise ConfigError(f"{path} is inside the server's home", hint="write the backup to another folder or disk")
 

@@ -75,14 +75,15 @@ def test_a_site_that_only_trains_adapts_the_last_model_that_it_received(home):
     assert "round 30 of 31" in foedus.adapt_site_model(home.path).notes[1]
 
 
-def test_only_an_adapted_model_is_replaced(home):
+def test_a_file_that_exists_is_refused_before_adapting(home):
     receive(home, 31)
-    for path in ("model", "line.py", "site"):
-        with pytest.raises(ConfigError, match="not an adapted model"):
-            foedus.adapt_site_model(home.path, path=path)
     Path("empty").touch()
-    for _ in range(2):
-        foedus.adapt_site_model(home.path, path="empty")
+    foedus.adapt_site_model(home.path, path="empty")
+    for path in ("model", "line.py", "site", "empty"):
+        with patch.object(engine, "adapt") as adapt, pytest.raises(ConfigError, match="already exists"):
+            foedus.adapt_site_model(home.path, path=path)
+        adapt.assert_not_called()
+    foedus.adapt_site_model(home.path, path="empty", overwrite=True)
     assert ModelFile.open(Path("empty")).layout.is_adapted
 
 

@@ -91,7 +91,7 @@ async def test_adapting_sends_and_charges_nothing(tmp_path, monkeypatch):
         run = await train(world, [home], private, mode_site.make(10))
         final = await world.finished(run)
         [before] = list_studies(home)
-        beside = await asyncio.to_thread(foedus.adapt_site_model, home.path, "study")
+        beside = await asyncio.to_thread(foedus.adapt_site_model, home.path, "study", "beside.safetensors")
         [after] = list_studies(home)
         assert 0 < before.spent_epsilon == after.spent_epsilon
         assert before.disclosures == after.disclosures
@@ -221,7 +221,7 @@ async def test_an_adapted_model_is_refused_before_any_upload():
                 await submit(stub, plan(), source, skip=skip)
     assert file.stat().st_mode & 0o077 == 0
     assert "not private" in (folder / "README.md").read_text()
-    enter(*convert, "--allow-upload")
+    enter(*convert, "--allow-upload", "--force")
     assert ModelFile.open(Path("converted")).digest() == write_model(Path("plain"), task.initial(0)).digest()
 
 

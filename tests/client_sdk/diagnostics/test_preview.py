@@ -225,7 +225,7 @@ def train(""",
     plan.write_text(plan.read_text().replace("rounds = 1", "rounds = 20"))
     reference = RdpAccountant()
     reference.compose(GaussianDpEvent(5.0), 20)
-    arguments = ["site", "preview", "toy", str(tmp_path / "out"), "--plan", str(plan), "--home", str(home)]
+    arguments = ["site", "preview", "toy", str(tmp_path / "cli"), "--plan", str(plan), "--home", str(home)]
     printed = CliRunner().invoke(cli.root, arguments)
     total = json.loads(printed.stdout)["charge"]["run_epsilon"]
     assert total == pytest.approx(reference.get_epsilon(1e-5), rel=0.01)

@@ -33,7 +33,7 @@ def run_trimmed_mean(federation, sites, **tables):
     initial = regression.task(0).initial(0)
     shown = federation.wait(federation.submit(plain_plan(**plan | tables), initial), seconds=800)
     assert (shown.state, shown.reason) == ("finished", "")
-    federation.fetch(shown.id, "last", path := federation.folder / "last.safetensors")
+    federation.fetch(shown.id, "last", path := federation.folder / "last.safetensors", overwrite=True)
     return initial.trainable_D, ModelFile.open(path).read().trainable_D - initial.trainable_D
 
 

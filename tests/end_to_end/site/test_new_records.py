@@ -110,7 +110,7 @@ def test_ewc_and_replay_on_real_processes_match_the_simulation(tmp_path):
                 federation.start_site("a")
             federation.client.extend(run, 2)
             shown = finish(federation, run)
-            federation.fetch(run, "last", path := tmp_path / "last.safetensors")
+            federation.fetch(run, "last", path := tmp_path / "last.safetensors", overwrite=True)
             expected_D = foedus.simulate(sequences, rounds=4, model=initial, **keys).model.trainable_D
             np.testing.assert_allclose(
                 ModelFile.open(path).read().trainable_D, expected_D, atol=2e-3 if protection == "masks" else 1e-6
@@ -198,7 +198,7 @@ def test_a_replaced_table_is_read_again_and_replay_keeps_its_rows(tmp_path):
             write_sites(tmp_path, later, shares)
             federation.client.extend(run, 10)
             finish(federation, run)
-            federation.fetch(run, "last", path := tmp_path / "last.safetensors")
+            federation.fetch(run, "last", path := tmp_path / "last.safetensors", overwrite=True)
             predicted = foedus.predict(path, tmp_path / "test.csv").columns["predicted_cost"]
             errors[name] = np.abs(predicted - test[test.ward == "Oncology"].cost).mean()
     assert errors["replay"] < 0.7 * errors[""]
@@ -227,7 +227,7 @@ def test_a_cluster_site_runs_ewc_and_dp_sgd_on_new_data_and_refuses_replay(tmp_p
         write(train, *draw(80, 0, 1))
         federation.client.extend(run, 1)
         finish(federation, run)
-        federation.fetch(run, "last", path := tmp_path / "last.safetensors")
+        federation.fetch(run, "last", path := tmp_path / "last.safetensors", overwrite=True)
         private = common | {"privacy": {"unit": "example", "clip_norm": 1.0, "noise_multiplier": 1.2}}
         assert list_counts(finish(federation, submit(private)), "a") == [80]
         refused = federation.wait(submit(common | {"algorithm": {"name": "replay"}}), seconds=300)

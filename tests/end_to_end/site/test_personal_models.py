@@ -64,7 +64,9 @@ async def finish(trial, algorithm, initial, **changes):
 
 
 async def export(home, run="", **options):
-    return await asyncio.to_thread(foedus.fetch_site_model, home.path, run, home.path / "own", personal=True, **options)
+    return await asyncio.to_thread(
+        foedus.fetch_site_model, home.path, run, home.path / "own", personal=True, overwrite=True, **options
+    )
 
 
 async def invoke(*arguments):
@@ -126,7 +128,7 @@ async def test_the_operator_sees_both_models_and_the_site_exports_its_own(trial)
 
     command = ("site", "model", "--home", home.path, "--out", home.path / "own")
     assert "add --personal" in await invoke(*command)
-    assert "warning" not in await invoke(*command, "--personal", "--export", home.path / "folder")
+    assert "warning" not in await invoke(*command, "--personal", "--force", "--export", home.path / "folder")
     assert stat.S_IMODE((home.path / "own").stat().st_mode) == 0o600
     own = run_reference("fedper", initial, 3, 2)[1][1]
     assert_matches(ModelFile.open(home.path / "own").read(), load_file(home.path / "folder" / "model.safetensors"), 0)

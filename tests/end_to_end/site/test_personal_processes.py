@@ -31,7 +31,7 @@ def wait_until(condition):
 
 
 def export(home, run):
-    fetched = foedus.fetch_site_model(home.path, run, home.path / "own", personal=True)
+    fetched = foedus.fetch_site_model(home.path, run, home.path / "own", personal=True, overwrite=True)
     return ModelFile.open(fetched.path).read(), fetched
 
 
@@ -84,7 +84,7 @@ def test_a_cluster_keeps_its_personal_weights(tmp_path):
             assert (shown := federation.wait(run, seconds=600)).state == "finished", shown.reason
             wait_until(lambda run=run: StateStore(home.state).has_ended(run))
             shared, (own,) = run_reference(algorithm, initial, 1, 2, "layer")
-            federation.fetch(run, "last", tmp_path / "global")
+            federation.fetch(run, "last", tmp_path / "global", overwrite=True)
             assert_matches(ModelFile.open(tmp_path / "global").read(), shared)  # the only site's upload
             assert_matches(export(home, run)[0], own)
 
@@ -101,7 +101,7 @@ def test_a_site_predicts_with_its_own_intercept(tmp_path):
         patients.to_csv(new := tmp_path / "new.csv", index=False)
         predicted = []
         for site in ("site-0", "site-1"):
-            home, out = tmp_path / "homes" / site, tmp_path / "out.csv"
+            home, out = tmp_path / "homes" / site, tmp_path / f"{site}-predictions.csv"
             wait_until(lambda home=home: StateStore(home / "state").has_ended(run.id))
             command = ["site", "predict", str(new), "--personal", "--home", str(home), "--out", str(out)]
             assert (result := CliRunner().invoke(root, command)).exit_code == 0, result.output

@@ -63,7 +63,7 @@ def test_nothing_is_written_if_one_file_exists(tmp_path, obstacle):
     path = tmp_path / "train.py"
     path.write_text("mine") if obstacle == "file" else path.symlink_to(tmp_path / "elsewhere")
     before = list_contents(tmp_path)
-    with pytest.raises(ConfigError, match=r"already contains train\.py"):
+    with pytest.raises(ConfigError, match=r"train\.py already exists"):
         create_project(tmp_path, "torch")
     assert list_contents(tmp_path) == before
 
@@ -139,8 +139,8 @@ def test_tabular_readme_predicts_after_a_simulation_and_a_local_federation(tmp_p
     plan = tmp_path / "plan.toml"
     plan.write_text(f"rounds = 3\n{plan.read_text()}")  # the tutorial's test trains for all rounds
     simulated, local = run_readme(tmp_path)
-    assert "wrote model.safetensors" in simulated
-    assert "predictions.csv" in simulated
+    assert "wrote simulated.safetensors" in simulated
+    assert "simulated.csv" in simulated
     assert "statistics of 10 columns" in local.splitlines()[0]
     assert "uses secure aggregation mode 'committee'" in local
     assert "the weakest of 4 sites' ledgers" in local

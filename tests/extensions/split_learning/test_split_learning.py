@@ -51,7 +51,7 @@ def assert_unsplit_result(federation, run, plan, initial):
     assert finished.state == "finished", finished.reason
     tasks = {site: make_task(part) for site, part in PARTS.items()}
     expected = simulate(tasks, plan.model_copy(update={"split": None}), model=initial)
-    federation.fetch(run, "last", path := federation.folder / "last")
+    federation.fetch(run, "last", path := federation.folder / "last", overwrite=True)
     actual = ModelFile.open(path).read().arrays()
     for name, values in expected.model.arrays().items():
         np.testing.assert_allclose(actual[name], values, rtol=0, atol=1e-6, err_msg=name)

@@ -22,7 +22,7 @@ BATCH = {"input_ids": torch.tensor([[1, 17, 40, 5, 2]])}
 
 def init(name, source, *options):
     path = source.with_name("initial.safetensors")
-    command = ["init", "huggingface:task", path, "--with", f"name={name}", "--model", source, *options]
+    command = ["init", "huggingface:task", path, "--with", f"name={name}", "--model", source, "--force", *options]
     result = CliRunner().invoke(task_command, list(map(str, command)), catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return ModelFile.open(path), result.stderr

@@ -153,7 +153,11 @@ def test_the_commands_measure_choose_and_record(tmp_path: Path) -> None:
     command = ["profile", "small", str(out), "--home", str(home), "--steps", "2", "--batch-size", "8"]
     recorded = CliRunner().invoke(site, command, catch_exceptions=False)
     assert recorded.exit_code == 0
-    assert sorted(path.name for path in out.iterdir()) == ["all.trace.json", "rank-0.trace.json", "rank-1.trace.json"]
+    assert sorted(path.name for path in out.glob("[!.]*")) == [
+        "all.trace.json",
+        "rank-0.trace.json",
+        "rank-1.trace.json",
+    ]
     events = json.loads((out / "all.trace.json").read_text())["traceEvents"]
     for rank in (0, 1):
         steps = {e["name"] for e in events if e.get("pid") == rank and e["name"].startswith("ProfilerStep")}

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 from analysis_results import CURVES, POINTS, TERMS, make_result, make_results
-from foedus.errors import ConfigError, StoreError
+from foedus.errors import ConfigError
 from foedus.extensions.analytics.analyses.regression.tables import tabulate_fit
 from foedus.extensions.analytics.analyses.results import Heading, Result, Table
 from foedus.extensions.analytics.reports import check_report_folder, format_results, write_report
@@ -100,7 +100,7 @@ def test_a_new_report_replaces_the_earlier_one_and_keeps_other_files(tmp_path):
 @pytest.mark.parametrize("name", ["report.html", "1-text-text.csv"])
 def test_a_report_does_not_overwrite_a_foreign_file(tmp_path, name):
     (tmp_path / name).write_text("mine")
-    with pytest.raises(ConfigError, match="not part of an earlier report"):
+    with pytest.raises(ConfigError, match="already exists"):
         write_report(make_results(make_result("forest", TERMS)), tmp_path)
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
 
@@ -116,10 +116,15 @@ def test_a_manifest_cannot_name_other_files(tmp_path):
 
 def test_an_unusable_folder_is_found_beforehand(tmp_path):
     (tmp_path / "file").write_text("mine")
-    with pytest.raises(ConfigError, match="not a folder"):
-        check_report_folder(tmp_path / "file")
-    with pytest.raises(StoreError):
-        check_report_folder(tmp_path / "file" / "report")
+    for folder in (tmp_path / "file", tmp_path / "file" / "report"):
+        with pytest.raises(ConfigError, match="not a writable folder"):
+            check_report_folder(folder)
+    (tmp_path / "2024-admissions.csv").write_text("mine")
+    check_report_folder(tmp_path)
+    (tmp_path / "1-cox-terms.csv").write_text("mine")
+    with pytest.raises(ConfigError, match=r"1-cox-terms\.csv already exists"):
+        check_report_folder(tmp_path)
+    check_report_folder(tmp_path, overwrite=True)
 
 
 def test_forest_plot_places_ratios_on_a_logarithmic_axis(tmp_path):

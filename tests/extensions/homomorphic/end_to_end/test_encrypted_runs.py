@@ -45,7 +45,7 @@ def start(federation, count):
 
 
 def fetch(federation, run, which="last"):
-    return ModelFile.open(federation.client.fetch(run, which, federation.folder / which).path).read()
+    return ModelFile.open(federation.client.fetch(run, which, federation.folder / which, overwrite=True).path).read()
 
 
 def test_fifty_rounds_with_kills_equal_plain_fedavg_and_the_server_never_has_the_model(tmp_path):

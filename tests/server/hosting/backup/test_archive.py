@@ -178,7 +178,7 @@ def test_backup_refuses_bad_paths(home, file, tmp_path):
     for source, target, text in (
         (home, file, "already exists"),
         (home, home.folder / "b.tar", "inside the server's home"),
-        (home, tmp_path / "none/b.tar", "there is no folder"),
+        (home, tmp_path / "none/b.tar", "not a writable folder"),
         (ServerHome(tmp_path / "none"), tmp_path / "b.tar", "not a server home"),
     ):
         with pytest.raises(ConfigError, match=text):
