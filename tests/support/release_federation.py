@@ -131,6 +131,8 @@ class Federation(LocalFederation):
     def predict(self, run):
         """Fetch a tabular run's model at the first site, and return its predictions for the first ten rows."""
         home, model, out = self.home(0), self.folder / "tabular.safetensors", self.folder / "predictions.csv"
+        for path in (model, out):
+            path.unlink(missing_ok=True)
         self.json("site", "model", run, "--out", model, "--home", home)
         self.json("site", "predict", home / "costs.csv", "--model", model, "--out", out, "--home", home)
         with out.open(encoding="utf-8-sig") as file:
@@ -157,6 +159,7 @@ class Federation(LocalFederation):
 
         Masked runs need distinct seeds: a site trains once per model.
         """
+        (self.folder / "initial").unlink(missing_ok=True)  # earlier releases have no --force
         self.json("task", "init", f"{TASK}:task_for", self.folder / "initial", "--with", "index=0", "--seed", seed)
         plan = self.folder / "plan.toml"
         plan.write_text(format_plan(f"rounds = {rounds}\ntraining = {{ {training} }}\n{settings}", sites))
@@ -170,6 +173,7 @@ class Federation(LocalFederation):
 
     def last_model(self, run, *options):
         path = self.folder / f"{run}.safetensors"
+        path.unlink(missing_ok=True)
         self.json("run", "fetch", run, "last", path, *options)
         return ModelFile.open(path).read().trainable_D
 
