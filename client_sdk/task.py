@@ -28,6 +28,7 @@ from ..privacy.guarantee import Coverage
 from .config.mean_metrics import MetricFindings
 
 _unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
+_compares = ContextVar("foedus_constant_comparison", default=False)
 _evaluation: ContextVar[tuple[JobOrigin, SiteState]] = ContextVar("foedus_evaluation")
 
 
@@ -320,6 +321,21 @@ def unpadded_evaluation(*, enabled: bool) -> Iterator[None]:
 def evaluates_unpadded() -> bool:
     """Return whether the caller is within an enabled ``unpadded_evaluation``."""
     return _unpadded.get()
+
+
+@contextmanager
+def constant_comparison(*, enabled: bool) -> Iterator[None]:
+    """Make the exact evaluation of torch tasks give its encoded ``Gain`` as ``counts`` within the block."""
+    token = _compares.set(enabled)
+    try:
+        yield
+    finally:
+        _compares.reset(token)
+
+
+def compares_with_constant() -> bool:
+    """Return whether the caller is within an enabled ``constant_comparison``."""
+    return _compares.get()
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """Release the statistics of a regression whose targets have an unknown scale and offset.
 
-Only ``_NoisySums`` adds up values of the examples. Shape suffixes: N examples, B bins, K coordinates.
+Only ``NoisySums`` adds up values of the examples. Shape suffixes: N examples, B bins, K coordinates.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from ..core.counts.ranks import Floats
 from ..core.counts.regression import MAGNITUDES_B, MOMENT_WEIGHTS_5, RegressionSums
 from .mechanisms import gaussian
 
-_NUM_BISECTIONS = 20  # they find the median to four digits
+NUM_BISECTIONS = 20  # they find the median to four digits
 
 
 @dataclass(frozen=True, slots=True)
-class _NoisySums:
+class NoisySums:
     """Gaussian mechanisms over examples whose weights add up to at most 1 for each privacy unit."""
 
     weights_N: Floats
@@ -53,10 +53,10 @@ def release_regression(
         rows += [(*pair, 1 / len(pairs)) for pair in pairs if math.isfinite(pair[1])]
     largest = MAGNITUDES_B[-1]
     outputs_N, targets_N, weights_N = np.nan_to_num(np.reshape(rows, (-1, 3)), nan=largest).clip(-largest, largest).T
-    sums = _NoisySums(weights_N, noise_multiplier)
-    errors_B = sums.release(_bin_magnitudes(np.abs(outputs_N - targets_N)), regression.ERRORS_SHARE)
-    centred_2N = np.stack([outputs_N, targets_N]) - _find_median(sums, targets_N)
-    distances_B = sums.release(_bin_magnitudes(np.abs(centred_2N).max(axis=0)), regression.WIDTH_SHARE)
+    sums = NoisySums(weights_N, noise_multiplier)
+    errors_B = sums.release(bin_magnitudes(np.abs(outputs_N - targets_N)), regression.ERRORS_SHARE)
+    centred_2N = np.stack([outputs_N, targets_N]) - find_median(sums, targets_N, regression.CENTRE_SHARE)
+    distances_B = sums.release(bin_magnitudes(np.abs(centred_2N).max(axis=0)), regression.WIDTH_SHARE)
     end = regression.count_filled_bins(distances_B, noise_multiplier / math.sqrt(regression.WIDTH_SHARE))
     width = regression.WIDTH * math.sqrt(distances_B[:end].clip(min=0) @ MAGNITUDES_B[:end] ** 2 / count)
     if width <= 0:
@@ -65,20 +65,20 @@ def release_regression(
     return RegressionSums(noise_multiplier, errors_B, moments_5 / MOMENT_WEIGHTS_5)
 
 
-def _bin_magnitudes(values_N: Floats) -> Floats:
+def bin_magnitudes(values_N: Floats) -> Floats:
     """Divide each value between the two nearest bins, so that the histogram keeps the mean."""
     bins_B = np.arange(len(MAGNITUDES_B))
     distances_NB: Floats = np.abs(np.interp(values_N, MAGNITUDES_B, bins_B)[:, None] - bins_B)
     return (1 - distances_NB).clip(min=0)
 
 
-def _find_median(sums: _NoisySums, values_N: Floats) -> float:
+def find_median(sums: NoisySums, values_N: Floats, share: float) -> float:
     """Search on a signed logarithmic scale, with a noisy majority vote in each step."""
     unit = float(MAGNITUDES_B[1])
     step = math.asinh(MAGNITUDES_B[-1] / unit)
     position = 0.0
-    for _ in range(_NUM_BISECTIONS):
+    for _ in range(NUM_BISECTIONS):
         votes_N = np.sign(values_N - unit * math.sinh(position))
         step /= 2
-        position += math.copysign(step, sums.release(votes_N[:, None], regression.CENTRE_SHARE / _NUM_BISECTIONS)[0])
+        position += math.copysign(step, sums.release(votes_N[:, None], share / NUM_BISECTIONS)[0])
     return unit * math.sinh(position)

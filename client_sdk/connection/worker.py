@@ -16,6 +16,7 @@ from functools import partial
 
 from ...core import extensions
 from ...core.clock import SystemClock
+from ...core.counts.gain import keep_gain
 from ...core.counts.layout import CountLayout
 from ...core.logs import log_event
 from ...errors import DiskFull, FoedusError, NotFound, SiteVeto, StaleRound, StoreError
@@ -350,7 +351,7 @@ class SiteWorker(BaseWorker):
             result = await self._compute_metrics(job, task, default, own)
             policy, applied = self._budgets.policy, default or assignment.evaluation_settings
             if not policy.allows_counts(assignment.task, applied, assignment.cohort_size):
-                result = replace(result, counts="")
+                result = replace(result, counts=keep_gain(result.counts))
             if assignment.evaluation is None and default is None:
                 return result
             charged = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run)

@@ -21,6 +21,7 @@ from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.configuration import load
 from ...core.counts import regression
+from ...core.counts.gain import keep_gain
 from ...core.counts.layout import CountLayout
 from ...core.files import private_folder, write
 from ...errors import ConfigError, PolicyRefused, SiteVeto, TaskFailed
@@ -403,6 +404,8 @@ def _evaluate(
     if plan and default and find_private_obstacle(task.task, plan.evaluation):
         return None
     settings = default or (plan.evaluation if plan else None)
+    is_allowed = policy.allows_counts(task.task.name, settings or EvaluationPlan(), num_sites)
+    sends_counts = is_allowed and (phase is Phase.EVALUATE or (settings is not None and settings.privacy is not None))
     try:
         use = budgets.plan_use(task, job, Phase.EVALUATE, "none", settings)
         result = evaluate_task(
@@ -415,14 +418,12 @@ def _evaluate(
             dp_sgd=job.privacy is not None,
             is_default=default is not None,
             is_final=True,
+            sends_counts=sends_counts,
         )
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:
         return None
-    is_allowed = policy.allows_counts(task.task.name, settings or EvaluationPlan(), num_sites)
-    is_private = settings is not None and settings.privacy is not None
-    sends_counts = result.counts and (phase is Phase.EVALUATE or is_private) and is_allowed
-    counts = {"counts": _describe_counts(result.counts) if sends_counts else ""}
+    counts = {"counts": _describe_counts(result.counts if sends_counts else keep_gain(result.counts))}
     if settings is not None and settings.pooled_metrics:
         return (
             asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics} | counts
@@ -431,6 +432,8 @@ def _evaluate(
 
 
 def _describe_counts(text: str) -> str:
+    if text == keep_gain(text):
+        return text and "the gain in loss over a constant prediction, and its standard deviation"
     if text.startswith(regression.PREFIX):
         return regression.RegressionSums.from_text(text).to_counts().layout.describe()
     return CountLayout.from_text(text).describe()

@@ -13,6 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
+from ...core.counts.gain import Gain, keep_gain
 from ...core.counts.layout import COUNTED_NAMES, R2, CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics, Predictions
 from ...core.counts.regression import sum_exactly
@@ -35,6 +36,7 @@ from ...privacy.evaluation import (
     select_layout,
     sensitivity,
 )
+from ...privacy.evaluation_gain import ExampleLosses, release_gain
 from ...privacy.evaluation_regression import release_regression
 from ...privacy.events import Gaussian
 from ..config.data_rules import get_data_rules
@@ -45,6 +47,7 @@ from ..task import (
     Measurement,
     ObservedPredictions,
     Task,
+    constant_comparison,
     evaluate_model,
     evaluation_scope,
     get_privacy_unit,
@@ -61,6 +64,7 @@ log = logging.getLogger(__name__)
 
 _NOTABLE_SHARE = 0.05  # warn if a larger fraction of a metric's values is clipped or missing
 _REGRESSION_SHARE = 0.8  # of the last evaluation's 1 / noise_multiplier²; the means get the rest
+_GAIN_SHARE = 0.6  # the same for the gain over a constant
 _MIN_COUNT = 2.0  # noise standard deviations; with a smaller count, default private metrics are only noise
 _MIN_INTERIM_SCORE = 4.0  # the same for omitting a metric before the last evaluation, where false alarms would add up
 _MIN_FINAL_EXAMPLES = 2
@@ -91,6 +95,13 @@ class InterruptibleUnitsTask(Protocol):
     def evaluate_units(self, model: Model, check: Callable[[], None]) -> Iterable[Sequence[Mapping[str, float]]]:
         """Return the metrics of each unit's examples. Call ``check`` regularly."""
         ...
+
+
+@runtime_checkable
+class LossTask(Protocol):
+    """A task whose loss private evaluation can apply to a constant prediction."""
+
+    def _read_losses(self, model: Model, check: Callable[[], None]) -> ExampleLosses: ...
 
 
 @runtime_checkable
@@ -210,6 +221,7 @@ def evaluate_task(
     origin: JobOrigin | None = None,
     is_default: bool = False,
     is_final: bool = False,
+    sends_counts: bool = True,
 ) -> Measurement:
     """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
 
@@ -225,6 +237,7 @@ def evaluate_task(
         origin: the run, round and site, which a task can read with ``current_evaluation``.
         is_default: whether ``evaluation`` comes from ``add_default_privacy``, so that its bounds are still open.
         is_final: whether the model is the run's last, for ``evaluation.favour_last``.
+        sends_counts: whether exact counts reach the server. A task without them reports its gain over a constant.
 
     Raises:
         ConfigError, TaskFailed: the task cannot provide the metrics.
@@ -242,9 +255,9 @@ def evaluate_task(
         num_models = 1 if models.beside is None else 2
         declared = declared and replace(declared, num_models=num_models)
         if evaluation.privacy is None:
-            measured = _attach_counts(
-                models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
-            )
+            with constant_comparison(enabled=not evaluation.is_pooled and (declared is None or not sends_counts)):
+                measured = models.evaluate(lambda one: evaluate_model(task, one, check))
+            measured = _attach_counts(measured, declared, evaluation)
         elif is_default:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
             is_final = is_final and evaluation.favour_last
@@ -268,6 +281,9 @@ def evaluate_task(
             is_regression = declared is not None and declared.kind == "regression"
             if is_final and is_regression:
                 measured = _release_regression(evaluated, evaluation, names, event, outline, observed)
+            elif is_final and declared is None and not evaluation.is_pooled and isinstance(task, LossTask):
+                losses = task._read_losses(models.main, check)
+                measured = _release_gain(evaluated, evaluation, names, event, outline, losses)
             else:
                 is_first = origin is not None and evaluation.count(origin.round) == 1
                 measured = _release_default(
@@ -385,6 +401,35 @@ def _add_accuracy(example: Mapping[str, float]) -> Mapping[str, float]:
     return added | example
 
 
+def _release_means(
+    units: Sequence[Sequence[Mapping[str, float]]],
+    evaluation: Evaluation,
+    names: Sequence[str],
+    event: Gaussian,
+    outline: EvaluationOutline,
+    share: float,
+) -> Measurement:
+    """Release the last evaluation's means at a ``share`` of the cost of ``event``."""
+    part = Gaussian(noise_multiplier=event.noise_multiplier / math.sqrt(share))
+    return _release_default(units, evaluation, names, part, None, outline, True, FINAL_RANGE_SHARE / share)
+
+
+def _release_gain(
+    units: Sequence[Sequence[Mapping[str, float]]],
+    evaluation: Evaluation,
+    names: Sequence[str],
+    event: Gaussian,
+    outline: EvaluationOutline,
+    losses: ExampleLosses,
+) -> Measurement:
+    """Release the means and then the gain over a constant, together at the cost of ``event``."""
+    means = _release_means(units, evaluation, names, event, outline, 1 - _GAIN_SHARE)
+    if not means.num_examples:
+        return means
+    gain = release_gain(losses, means.num_examples, event.noise_multiplier / math.sqrt(_GAIN_SHARE))
+    return replace(means, counts=gain.to_text() if gain else "")
+
+
 def _release_regression(
     units: Sequence[Sequence[Mapping[str, float]]],
     evaluation: Evaluation,
@@ -394,9 +439,7 @@ def _release_regression(
     observed: ObservedPredictions,
 ) -> Measurement:
     """Release the means and then the statistics of a regression, together at the cost of ``event``."""
-    first = Gaussian(noise_multiplier=event.noise_multiplier / math.sqrt(1 - _REGRESSION_SHARE))
-    range_share = FINAL_RANGE_SHARE / (1 - _REGRESSION_SHARE)
-    means = _release_default(units, evaluation, names, first, None, outline, is_final=True, final_share=range_share)
+    means = _release_means(units, evaluation, names, event, outline, 1 - _REGRESSION_SHARE)
     multiplier = event.noise_multiplier / math.sqrt(_REGRESSION_SHARE)
     sums = release_regression(units, max(1, means.num_examples), multiplier, is_swapped=observed.is_swapped)
     if evaluation.is_pooled:  # the sum needs counters from every site
@@ -421,6 +464,8 @@ def _release_planned_regression(
 
 def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> Measurement:
     """Add the exact counts that the plan releases. A site without examples adds zeros to a masked sum."""
+    if _lacks_labels(measured):  # its loss of 0 would lower the mean
+        measured = Measurement(num_examples=0, metrics={})
     metrics, counts = measured.metrics, ""
     if isinstance(metrics, CountedMetrics):
         if (layout := select_layout(metrics.layout, evaluation)) and metrics.can_fill(layout):
@@ -435,8 +480,14 @@ def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluati
         and (layout := select_layout(declared, evaluation))
     ):
         counts = Counts(layout, np.zeros(layout.size, np.int64)).to_text()
-    counts = counts or _encode_exact_regression(measured, declared, evaluation)
+    counts = keep_gain(measured.counts) or counts or _encode_exact_regression(measured, declared, evaluation)
     return Measurement(num_examples=measured.num_examples, metrics=metrics, counts=counts)
+
+
+def _lacks_labels(measured: Measurement) -> bool:
+    if isinstance(measured.metrics, CountedMetrics):
+        return all(isinstance(one, Predictions) and not one.totals_3[0] for one in measured.metrics.source)
+    return Gain.from_text(measured.counts) == Gain(0.0, 0.0) and measured.metrics == {"loss": 0.0}
 
 
 def _encode_exact_regression(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> str:

@@ -148,6 +148,7 @@ class JobExecutor:
         state, policy = self._states.select(assignment), self.accounts.policy
         # The server can omit DP-SGD from an evaluation's assignment, after which a cluster may read training records.
         has_budget = policy.limits_of(policy.dataset_of(assignment.task)).limited
+        allows_counts = policy.allows_counts(assignment.task, self._evaluation, assignment.cohort_size)
         call = Evaluate(
             model,
             self._evaluation,
@@ -160,6 +161,7 @@ class JobExecutor:
             origin=JobOrigin(assignment.work.run, assignment.work.round, self.training.site),
             is_default=self.default_evaluation is not None,
             is_final=assignment.is_final,
+            sends_counts=allows_counts and assignment.peers is None,
         )
         async with self._use_charge(use, repeatable=repeatable):
             with self.job.timer.measure(ActivityKind.EVALUATE):
@@ -245,7 +247,7 @@ class JobExecutor:
             await self._check_health(has_result=True)
 
     async def _check_columns(self, use: Use, model: StoredModel) -> None:
-        """Compare the columns with the model's scale. Wait for the administrator if there is one, or else report."""
+        """Compare the columns with the model's scale, and wait for the administrator if they differ."""
         assignment, policy, control = self.job.assignment, self.accounts.policy, self._control_pass()
         if not (await run_task_code(read_layout, self.task, control, assignment.training)).num_columns:
             return

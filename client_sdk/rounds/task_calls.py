@@ -190,6 +190,7 @@ class Evaluate(Call[Summary]):
     origin: JobOrigin | None = None
     is_default: bool = False
     is_final: bool = False
+    sends_counts: bool = True
 
     def perform(self, task: Task, control: Control) -> Summary:
         parameters, state = self.training.parameters, self.state.open()
@@ -208,6 +209,7 @@ class Evaluate(Call[Summary]):
                 origin=self.origin,
                 is_default=self.is_default,
                 is_final=self.is_final,
+                sends_counts=self.sends_counts,
             )
         return Summary(
             result.num_examples,

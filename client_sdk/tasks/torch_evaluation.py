@@ -30,12 +30,13 @@ from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.losses import NEEDS_BATCH
 from ..dpsgd.paths.clipping import disable_tf32
 from ..losses import predict
-from ..task import Measurement, evaluates_unpadded
+from ..task import Measurement, compares_with_constant, evaluates_unpadded
 from ..training.datasets import distinct_examples
 from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, Loss, module_mode, sum_losses
 from .batchwise_metrics import BatchwiseMetrics
+from .constant_outputs import OutputRecorder
 from .mapped_evaluation import MappedEvaluation
 from .observed_predictions import LossObserver
 from .outage import OutageWait
@@ -151,7 +152,12 @@ class Evaluator:
     def _measure(self, model: Callable[..., Any], batches: Batches, replicas: Replicas) -> Measurement:
         def run(replicas: Replicas) -> Measurement:
             with autocast(self.precision, batches.device):
-                return self._summarise(EvaluationPass(model, batches, self.loss, replicas).run(self.metrics))
+                if self.loss is None or not isinstance(model, nn.Module) or not compares_with_constant():
+                    return self._summarise(EvaluationPass(model, batches, self.loss, replicas).run(self.metrics))
+                with (recorder := OutputRecorder(model)).attach():
+                    result = EvaluationPass(model, batches, self.loss, replicas, recorder.run).run(self.metrics)
+                gain = recorder.compare(self.loss, result.num_examples, batches.device)
+                return replace(self._summarise(result), counts=gain.to_text() if gain else "")
 
         with suppress(DivisionFailed):
             return run(replicas)

@@ -15,6 +15,7 @@ from torch.utils.data import Subset
 
 from ...core.class_names import use_labels
 from ...models.modelfile import Model
+from ...privacy.evaluation_gain import ExampleLosses
 from ..config.data_rules import get_data_rules
 from ..data.people.evaluation import order_by_person, regroup
 from ..data.people.identifiers import People
@@ -29,11 +30,12 @@ from ..training.trainer import (
     Batches,
     module_mode,
 )
+from .constant_outputs import read_losses
 from .means.torch_means import find_means, find_predictions, find_weight_obstacle
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
-from .torch_evaluation import Evaluator
+from .torch_evaluation import Evaluator, SeparateEvaluation, log_first_errors
 from .torch_interface import TaskInterface
 from .torch_rehearsal import rehearse_evaluation
 
@@ -105,6 +107,14 @@ class TaskEvaluation:
                 data, units = open_units()
             cache = self._open_cache(module, model)
         return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage), units)
+
+    def read_losses(self, model: Model, share: slice, check: Callable[[], None]) -> ExampleLosses:
+        module = self.task.load_module(model)
+        with use_labels(model.layout.labels):
+            data, units = self.task.open_held_out_units(self.task.checked_device, share)
+            cache = self._open_cache(module, model)
+        separate = SeparateEvaluation(Evaluator.for_task(self.task), module, data, log_first_errors(), cache)
+        return read_losses(separate, module, units, check)
 
     def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
         held_out = self.task.test_data()

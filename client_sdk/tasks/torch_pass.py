@@ -77,6 +77,7 @@ class EvaluationPass:
     batches: Batches
     loss: Loss | None
     replicas: Replicas
+    record: Callable[[Loss, int, Any], Tensor] | None = None  # runs the loss on a numbered batch
 
     def run(self, metrics: Metrics | None) -> PassResult:
         """Evaluate the model. ``metrics`` is not called if there are no examples."""
@@ -196,7 +197,7 @@ class EvaluationPass:
         if self.loss is None:
             return 0.0
         with self._seed(2 * number):
-            return float(self.loss(self.model, batch))
+            return float(self.record(self.loss, number, batch) if self.record else self.loss(self.model, batch))
 
     def _seed(self, number: int) -> AbstractContextManager[None]:
         return isolated_randomness(step_seed(SEED, number), self.batches.device)

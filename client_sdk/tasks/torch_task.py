@@ -25,6 +25,7 @@ from ...models.frozen_base import view_base
 from ...models.head_only import thaw_body
 from ...models.layout import Layout
 from ...models.modelfile import Model
+from ...privacy.evaluation_gain import ExampleLosses
 from ...privacy.guarantee import Unit
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..config.cluster import Precision
@@ -432,6 +433,9 @@ class TorchTask:
         if self.person is None:
             raise ConfigError(f"task {self.name!r} names no person")
         return TaskEvaluation(self).evaluate_units(model, share, by_person=True)
+
+    def _read_losses(self, model: Model, check: Callable[[], None], share: slice = slice(None)) -> ExampleLosses:
+        return TaskEvaluation(self).read_losses(model, share, check)
 
     def open_held_out_units(
         self, device: torch.device, share: slice = slice(None), *, by_person: bool = True

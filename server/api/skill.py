@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from ...core.counts.gain import GAIN
 from ...core.counts.labels import MAX_LISTED
 from .gain import Json, map_evaluators
 
@@ -54,6 +55,8 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
         return "unknown", ""
     finding, rival = _judge(skill), "a constant predictor"
     figures = f"{skill['metric']} {format_interval(skill)} against {skill['constant']:.2f}"
+    if skill["metric"] == GAIN:
+        figures = f"gain in loss {format_interval(skill)} over each site's best constant"
     if skill["metric"] == "dice":
         figures += " for an empty mask"
     if skill["constant"] < skill["low"] <= skill.get("baseline", skill["constant"]):
@@ -77,7 +80,7 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
         claims["better"] = "The model ranks better than chance"
     elif has_excess_loss(round):
         claims["better"] = "The model classifies better than chance"
-    if (skill["metric"], finding) == ("clipped_r2", "no_better") and len(map_evaluators(round)) != 1:
+    if skill["metric"] in ("clipped_r2", GAIN) and finding == "no_better" and len(map_evaluators(round)) != 1:
         return "unclear", (
             f"Within sites, the model explains little or nothing: {figures}. The evaluation cannot tell whether it "
             "explains the differences between sites. Each site can try 'foedus site adapt'."
@@ -88,6 +91,8 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
 def _judge(skill: Json) -> Finding:
     if skill.get("deciding_site"):
         return "unclear"
+    if skill["metric"] == GAIN:  # a loss has no scale on which a gain would be too small
+        return "better" if skill["low"] > 0 else "unclear" if skill["high"] > 0 else "no_better"
     constant = skill["constant"]
     least = constant + LEAST_SHARE * (1 - constant)
     if skill["metric"] == "dice":

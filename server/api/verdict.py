@@ -11,7 +11,6 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import NormalDist
 from typing import Any
 
-from ...core.counts.labels import list_private_sites
 from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
@@ -34,7 +33,6 @@ FURTHER_SHARE = 0.1  # any other comparison is a second chance, and needs a larg
 FURTHER_RISK = 0.01  # the probability that noise alone passes one of a kind of second chances
 FURTHER_METRICS = ("accuracy", "auc")  # clipping can make a model overconfident, so that its loss rises while it learns
 DIVERGENCE = Threshold(num_errors=3.0, share=0.5)  # the first loss is less than half of the last
-CHANCE_AUC, WEAK_AUC = 0.5, 0.6
 _COLUMNS_DIFFER = "columns_differ_"  # the code of a notice, followed by the site
 _MAX_MISMATCHES = 3  # that the result describes
 
@@ -186,9 +184,9 @@ def _decide_result(run: Json) -> RunVerdict:
     baseline = _name_baseline(run, first)
     if _is_last_evaluated(run):
         if _has_improved(run, first, last):
-            return _confirm(run, first, last, "improved", _claim_gain(run, first, last))
+            return _confirm(run, first, last, "improved", f"The last model is better than {baseline}")
         if _beats_random_start(run, first, last):
-            return _build(run, last, last, "improved", "On the held-out records")
+            return _confirm(run, last, last, "improved", "On the held-out records")
     best = first
     if run["best_sha256"]:
         best = next((round for round in evaluated if round["model_sha256"] == run["best_sha256"]), first)
@@ -207,21 +205,13 @@ def _is_last_evaluated(run: Json) -> bool:
     return bool(numbers[-1] >= run["round"])
 
 
-def _claim_gain(run: Json, first: Json, last: Json) -> str:
-    """Without a comparison with a constant, a lower loss need not mean a useful model."""
-    baseline = _name_baseline(run, first)
-    if "skill" not in get_performance(last) and has_gain(run, first, last, "loss", MAIN_THRESHOLD):
-        return f"The last model has a lower loss than {baseline}"
-    return f"The last model is better than {baseline}"
-
-
 def _has_improved(run: Json, first: Json, last: Json) -> bool:
     main = _choose_metric(run, first)
     if has_gain(run, first, last, main, MAIN_THRESHOLD):
         return True
     if main != "loss":
         return False
-    has_any_scale = _is_loss_clipped(first) or get_performance(last).get("kind") == "regression"
+    has_any_scale = _is_loss_clipped(first) or get_performance(last).get("kind") in ("regression", "")
     if has_any_scale and compare_with_constant(last)[0] == "better" and _has_lower_mean_loss(first, last):
         return True
     threshold = _correct_threshold(len(FURTHER_METRICS))
@@ -249,54 +239,21 @@ def _beats_random_start(run: Json, first: Json, last: Json) -> bool:
     """Compare a tabular run with chance. It starts from random weights, and evaluates late or only once."""
     if STATISTICS not in run["plan"]["training"].get("parameters", {}):
         return False
-    if _has_diverged(run, first, last):
-        return False
-    finding, _ = compare_with_constant(last)
-    if finding == "unknown":
-        return _beats_chance(run, last)
-    return finding == "better"
-
-
-def _beats_chance(run: Json, round: Json) -> bool:
-    if "auc" not in round["evaluation_metrics"]:
-        return False
-    return _correct_threshold(1).is_met(Estimate(CHANCE_AUC), read_estimate(run, round, "auc"), 1)
+    return not _has_diverged(run, first, last) and compare_with_constant(last)[0] == "better"
 
 
 def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
-    """Accept a gain, unless another metric contradicts it or the model may have learned only the class frequencies."""
-    finding, _ = compare_with_constant(later)
-    if finding == "unknown" and _needs_skill(run):
-        return _build(run, first, later, "inconclusive", claim)
-    if finding in ("no_better", "unclear"):
+    """Accept a gain only if the model beats a constant on records that it was not trained on."""
+    if _has_notice(run, "held_out_overlap"):
+        return _build(run, first, later, "inconclusive", "The model was evaluated on records that it was trained on")
+    if compare_with_constant(later)[0] != "better":
         return _build(run, first, later, "inconclusive", f"Compared with {_name_baseline(run, first)}")
     check = "accuracy"
     if "auc" in later["evaluation_metrics"]:  # class weights lower the accuracy on purpose
         check = "auc"
     if has_gain(run, later, first, check, _correct_threshold(1)):
         return _build(run, first, later, "inconclusive", f"The model's {check} has fallen")
-    if _saw_only_noise(run) and check not in first["evaluation_metrics"]:
-        check = "accuracy"
-    if _saw_only_noise(run) and not has_gain(run, first, later, check, _correct_threshold(1)):
-        return _build(run, first, later, "inconclusive", "The gradients looked like pure noise")
-    is_weak = later["evaluation_metrics"].get("auc", 1.0) < WEAK_AUC
-    if is_weak and finding == "unknown" and not _beats_chance(run, later):
-        return _build(run, first, later, "inconclusive", "The model's AUC is not clearly better than chance")
     return _build(run, first, later, status, claim)
-
-
-def _needs_skill(run: Json) -> bool:
-    """Return whether the last model was, or should have been, compared with a constant. Any model must then be."""
-    last = run["rounds"][-1]
-    if "skill" in get_performance(last):
-        return True
-    if not run["plan"]["evaluation"].get("favour_last"):
-        return False
-    if _has_notice(run, "metrics_not_pooled"):
-        return True
-    if not any(list_private_sites(round.get("pooled") or {}) for round in run["rounds"]):
-        return False
-    return last["number"] < run["plan"]["rounds"] or not has_model_metrics(last["evaluation_metrics"])
 
 
 def _has_diverged(run: Json, first: Json, last: Json) -> bool:
@@ -395,7 +352,7 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
     if has_auto_schedule and not _has_notice(run, "no_validation_loss"):
         sentences.append("The same held-out records decided when to stop, so the figures can be slightly optimistic.")
     if status == "best_only":
-        sentences.append(f"Use 'foedus run fetch {run['id']} best'.")
+        sentences.append("'foedus run fetch' gives this model.")
     return RunVerdict(
         status=status,
         result=" ".join(filter(None, sentences)),

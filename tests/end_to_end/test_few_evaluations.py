@@ -40,7 +40,8 @@ def test_page_reservation_and_ledger_agree(tmp_path, rule, metrics):
         lines += [line for event in events for line in watch.format(event)]
         run = client.show(run)
 
-    assert (run.state, run.verdict.status) == ("finished", "improved")
+    # The stated metrics allow no comparison with a constant.
+    assert (run.state, run.verdict.status) == ("finished", "inconclusive" if metrics else "improved")
     assert run.verdict.baseline in ("initial", "before_training")
     assert run.best_sha256 in [one.model_sha256 for one in run.rounds[1:]]
     assert [one.use.round for one in list_charges(home) if one.use.purpose == "evaluation"] == EVALUATED

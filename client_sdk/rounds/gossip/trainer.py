@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 
 from ....algorithms.interface import Tensors
+from ....core.counts.gain import keep_gain
 from ....core.logs import log_event
 from ....errors import DiskFull, FoedusError, TaskFailed
 from ....models.layout import Layout
@@ -117,7 +118,7 @@ class SiteTrainer:
             if private is not None:
                 return private
         exact = await self.executor.evaluate(await self.executor.plan_use(), model)
-        return replace(exact, counts="")  # gossip pools only noisy counts
+        return replace(exact, counts=keep_gain(exact.counts))  # gossip pools only noisy counts
 
     def _require_permitted(self, rounds_done: int, *, trains: bool) -> None:
         executor = self.executor

@@ -39,7 +39,7 @@ class EvaluatedModels:
             return main
         beside = main if self.beside is self.main else evaluate(self.beside)
         first, second = (flatten_metrics(one.metrics, one.num_examples) for one in (main, beside))
-        return Measurement(num_examples=main.num_examples, metrics=_join(first, second))
+        return replace(main, metrics=_join(first, second))
 
     def evaluate_units(self, evaluate: Callable[[Model], Iterable[Sequence[Metrics]]]) -> Iterator[Sequence[Metrics]]:
         """Yield the metrics of both models for each privacy unit's examples, so that a unit is in one entry only."""

@@ -28,6 +28,7 @@ from ...rounds.metrics import combine_answers, combine_evaluation, combine_train
 from ...rounds.model_selection import SelectionStep, has_reached_target
 from ...rounds.peers import list_assigned, list_departed, list_leader_candidates
 from ...rounds.pooling.outcome import EvaluationOutcome
+from ...rounds.pooling.performance import assess_gains
 from ...rounds.responses import collect_responses, find_start
 from ...rounds.retries import fail_attempt, lacks_required, pause_run, retry_attempt, wait_for_required, wait_to_retry
 from ...rounds.sampling import aggregate_metrics
@@ -286,7 +287,8 @@ def combine_metrics(fed: Federation, run: Run, number: int, answers: Sequence[Pa
     reports = [(part.site, part.num_examples, part.metrics) for part in answers]
     metrics = combine_evaluation(fed, run, number, reports, least_weight=1)
     score = score_reports(plan, number, metrics, [(site, count or 1, values) for site, count, values in reports])
-    return EvaluationOutcome(metrics, score, None, ())
+    sizes = {site: count for site, count, _ in reports if count}
+    return EvaluationOutcome(metrics, score, assess_gains(plan, sizes, {one.site: one.counts for one in answers}), ())
 
 
 def list_answers(fed: Federation, work: Work, reports: Mapping[str, Evaluation]) -> list[Participation]:

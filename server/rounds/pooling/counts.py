@@ -24,7 +24,7 @@ from ....privacy.evaluation import compute_count_noise, select_layout
 from ...monitoring.notice_sources import pooled as notices
 from ...monitoring.notice_sources.metrics import Report
 from ..sampling import uses_median
-from .performance import AUC_TOLERANCE, assess_counts, assess_sums, limit_auc
+from .performance import AUC_TOLERANCE, assess_counts, assess_gains, assess_sums, limit_auc
 
 _MAX_KEPT_COUNTERS = 5_000_000  # of all sites; beyond that, only their sum is held in memory
 
@@ -52,6 +52,9 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
     """Pool the unmasked counts in ``texts``, which the sites with examples must send in one layout."""
     sizes = {site: num_examples for site, num_examples, _ in reports if num_examples}
     layout, lacking = choose_layout(plan.evaluation, {site: texts.get(site, "") for site in sizes})
+    gains = assess_gains(plan, sizes, texts)
+    if gains is not None:
+        return Pooling(details=gains, notices=(notices.warn_of_lacking(plan, lacking),) if lacking else ())
     if layout is None or layout.kind == "regression":
         return _pool_regression(plan, sizes, texts)
     total_K, squares = np.zeros(layout.size), 0.0
@@ -70,7 +73,7 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
         if len(sizes) * layout.size <= _MAX_KEPT_COUNTERS:
             own = weight * values_K, weight * deviation_K, weight * sizes[site]
             sites[site] = Performance(layout, *own, AUC_TOLERANCE)
-    if lacking and not _accepts_part(plan, len(lacking), len(sizes)):
+    if lacking and 2 * len(lacking) >= len(sizes):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
     num_examples = sum(min(sizes[site], plan.aggregator.max_examples) for site in sizes.keys() - lacking)
     total = Performance(layout, total_K, math.sqrt(squares) * deviation_K, num_examples)
@@ -120,7 +123,7 @@ def _pool_regression(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, s
     lacking = sizes.keys() - sites.keys()
     if not sites or (lacking and plan.evaluation.privacy is None):
         return Pooling()
-    if lacking and not _accepts_part(plan, len(lacking), len(sizes)):
+    if lacking and 2 * len(lacking) >= len(sizes):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
     performance = assess_sums(plan, sites, sum(sizes[site] for site in sites))
     if lacking:
@@ -138,14 +141,10 @@ def _report_regression(plan: Plan, performance: Mapping[str, Any], prefix: str) 
     return Pooling(metrics, {"metrics": list(metrics), "performance": performance}, counted=frozenset([R2]))
 
 
-def _accepts_part(plan: Plan, num_lacking: int, num_sites: int) -> bool:
-    """Return whether to use the counts of only some sites. The last private evaluation cannot be repeated."""
-    return plan.evaluation.favour_last and 2 * num_lacking < num_sites
-
-
 def _report_part(plan: Plan, performance: Mapping[str, Any], lacking: set[str]) -> Pooling:
     """Return the performance at the sites that have sent counts. The round's metrics remain averages over sites."""
-    details = {"metrics": [], "performance": {**performance, "lacking_sites": sorted(lacking)}}
+    omitted = sorted(lacking.union(performance.get("lacking_sites", ())))
+    details = {"metrics": [], "performance": {**performance, "lacking_sites": omitted}}
     return Pooling(details=details, notices=(notices.warn_of_lacking(plan, lacking),))
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from ....core.counts.intervals import Interval, estimate_mean
+from ....core.counts.gain import GAIN, Gain
+from ....core.counts.intervals import Interval, Z, estimate_mean
 from ....core.counts.performance import Performance
 from ....core.counts.regression import RegressionSums, assess_r2, estimate_regression_errors
 from ....core.counts.risks import compare_rates
@@ -28,6 +29,7 @@ _FAILING_GAP = 2.0  # from the pooled figure, in half intervals; among several s
 _FAILING_SHARE = 0.2  # of the possible gain over a constant; for an AUC, that is 0.6
 _CONFIRMING_MARGIN = 0.65  # without any one site, a gain must remain significant at a one-sided level of 10%
 _CONTRADICTING_MARGIN = 1.5
+_EMPTY, _VISIBLE = 4.0, 9.0  # standard deviations of the noise in a site's number of labels
 
 
 def assess_counts(
@@ -54,9 +56,20 @@ def assess_counts(
             result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
         if 0 < len(sites) <= MAX_JUDGED_SITES:
             result |= _judge_sites(skill, {name: assess_skill(one) for name, one in sites.items()})
+    if unlabelled := sorted(name for name, one in sites.items() if _lacks_labels(one)):
+        result["lacking_sites"] = unlabelled
     if 1 < len(sites) <= MAX_JUDGED_SITES and len(pooled.risk_curves) == 1:
         result["site_rates"] = {name: compare_rates(one.risk_curves[0], len(sites)) for name, one in sites.items()}
     return result
+
+
+def _lacks_labels(site: Performance) -> bool:
+    """Return whether a site's noisy table is empty, although its examples would stand out from the noise."""
+    if not site.layout.noisy or site.layout.is_segmentation:
+        return False
+    table, deviation = (site.layout.split(one_K)[0]["table"] for one_K in (site.values_K, site.deviation_K))
+    noise = float(np.linalg.norm(deviation))
+    return bool(table.sum() < _EMPTY * noise and site.num_examples > _VISIBLE * noise)
 
 
 def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> dict[str, Any]:
@@ -74,6 +87,31 @@ def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> 
                 if _ends_otherwise(skill, assess_r2([one for one in sites.values() if one is not sites[name]])):
                     result["skill"].setdefault("deciding_site", name)
     return result
+
+
+def assess_gains(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, str]) -> dict[str, Any] | None:
+    """Return ``Round.pooled`` for the sites' gains over a constant, if these cover most of the examples."""
+    gains = {site: gain for site in sizes if (gain := Gain.from_text(texts.get(site, ""))) and gain.deviation > 0}
+    weights = {site: min(size, plan.aggregator.max_examples) for site, size in sizes.items()}
+    count = sum(weights[site] for site in gains)
+    if not gains or 2 * count < sum(weights.values()):
+        return None
+
+    def pool(sites: Collection[str]) -> Skill:
+        total = sum(weights[site] for site in sites)
+        value = sum(weights[site] * gains[site].value for site in sites) / total
+        margin = Z * math.hypot(*(math.sqrt(weights[site]) * gains[site].deviation for site in sites)) / total
+        return Skill(GAIN, Interval(value, value - margin, value + margin), 0.0)
+
+    skill = pool(gains)
+    found = skill.to_json()
+    if uses_median(plan) and len(gains) > 1:
+        largest = sorted(gains, key=lambda site: -weights[site] * abs(gains[site].value))[:MAX_SITES]
+        found["deciding_site"] = next(
+            (one for one in largest if _ends_otherwise(skill, pool(gains.keys() - {one}))), ""
+        )
+    result = {"kind": "", "num_examples": count, "noisy": plan.evaluation.privacy is not None, "metrics": {}}
+    return {"metrics": [], "performance": result | {"skill": found, "lacking_sites": sorted(sizes.keys() - gains)}}
 
 
 def limit_auc(pooled: float, sites: Mapping[str, Performance]) -> float:

@@ -83,7 +83,7 @@ def test_a_regression_of_any_scale_matches_scikit_learn(offset, scale):
 
 @pytest.mark.parametrize("centre", [0, 100, 120])
 def test_a_poor_centre_does_not_let_the_mean_pass(monkeypatch, centre):
-    monkeypatch.setattr("foedus.privacy.evaluation_regression._find_median", lambda *_: centre)
+    monkeypatch.setattr("foedus.privacy.evaluation_regression.find_median", lambda *_: centre)
     assert pool(measure(array_task(np.full(300, 120), 120 + 15 * NOISE)))["skill"]["low"] < 0
 
 
@@ -153,7 +153,7 @@ def test_every_regression_is_compared_with_each_sites_mean(keys, slope):
 def test_poor_centres_do_not_let_the_mean_pass_in_a_masked_sum(monkeypatch):
     parts = []
     for centre in (60, 180):
-        monkeypatch.setattr("foedus.privacy.evaluation_regression._find_median", lambda *_, centre=centre: centre)
+        monkeypatch.setattr("foedus.privacy.evaluation_regression.find_median", lambda *_, centre=centre: centre)
         found = measure(array_task(np.full(300, 120), 120 + 15 * NOISE), protection="masks")
         parts.append(Counts.from_text(found.counts))
     total = Counts(parts[0].layout, parts[0].values_K + parts[1].values_K)

@@ -41,6 +41,18 @@ def make_round(number, metrics, error):
     }
 
 
+def add_gain(run, low=0.1):
+    """Let each model after the first beat a constant, as long as ``low`` is positive."""
+    skill = {"metric": "gain_in_loss", "value": low + 0.1, "low": low, "high": low + 0.2, "constant": 0}
+    for round in run["rounds"][1:]:
+        round["pooled"] = (round["pooled"] or {}) | {"performance": {"skill": skill}}
+    return run
+
+
+def make_good_run(*arguments, **changes):
+    return add_gain(make_run(*arguments, **changes))
+
+
 def make_run(curve, settings=TUNED, error=None, **changes):
     run = {"id": "3fa9", "state": "finished", "privacy": "", "initial_sha256": "0", "best_sha256": None}
     rounds = [make_round(number, metrics, error) for number, metrics in enumerate(curve, 1)]
@@ -50,26 +62,32 @@ def make_run(curve, settings=TUNED, error=None, **changes):
 @pytest.mark.parametrize(
     ("status", "run"),
     [
-        ("improved", make_run([0.7, 0.3], error=0.08)),
+        ("improved", make_good_run([0.7, 0.3], error=0.08)),
+        ("inconclusive", make_run([0.7, 0.3], error=0.08)),  # as stored by a release that compared only counts
+        ("inconclusive", add_gain(make_run([0.7, 0.3]), low=-0.05)),
+        ("inconclusive", make_good_run([0.7, 0.3], notices=[{"code": "held_out_overlap"}])),
         ("inconclusive", make_run([0.7, 0.55], error=0.08)),
         ("not_improved", make_run([0.7, 0.71], error=0.02)),
         ("not_improved", make_run([0.6931, 0.6925])),
-        ("improved", make_run([{"loss": 0.7, "accuracy": 0.5}, {"loss": 1.9, "accuracy": 0.9}], error=0.03)),
+        ("improved", make_good_run([{"loss": 0.7, "accuracy": 0.5}, {"loss": 1.9, "accuracy": 0.9}], error=0.03)),
         ("inconclusive", make_run([{"loss": 0.7, "auc": 0.5}, {"loss": 0.3, "auc": 0.52}], error=0.03)),
-        ("inconclusive", make_run([{"loss": 0.69, "accuracy": 0.9}, {"loss": 0.67, "accuracy": 0.5}])),
-        ("inconclusive", make_run([{"loss": 0.69, "auc": 0.9}, {"loss": 0.6, "auc": 0.62}])),
-        ("improved", make_run([{"loss": 1, "accuracy": 0.95, "auc": 0.5}, {"loss": 0.4, "accuracy": 0.8, "auc": 0.9}])),
+        ("inconclusive", make_good_run([{"loss": 0.69, "accuracy": 0.9}, {"loss": 0.67, "accuracy": 0.5}])),
+        ("inconclusive", make_good_run([{"loss": 0.69, "auc": 0.9}, {"loss": 0.6, "auc": 0.62}])),
+        (
+            "improved",
+            make_good_run([{"loss": 1, "accuracy": 0.95, "auc": 0.5}, {"loss": 0.4, "accuracy": 0.8, "auc": 0.9}]),
+        ),
         ("inconclusive", make_run([2.4, 2.3], notices=[{"code": "algorithm_alarm"}])),
         ("diverged", make_run([0.7, 5.0], error=0.2)),
         ("noise_only", make_run([0.7, 0.7], notices=[{"code": "algorithm_alarm"}])),
-        ("best_only", make_run([0.7, 0.2, 5.0], error=0.08, best_sha256="2")),
+        ("best_only", make_good_run([0.7, 0.2, 5.0], error=0.08, best_sha256="2")),
         ("no_metrics", make_run([{}, {CONSENSUS_DISTANCE: 0.1}])),
         ("no_metrics", make_run([0.7, 0.3, {}])),
         ("inconclusive", make_run([{}, 0.3])),
         ("inconclusive", make_run([0.3, 0.3], PLAIN)),
-        ("improved", make_run([{"rmse": 3}, {"rmse": 2}], PLAIN)),
+        ("improved", make_good_run([{"rmse": 3}, {"rmse": 2}], PLAIN)),
         ("inconclusive", make_run([{"x": 2}, {"x": 3}], plan(evaluation={"metric": "x"}))),
-        ("improved", make_run([{"x": 3}, {"x": 2}], plan(evaluation={"metric": "x", "goal": "min"}))),
+        ("improved", make_good_run([{"x": 3}, {"x": 2}], plan(evaluation={"metric": "x", "goal": "min"}))),
         ("evaluated", make_run([0.3], plan(rounds=0, evaluation={"every": 1}))),
     ],
 )
@@ -81,10 +99,13 @@ def test_status(status, run):
 
 
 def test_only_the_initial_model_is_called_so():
-    assert "than the initial model: loss 0.7 → 0.3" in decide_verdict(make_run([0.7, 0.3], initial_sha256="1")).result
-    assert "than the model before training" in decide_verdict(make_run([0.7, 0.3])).result
-    assert "than the model of round 2" in decide_verdict(make_run([{}, 0.7, 0.3])).result
-    assert "than the model of round 1" in decide_verdict(make_run([0.7, 0.3], PLAIN)).result
+    def describe(*arguments, **changes):
+        return decide_verdict(make_good_run(*arguments, **changes)).result
+
+    assert "than the initial model: loss 0.7 → 0.3" in describe([0.7, 0.3], initial_sha256="1")
+    assert "than the model before training" in describe([0.7, 0.3])
+    assert "than the model of round 2" in describe([{}, 0.7, 0.3])
+    assert "than the model of round 1" in describe([0.7, 0.3], PLAIN)
 
 
 def test_without_counts_the_verdict_says_what_it_could_not_check():
@@ -94,7 +115,7 @@ def test_without_counts_the_verdict_says_what_it_could_not_check():
 
 
 def test_a_last_model_without_metrics_is_not_said_to_lack_a_gain():
-    verdict = decide_verdict(make_run([0.7, 0.3, {}], state="stopped", best_sha256="2"))
+    verdict = decide_verdict(make_good_run([0.7, 0.3, {}], state="stopped", best_sha256="2"))
     assert (verdict.status, verdict.unchecked[0]) == ("best_only", "last_model")
     assert verdict.result.startswith("The last model was not evaluated. The model of round 2 is better")
 
@@ -108,14 +129,14 @@ def test_a_site_whose_columns_differ_comes_first(curve):
 
 def test_the_best_of_many_noisy_values_rarely_counts_as_a_gain():
     curves = np.random.default_rng(0).normal(0.7, 0.08, (400, 30))
-    runs = (make_run(curve.tolist(), error=0.08, best_sha256=str(curve.argmin() + 1)) for curve in curves)
+    runs = (make_good_run(curve.tolist(), error=0.08, best_sha256=str(curve.argmin() + 1)) for curve in curves)
     assert np.mean([decide_verdict(run).usable for run in runs]) < 0.05
 
 
 @pytest.mark.parametrize(("multiplier", "usable"), [(0.5, True), (20.0, False)])
 def test_noise_that_the_plan_adds_is_allowed_for(multiplier, usable):
     settings = plan(evaluation={"privacy": {"bounds": {"loss": [0, 2]}, "noise_multiplier": multiplier}})
-    assert decide_verdict(make_run([0.7, 0.4], settings)).usable == usable
+    assert decide_verdict(make_good_run([0.7, 0.4], settings)).usable == usable
 
 
 def test_a_model_that_may_rank_well_is_not_rejected_for_its_noisy_loss():
@@ -143,9 +164,9 @@ def test_losing_the_hardest_site_is_no_gain():
     assert decide_verdict(run).status == "not_improved"
 
 
-@pytest.mark.parametrize(("auc", "usable"), [(0.85, True), (0.55, False)])
-def test_a_tabular_run_is_compared_with_chance(auc, usable):
-    run = make_run([{}, {"auc": auc}], PLAIN, error=0.04)
+@pytest.mark.parametrize(("low", "usable"), [(0.1, True), (-0.05, False)])
+def test_a_tabular_run_is_compared_only_with_a_constant(low, usable):
+    run = add_gain(make_run([{}, 0.3], PLAIN, error=0.04), low)
     run["plan"]["training"]["parameters"] = {STATISTICS: "query"}
     assert decide_verdict(run).usable == usable
 
@@ -188,10 +209,14 @@ def test_settings_omit_defaults_and_internals():
     }
 
 
-@pytest.mark.parametrize(("rounds", "tone"), [(90, "good"), (5, "warn")])  # the AUC is a hundredth of the round
+@pytest.mark.parametrize(("rounds", "tone"), [(90, "good"), (5, "warn")])
 async def test_every_view_has_the_same_verdict(tmp_path, rounds, tone):
     async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
         id = store_run(local, rounds, ["a", "b"], wanted=plan(rounds=rounds, evaluation={"metric": "auc"}))
+        if tone == "good":
+            pooled = add_gain(make_run([0.7, 0.3]))["rounds"][1]["pooled"] | {"metrics": []}
+            with local.fed.runs.store.transaction("a test") as db:
+                db.execute("UPDATE rounds SET pooled = ? WHERE run = ?", (json.dumps(pooled), id))
         run = await asyncio.to_thread(lambda: foedus.connect(local.home.operator).show(id))
         assert [one.number for one in (await show(local.operator(), id, compared_only=True)).rounds] == [1, rounds]
         for page in (render(run.to_json()), await dashboard.view("runs"), await dashboard.view(f"runs/{id}/overview")):

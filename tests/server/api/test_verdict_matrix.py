@@ -1,10 +1,12 @@
 """Each fault that the verdict claims to find, under each way to end a simulated run, with and without DP."""
 
+from dataclasses import replace
+
 import foedus
 import pytest
 import torch
 from foedus.simulations.inprocess.executors import TaskExecutor
-from planted_faults import CHECKS, FAULTS, SIZES, check_verdict, make_plan, make_tasks
+from planted_faults import CHECKS, FAULTS, SIZES, check_verdict, draw, make_plan, make_task, make_tasks
 from torch.utils.data import TensorDataset
 
 # The checks that may be impossible, by ending and DP-SGD. "budget" is that of site-level DP.
@@ -54,30 +56,42 @@ def test_a_fault_is_named_or_its_check_is_reported_as_impossible(monkeypatch, fa
     check_verdict(history.verdict, fault, may_lack)
 
 
-def make_scaled_task(site):
-    """West has another unit in the first column."""
-    values = torch.randn(700, 2, generator=torch.Generator().manual_seed(SIZES[site]))
-    features, labels = values.mul(0.4).exp() * torch.tensor([88.0 if site == "west" else 1.0, 1.0]), values.sum(1) > 0
-    return foedus.TorchTask(
-        name="planted",
-        model=lambda: torch.nn.Sequential(foedus.Standardize(2), torch.nn.Linear(2, 2)),
-        loss=lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1]),
-        metrics=foedus.PooledMetrics("multiclass", 2),
-        train_data=lambda: TensorDataset(features[:640], labels[:640].long()),
-        test_data=lambda: TensorDataset(features[640:], labels[640:].long()),
-    )
+def make_own_loss_task(site, fault, has_metrics):
+    """The log loss is written by hand, and leaves out unknown labels."""
+    scores, guesses, labels = draw(site, fault)
+    if (fault, site) == ("unlabelled-site", "west"):
+        labels = torch.full_like(labels, torch.nan)
+
+    def loss(model, batch):
+        outputs, known = model(batch[0]), batch[1].isfinite()
+        if fault == "broadcast":
+            outputs = outputs[:, None]
+        return (known * (torch.nn.functional.softplus(outputs) - batch[1].nan_to_num() * outputs)).mean()
+
+    held_out = TensorDataset(torch.stack([scores, guesses], 1), labels)
+    task = replace(make_task(site, fault), evaluation_loss=loss, test_data=lambda: held_out)
+    return task if has_metrics else replace(task, metrics=None)
 
 
 @pytest.mark.middle
-@pytest.mark.parametrize(("ending", "is_private"), [cell for cell in CELLS if cell[0] != "budget"])
-def test_a_site_with_another_unit_comes_first(monkeypatch, ending, is_private):
-    if ending == "stop":
-        stop_after(monkeypatch, 3)
-    plan = make_plan(ending, "none", is_private=is_private)
-    verdict = foedus.simulate({site: make_scaled_task(site) for site in SIZES}, plan).verdict
-    assert verdict.mismatched_sites == ("west",)
-    assert verdict.result.startswith("At west")
-    assert verdict.label != "improved"
+@pytest.mark.parametrize(
+    ("fault", "has_metrics", "is_private"),
+    [
+        *[(fault, False, is_private) for fault in ("none", "useless", "deciding-site") for is_private in (False, True)],
+        *[
+            ("unlabelled-site", has_metrics, is_private)
+            for has_metrics in (False, True)
+            for is_private in (False, True)
+        ],
+        ("broadcast", False, False),  # DP-SGD runs each example alone, which leaves nothing to broadcast
+    ],
+)
+def test_any_loss_is_compared_with_a_constant(fault, has_metrics, is_private):
+    tasks = {site: make_own_loss_task(site, fault, has_metrics) for site in SIZES}
+    verdict = foedus.simulate(tasks, make_plan("last", fault, is_private=is_private)).verdict
+    assert verdict.usable == (fault in ("none", "unlabelled-site")), verdict.result
+    assert verdict.missing_sites == ("west",) * (fault == "unlabelled-site")
+    assert "constant" not in verdict.unchecked
 
 
 def test_a_stop_between_two_evaluations_leaves_the_last_model_unchecked(monkeypatch):

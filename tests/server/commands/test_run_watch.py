@@ -135,9 +135,15 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
             gate.touch()
             shown = read_until(r"(?s)\x1b\[\?25h.*ruin\s+the\s+model")
             assert "round 4/4  auc=4" in shown
-            assert "\x1b[32m" in shown.rpartition("\x1b[?25h")[2]  # the verdict is green
+            assert "\x1b[33m" in shown.rpartition("\x1b[?25h")[2]  # the verdict is yellow
             assert "update accepted" not in shown
             assert process.wait() == 0
             lines = [first.rstrip(), *piped.stdout.read().splitlines()]
-    assert lines[:5] == ["running, 2 rounds done", "round 3/4  auc=3", "round 4/4  auc=4", "", "run finished: improved"]
-    assert "better than the model of round 1: auc 1 → 4." in lines[5]
+    assert lines[:5] == [
+        "running, 2 rounds done",
+        "round 3/4  auc=3",
+        "round 4/4  auc=4",
+        "",
+        "run finished: cannot tell",
+    ]
+    assert "Compared with the model of round 1: auc 1 → 4." in lines[5]

@@ -52,9 +52,9 @@ def test_a_site_without_counts_does_not_prevent_the_comparison_with_a_constant(c
     assert verdict.result.startswith("The figures do not cover d.") == (counted == "abc")
 
 
-@pytest.mark.parametrize(("round", "status"), [(3, "inconclusive"), (6, "improved")])
-def test_a_lower_loss_suffices_only_if_the_last_evaluation_has_no_counts(round, status):
-    assert judge(evaluate(1, [0.9] * 4), evaluate(round, [0.3] * 4)).status == status
+@pytest.mark.parametrize("round", [3, 6])
+def test_a_lower_loss_does_not_suffice(round):
+    assert judge(evaluate(1, [0.9] * 4), evaluate(round, [0.3] * 4)).status == "inconclusive"
 
 
 @pytest.mark.parametrize(("counted", "status"), [("abcd", "improved"), ("", "inconclusive")])
