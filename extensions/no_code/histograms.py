@@ -22,6 +22,8 @@ SIGNIFICANT = 4.0  # deviations above which a single count is taken as real
 MAX_BINS = 96
 _WIDE_GAP = 16  # two bins of the first histogram
 _NARROW = 0.02  # a spread, relative to the mean
+_FULL_PART = 2 / 3  # relative to the fullest part of a bin
+_TAIL_WIDTH = 4  # with 2 / ln 2, an exponential tail would keep its mean
 _WINDOW = 1.25  # the ratio of the ends of a range in which ``find_modes`` counts values
 
 
@@ -124,9 +126,23 @@ def refine_bins(bins: Sequence[Bin], edges: Sequence[float], counts_B: Floats, d
             continue
         kept_B = scores_B > SIGNIFICANT - 1
         kept_B[cluster] |= scores_B[cluster] > 0
+        if one.certain:  # so are its fullest parts, or a thin tail would be dropped as noise
+            least = _FULL_PART * scores_B.max() * deviation
+            inside = [replace(part, certain=part.certain or part.count >= least) for part in inside]
         factor = one.count / (scores_B[kept_B].sum() * deviation)
         refined += [replace(p, count=p.count * factor) for p, kept in zip(inside, kept_B, strict=True) if kept]
     return _drop_stray(refined)
+
+
+def trim_tails(bins: Sequence[Bin]) -> list[Bin]:
+    """Narrow the two outer bins to the range that their values are likely to fill.
+
+    A few values just beyond a power of four share a bin that is several times as wide as all others together. Taken
+    as uniform, they would double the spread and make a symmetric column look skewed.
+    """
+    for _ in range(2):
+        bins = [replace(one, low=-one.high, high=-one.low) for one in reversed(_trim_upper_tail(bins))]
+    return list(bins)
 
 
 def compute_moments(bins: Sequence[Bin]) -> tuple[float, float]:
@@ -174,6 +190,18 @@ def _drop_noisy_tail(bins: Sequence[Bin]) -> list[Bin]:
     trusted = [one for one in nonzero if one.certain] or [max(nonzero, key=lambda one: one.count)]
     limit = 4 * max(max(-one.low, one.high) for one in trusted)
     return [one for one in bins if max(-one.low, one.high) <= limit]
+
+
+def _trim_upper_tail(bins: Sequence[Bin]) -> Sequence[Bin]:
+    """Bound the last bin by the distance within which as many values precede it. That includes any gap before it."""
+    *rest, last = bins
+    ends_B = np.cumsum([0.0, *(one.count for one in rest)])
+    if last.count >= ends_B[-1]:
+        return bins
+    edges = [edge for one in rest for edge in (one.low, one.high)]
+    distance = last.low - float(np.interp(ends_B[-1] - last.count, np.repeat(ends_B, 2)[1:-1], edges))
+    width = max(_TAIL_WIDTH * distance, rest[-1].high - rest[-1].low)
+    return [*rest, replace(last, high=min(last.high, last.low + width))]
 
 
 def _drop_stray(bins: Sequence[Bin]) -> list[Bin]:

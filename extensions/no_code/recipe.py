@@ -172,9 +172,10 @@ def _choose_settings(
     if is_debiased and not plan.privacy.clip_norm:  # the decay would outweigh gradients that are clipped much more
         noise = clip_norm * multiplier * math.sqrt(statistics.num_sites)
         training["weight_decay"] = debiasing.choose_weight_decay(statistics, num_rows, noise, is_network=is_network)
-    rate *= math.sqrt(50 / plan.rounds)
+    # FedAdam has no bias correction, so its first steps overshoot. A short run has no time to undo that.
+    rate *= math.sqrt(min(plan.rounds / 10, 1, 50 / plan.rounds))
     rate *= 0.3 if plan.tabular.widths else 1
-    optimizer = {"name": "fedavg"} if is_encrypted else adam | {"learning_rate": rate}
+    optimizer = {"name": "fedavg"} if is_encrypted else adam | {"learning_rate": rate, "beta1": 0.5}
     return training, optimizer, clip_norm
 
 

@@ -51,6 +51,7 @@ from .histograms import (
     looks_constant,
     refine_bins,
     split_bins,
+    trim_tails,
 )
 from .plan import MAX_CLASSES, Tabular, TabularPlan
 from .preprocessing import NUM_BUCKETS, Categorical, Classes, Numeric, Preprocessing
@@ -206,6 +207,7 @@ def gather_statistics(
     hashed = yield from _refine(survey, bins, text)
     warnings += filter(None, (_describe_groups(name, gaps[name], find_modes(bins[name], noise)) for name in bins))
     warnings += filter(None, (_describe_synonyms(name, hashed[name]) for name in text if name not in plan.dictionary))
+    bins = {name: trim_tails(found) for name, found in bins.items()}
     encoded = {name: _encode_column(tabular, name, first[name], bins, hashed, num_rows) for name in names}
     warnings += filter(None, (_describe_weakness(encoded[name]) for name in tabular.features))
     if num_rows < ROUGH_DEVIATIONS * deviation:

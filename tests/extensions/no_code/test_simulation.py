@@ -58,9 +58,6 @@ def test_defaults_come_close_to_pooled_training(files, target, model, epsilon):
     expected = pooled.fit(encode(TRAIN), TRAIN[target]).score(encode(TEST), TEST[target])
     assert expected > 0.8
     tolerance = 0.06 if epsilon else 0.025
-    if epsilon and (target, model) == ("cost", "mlp"):
-        # At this ε, the default clipping norm is large. Its noise costs about 0.08 of R², which varies by 0.025.
-        tolerance = 0.15
     assert (accuracy_score if classes else r2_score)(TEST[target], predicted) > expected - tolerance
     if classes:
         assert history.rounds[-1].metrics["accuracy"] == pytest.approx(expected, abs=0.08)

@@ -353,7 +353,7 @@ async def test_four_secure_sites_train_with_the_rule_for_noisy_updates(tmp_path)
     new = make_patients(1000, seed=1)
     new.to_csv(tmp_path / "new.csv", index=False)
     predicted = foedus.predict(model, tmp_path / "new.csv").columns["predicted_cost"]
-    assert r2_score(new.cost, predicted) > 0.25  # eight rounds reach about 0.5, and the default 50 reach 0.95
+    assert r2_score(new.cost, predicted) > 0.6  # about 0.95
 
 
 @pytest.mark.parametrize("rule", ["robust", "mean"])
