@@ -60,7 +60,7 @@ def test_pure_noise_pauses_a_run_until_it_is_resumed(tmp_path):
         assert all(one.training_epsilon < 3 for one in paused.privacy_by_site.values())
         client.resume(run)
         assert client.wait(run, 120).round == 4
-        weights_D = ModelFile.open(client.fetch(run, path=tmp_path / "last").path).read().trainable_D
+        weights_D = ModelFile.open(client.fetch(run, "last", tmp_path / "last").path).read().trainable_D
     assert np.abs(weights_D).max() < 10  # the settings are the prior's, not those of a peak of the noise
 
 
