@@ -70,13 +70,13 @@ def make_linear(task: TorchTask, model: Model) -> TorchTask | None:
     """Return the task with one linear layer in place of its network, or None unless that is a network on a table."""
     learner = open_learner(task, model, dp_sgd=True)
     network = learner.open_network(model)
-    if network is None or network.is_linear:
+    if network is None or network.family is None or network.is_linear:
         return None
     data = []
     for held_out in (False, True):
         person_N = learner.list_people(held_out=held_out)
         try:
-            inputs_NF, outputs_NO, targets_NO = network.read(model, np.arange(len(person_N)), held_out=held_out)
+            inputs_NF, outputs_NO, targets_NO, _ = network.read(model, np.arange(len(person_N)), held_out=held_out)
         except Exception:  # noqa: BLE001  (held-out records may suit only the task's evaluation loss)
             return None
         if len(inputs_NF) < len(person_N):  # some labels are missing

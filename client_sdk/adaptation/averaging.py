@@ -15,7 +15,8 @@ import numpy as np
 from ...core.counts.ranks import Floats, Integers
 from ...models.modelfile import Model
 from .lbfgs import minimise
-from .regression import Combination, Family, Records, Regression, measure_spread
+from .likelihood import Family, build_likelihood, estimate_likelihood
+from .regression import Combination, Records, Regression, measure_spread
 from .report import ALONE, FINE_TUNED
 
 NUM_DISTILLED_POINTS = 4000
@@ -23,20 +24,20 @@ MAX_DISTILLATION_STEPS = 250
 NUM_CHECKED_RECORDS = 256
 MAX_MISMATCH = 0.3  # the RMS error of the written model, over the deviation of the outputs that it should have
 STRAY_DISTANCE = 30.0  # in median distances from the centre; one code such as 999 must not set a column's scale
-LEAST_LOGIT_SPREAD = 0.3  # nearly constant risks need no closer match
+LEAST_SPREAD = 0.3  # in the likelihood's units; nearly constant outputs need no closer match
 
 
 class Network(Protocol):
-    """A federated model that ends in a linear layer, its head, and whose loss is a likelihood.
+    """A federated model that ends in a linear layer, its head.
 
     Attributes:
-        family: The likelihood.
+        family: The likelihood of a standard loss, or None for any other.
         offset_O: What the loss's class weights add to the best outputs.
         is_linear: Whether the features are the head's inputs. Otherwise, they are those of the first trainable layer.
         is_whole: Whether the features depend on no trainable weight.
     """
 
-    family: Family
+    family: Family | None
     offset_O: Floats
     is_linear: bool
     is_whole: bool
@@ -60,34 +61,44 @@ class Network(Protocol):
 
 def average(network: Network, federated: Model, initial: Model, examples: Integers, weight: float) -> dict[str, Model]:
     """Return the candidates that a regression gives, as far as the network can reproduce them."""
-    raw = network.read(federated, examples)
-    rescaled, encode = network.rescale(federated, raw.features_NF)
-    training = Records(encode(raw.features_NF), raw.outputs_NO - network.offset_O, raw.targets_NO)
-    if not all(np.isfinite(part).all() for part in training[:2]):
+    examples = np.random.default_rng(0).permutation(examples)  # a loss may compare the examples of a batch
+    raw_NF, outputs_NO, targets_NO, loss = network.read(federated, examples)
+    outputs_NO = outputs_NO - network.offset_O
+    if not outputs_NO.size or not np.isfinite(outputs_NO).all():
         return {}
-    guess_FO = np.zeros((training.features_NF.shape[1], len(network.offset_O)))
+    likelihood = build_likelihood(network.family, outputs_NO, targets_NO) if network.family else None
+    likelihood = estimate_likelihood(loss, outputs_NO) if loss else likelihood
+    if likelihood is None:
+        return {}
+    is_kept_O, unit_O = likelihood.is_kept_O, likelihood.unit_O
+    # Another scale would change the kept outputs. No records leave the common one.
+    rescaled, encode = network.rescale(federated, raw_NF * np.nan if is_kept_O.any() else raw_NF)
+    features_NF = encode(raw_NF)
+    if not np.isfinite(features_NF).all():
+        return {}
+    guess_FO = np.zeros((features_NF.shape[1], len(unit_O)))
     guess_FO += network.view_head(federated)[0] if network.is_linear else 0
-    regression = Regression(network.family, training, weight, guess_FO)
+    regression = Regression(likelihood, features_NF, outputs_NO, weight, guess_FO)
 
     def restore_offset(fit: Combination) -> Combination:
         return replace(fit, bias_O=fit.bias_O + (1 - fit.factor) * network.offset_O)
 
+    fit = regression.average(is_linear=network.is_linear)
+    fit = Combination(np.where(is_kept_O, 1, fit.factor), fit.weights_FO * ~is_kept_O, fit.bias_O * ~is_kept_O)
     models = {}
-    fits = {FINE_TUNED: (restore_offset(regression.average(is_linear=network.is_linear)), rescaled)}
+    fits = {} if is_kept_O.all() else {FINE_TUNED: (restore_offset(fit), rescaled)}
     if network.is_whole:
         fits[ALONE] = restore_offset(regression.alone), replace(rescaled, trainable_D=initial.trainable_D)
-    checked = np.random.default_rng(0).permutation(examples)[:NUM_CHECKED_RECORDS]
     for name, (fit, start) in fits.items():
         if network.is_linear:
-            model = _change_head(network, start, 0, fit.weights_FO, fit.bias_O)
+            model = _change_head(network, start, fit.factor, fit.weights_FO, fit.bias_O)
         else:
-            inputs_NF = _mix_records(raw.features_NF)
-            model = _distil(network, start, inputs_NF, fit(encode(inputs_NF), network.run(federated, inputs_NF)[0]))
-        before, after = (network.read(one, checked) for one in (federated, model))
-        errors_NO = after.outputs_NO - fit(encode(after.features_NF), before.outputs_NO)
-        spread = measure_spread(fit(training.features_NF, raw.outputs_NO))
-        if network.family != "normal":
-            spread = max(spread, LEAST_LOGIT_SPREAD)
+            inputs_NF = _mix_records(raw_NF)
+            wanted_NO = fit(encode(inputs_NF), network.run(federated, inputs_NF)[0])
+            model = _distil(network, start, inputs_NF, wanted_NO, unit_O)
+        before, after = (network.read(one, examples[:NUM_CHECKED_RECORDS]) for one in (federated, model))
+        errors_NO = (after.outputs_NO - fit(encode(after.features_NF), before.outputs_NO)) / unit_O
+        spread = max(measure_spread(fit(features_NF, outputs_NO) / unit_O), LEAST_SPREAD)
         if not np.sqrt(np.mean(errors_NO**2)) <= MAX_MISMATCH * spread:
             break
         models[name] = model
@@ -103,7 +114,9 @@ def measure_columns(inputs_NF: Floats) -> tuple[Floats, Floats]:
         return centre_F, np.nanstd(np.where(distances_NF > STRAY_DISTANCE * typical_F, np.nan, inputs_NF), axis=0)
 
 
-def _change_head(network: Network, model: Model, factor: float, weights_FO: Floats | float, bias_O: Floats) -> Model:
+def _change_head(
+    network: Network, model: Model, factor: Floats | float, weights_FO: Floats | float, bias_O: Floats
+) -> Model:
     """Multiply the head by a factor, and add to it."""
     changed = replace(model, trainable_D=model.trainable_D.copy())
     for view, added in zip(network.view_head(changed), (weights_FO, bias_O), strict=True):
@@ -118,18 +131,18 @@ def _mix_records(inputs_NF: Floats) -> Floats:
     return np.where(rng.random(first_NF.shape) < rng.uniform(0, 0.5, (len(first_NF), 1)), second_NF, first_NF)
 
 
-def _distil(network: Network, start: Model, inputs_NF: Floats, targets_NO: Floats) -> Model:
+def _distil(network: Network, start: Model, inputs_NF: Floats, targets_NO: Floats, unit_O: Floats) -> Model:
     """Train all weights by least squares. The outputs are standardised meanwhile, because they may be in dollars."""
     mean_O = targets_NO.mean(axis=0)
-    unit = measure_spread(targets_NO) or 1.0
+    unit_O = unit_O * (measure_spread(targets_NO / unit_O) or 1.0)
     outputs_NO = network.run(start, inputs_NF)[0]
     factor = 0.5 / (measure_spread(outputs_NO) or 1.0)
     start = _change_head(network, start, factor, 0, -factor * outputs_NO.mean(axis=0))
 
     def objective(point_D: Floats) -> tuple[float, Floats]:
         outputs_NO, backward = network.run(replace(start, trainable_D=point_D.astype(np.float32)), inputs_NF)
-        errors_NO = outputs_NO - (targets_NO - mean_O) / unit
+        errors_NO = outputs_NO - (targets_NO - mean_O) / unit_O
         return float(np.mean(errors_NO**2)), backward(2 * errors_NO / errors_NO.size)
 
     point_D, _ = minimise(objective, start.trainable_D.astype(np.float64), MAX_DISTILLATION_STEPS, 1e-5)
-    return _change_head(network, replace(start, trainable_D=point_D.astype(np.float32)), unit, 0, mean_O)
+    return _change_head(network, replace(start, trainable_D=point_D.astype(np.float32)), unit_O, 0, mean_O)

@@ -15,7 +15,7 @@ from ...core.counts.ranks import Floats, Integers
 from ...models.layout import Role
 from ...models.modelfile import Model
 from .lbfgs import minimise
-from .regression import Family, compute_likelihood
+from .likelihood import Family, compute_likelihood, find_scarce_labels
 from .scores import Classified, Learner
 
 PRIOR = 0.3  # the L2 penalty, which keeps the bias of an absent class finite
@@ -30,9 +30,13 @@ def recalibrate(learner: Learner, model: Model, groups: Sequence[Integers]) -> M
     if before is None or not np.isfinite(before.logits_PO).all():
         return None
     scale, bias_O = fit_calibration(before)
-    expected = replace(before, logits_PO=scale * before.logits_PO + bias_O)
+    scale_O = np.full(len(bias_O), scale)
+    if before.is_multilabel:
+        is_kept_O = find_scarce_labels(before.logits_PO, before.targets_PC)
+        scale_O[is_kept_O], bias_O[is_kept_O] = 1, 0
+    expected = replace(before, logits_PO=scale_O * before.logits_PO + bias_O)
     expected_PC = expected.probabilities_PC[before.group_P < NUM_CHECKED_GROUPS]
-    for folded in _fold(model, scale, bias_O):
+    for folded in _fold(model, scale_O, bias_O):
         after = learner.score(folded, groups[:NUM_CHECKED_GROUPS]).classified
         if after is not None and np.allclose(after.probabilities_PC, expected_PC, rtol=0, atol=TOLERANCE):
             return folded
@@ -57,7 +61,7 @@ def fit_calibration(found: Classified) -> tuple[float, Floats]:
     return float(point_D[0]), point_D[1:]
 
 
-def _fold(model: Model, scale: float, bias_O: Floats) -> Iterator[Model]:
+def _fold(model: Model, scale_O: Floats, bias_O: Floats) -> Iterator[Model]:
     """Yield the model with the calibration applied to each layer that has the shape of an output layer."""
     tensors = model.layout.of(Role.TRAINABLE)
     layers = [pair for pair in pairwise(tensors) if pair[0].shape[:1] == pair[1].shape == bias_O.shape]
@@ -67,6 +71,7 @@ def _fold(model: Model, scale: float, bias_O: Floats) -> Iterator[Model]:
         folded = replace(model, trainable_D=model.trainable_D.copy())
         arrays = folded.arrays()
         for name in {weight.name, bias.name}:
-            arrays[name] *= scale
+            values = arrays[name] if weight is bias else arrays[name].T
+            values *= scale_O
         np.atleast_2d(arrays[bias.name])[-1] += bias_O
         yield folded

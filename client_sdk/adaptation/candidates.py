@@ -11,6 +11,7 @@ from ...models.modelfile import Model
 from .averaging import average
 from .calibration import recalibrate
 from .choice import clearly_beats, count_wins, find_objection
+from .likelihood import MIN_CASES
 from .recipe import MAX_SCORED_PEOPLE, MAX_TRIALS, NUM_GROUPS, Fit, Progress, Split, refit, search
 from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED
 from .scores import Learner, deal_groups
@@ -81,8 +82,10 @@ def build_candidates(
         if network.offset_O.any():
             offsets = ", ".join(f"{one:.3f}" for one in network.offset_O)
             result.notes.append(f"The loss's class weights shift the logits. To get risks, first subtract {offsets}.")
+    elif ALONE in result.models:
+        result.notes.append(f"No regression was used, because this site has fewer than {MIN_CASES} cases.")
     elif network is not None:
-        result.notes.append("The network could not reproduce a regression on this site's records, so none was used.")
+        result.notes.append("No regression fits both this site's records and the network, so none was used.")
     if result.chosen == FEDERATED and recalibrated:
         is_better = clearly_beats(learner.score(recalibrated, groups), learner.score(federated, groups))
         result.chosen = RECALIBRATED if is_better else FEDERATED
@@ -97,16 +100,19 @@ def build_candidates(
     def track(step: int) -> Progress:
         return lambda share: progress((step + share) / 4)
 
+    def finish(fit: Fit, step: int) -> Model:
+        is_done = len(examples) == len(split.fitting)
+        return fit.model if is_done else refit(learner, fit, examples, seed, track(step)) or fit.model
+
+    if learner.lacks_labels(federated):
+        result.models[ALONE] = finish(search(learner, initial, split, seed, track(0), limit), 1)
+        result.notes.append("No layer was trained further, because that would change an output without labels here.")
+        return check_choice()
     start = result.models[result.chosen]
     unvalidated = fit_without_validation()
     before = learner.score(unvalidated, split.validation)
     tuned = search(learner, unvalidated, split, seed, track(0), limit)
     alone = search(learner, initial, split, seed, track(1), limit)
-
-    def finish(fit: Fit, step: int) -> Model:
-        is_done = len(examples) == len(split.fitting)
-        return fit.model if is_done else refit(learner, fit, examples, seed, track(step)) or fit.model
-
     # The best of several trials wins half of the resamples even if none is better.
     share = max(0.0, 2 * count_wins(tuned.scores, before) - 1)
     result.models[FINE_TUNED] = _interpolate(start, finish(replace(tuned, start=start), 2), share) if share else start

@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import numpy as np
 
+from .likelihood import MIN_CASES
 from .metrics import resample
 from .scores import Classified, Scores
 
 CLEAR_SHARE = 0.975  # of the resamples
 AUC_ERRORS = 2.0
 RATE_ERRORS = 3.0
-MIN_CASES = 5
 MIN_EVIDENCE = 7.0  # a log likelihood ratio; true risks lose by this much in about 1 of 1,000 samples
 RATE_EVIDENCE = 4.0  # the same for about 2 of 100; a site with few cases seldom has more evidence
 

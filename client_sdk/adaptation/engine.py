@@ -216,7 +216,7 @@ def _list_lost_classes(before: SiteEvaluation, after: SiteEvaluation) -> list[st
         new = rates.get("sensitivity")
         if old and new and new.value < old.low:
             notes.append(f"The recall of class {name} falls from {old.value:.0%} to {new.value:.0%}.")
-    absent = [name for name, count in after.counts.items() if not count]
+    absent = [name for name, count in after.counts.items() if not count and after.classes[name]]  # it is labelled
     if absent and after is not before:
         notes.append(f"The model may have lost these classes, which no held-out record has: {', '.join(absent)}.")
     return notes

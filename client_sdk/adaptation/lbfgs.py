@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 
@@ -12,8 +13,9 @@ from ...core.counts.ranks import Floats
 Objective = Callable[[Floats], tuple[float, Floats]]  # returns the value and the gradient
 
 HISTORY = 10
-MAX_HALVINGS = 30
+MAX_TRIALS = 40
 SUFFICIENT_DECREASE = 1e-4
+STEEP = 0.9  # a step is too short if this share of the slope remains
 
 
 def minimise(objective: Objective, start_D: Floats, max_steps: int, tolerance: float) -> tuple[Floats, float]:
@@ -23,18 +25,23 @@ def minimise(objective: Objective, start_D: Floats, max_steps: int, tolerance: f
     history: deque[tuple[Floats, Floats]] = deque(maxlen=HISTORY)
     for _ in range(max_steps):
         step_D = _find_step(gradient_D, history)
-        if not -step_D @ gradient_D > tolerance:
+        slope = step_D @ gradient_D
+        if not -slope > tolerance:
             break
-        for _ in range(MAX_HALVINGS):
-            new_value, new_gradient_D = objective(point_D + step_D)
-            if new_value <= value + SUFFICIENT_DECREASE * step_D @ gradient_D:
+        low, length, high = 0.0, 1.0, math.inf
+        for _ in range(MAX_TRIALS):  # bisect for the weak Wolfe conditions, which also suit a loss with kinks
+            new_value, new_gradient_D = objective(point_D + length * step_D)
+            if not new_value <= value + SUFFICIENT_DECREASE * length * slope:
+                high = length
+            elif step_D @ new_gradient_D < STEEP * slope:
+                low = length
+            else:
                 break
-            step_D = step_D / 2
+            length = min(2 * length, (low + high) / 2)
         else:
             break
-        if step_D @ (new_gradient_D - gradient_D) > 0:
-            history.append((step_D, new_gradient_D - gradient_D))
-        point_D, value, gradient_D = point_D + step_D, new_value, new_gradient_D
+        history.append((length * step_D, new_gradient_D - gradient_D))
+        point_D, value, gradient_D = point_D + length * step_D, new_value, new_gradient_D
     return point_D, value
 
 

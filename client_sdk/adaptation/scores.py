@@ -130,6 +130,10 @@ class Learner(Protocol):
         """Return the model's network, if a regression can refit it."""
         ...
 
+    def lacks_labels(self, model: Model) -> bool:
+        """Return whether the model has an output on which the loss of no training example depends."""
+        ...
+
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
         """Train on the training examples with these indices."""
         ...

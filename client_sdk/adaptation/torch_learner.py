@@ -41,6 +41,7 @@ from ..training.datasets import distinct_examples, list_draws
 from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, module_mode
+from .output_layers import find_labelled_outputs
 from .scores import Optimizer, ScoreCollector, Scores, divide_loss, pack_groups
 from .torch_network import TorchNetwork
 
@@ -48,6 +49,7 @@ BatchFunction = Callable[[Any, Any], Any]
 
 MEAN_TOLERANCE = 0.02  # a loss that changes more when a batch is divided depends on the other examples
 MEMORY_SHARE = 0.3  # of the spare memory, for a forward pass; the rest is for the backward pass and longer records
+PROBE_BATCH = 8
 NUM_WEIGHT_COPIES = 4  # the gradient, Adam's two moments and the start
 
 
@@ -102,8 +104,6 @@ class TorchLearner:
         metrics = find_pooled_metrics(replace(task, metrics=None, evaluation_loss=None), task.fresh(), self._training)
         if isinstance(task.loss, RegressionLoss):
             metrics = PooledMetrics("regression")
-        if metrics is None:
-            return None
         base = hash_base(model)
         try:
             return TorchNetwork(
@@ -116,6 +116,19 @@ class TorchLearner:
             )
         except LookupError:
             return None
+
+    def lacks_labels(self, model: Model) -> bool:
+        batches = self._training
+        module = self._task.load_module(model).eval()
+        labelled: dict[nn.Module, torch.Tensor] = {}
+        examples = np.random.default_rng(0).permutation(len(batches.examples))
+        with isolated_randomness(0, batches.device), autocast(self._task.precision, batches.device):
+            for part in np.array_split(examples, math.ceil(len(examples) / min(batches.batch_size, PROBE_BATCH))):
+                found = find_labelled_outputs(self._task.loss, module, batches.batch(part.tolist()))
+                labelled |= {layer: one | labelled.get(layer, False) for layer, one in found.items()}
+                if all(one.all() for one in labelled.values()):
+                    return False
+        return True
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
         self._caches.clear()

@@ -6,6 +6,7 @@ import copy
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,10 +17,12 @@ from torch.nn import functional
 from ...core.counts.ranks import Floats, Integers
 from ...models.layout import Role, names
 from ...models.modelfile import Model
+from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.weight_rules import WeightRules
 from ..losses import predict
 from ..tasks.observed_predictions import LossObserver
 from ..tasks.pooled_metrics import PooledMetrics
+from ..tasks.torch_pass import copy_batch
 from ..tasks.torch_task import TorchTask
 from ..training.conversion import load_trained
 from ..training.precision import autocast
@@ -27,7 +30,9 @@ from ..training.rng import isolated_randomness
 from ..training.standardize import Standardize, list_layers
 from ..training.trainer import Batches
 from .averaging import measure_columns
-from .regression import Family, Records, compute_likelihood
+from .likelihood import Family, compute_likelihood
+from .output_layers import compute_loss_at, find_labelled_outputs
+from .regression import Records
 
 Call = Callable[[Callable[[Any, Any], Any], nn.Module, Any], Any]  # calls a function of a module and a batch
 
@@ -54,20 +59,20 @@ class TorchNetwork:
     ``rules`` select the class weights with which the model was trained.
 
     Raises:
-        LookupError: The loss is no likelihood of the outputs of a trainable ``nn.Linear`` with a bias.
+        LookupError: The head is no trainable ``nn.Linear`` with a bias, or the loss is not a standard one and the
+            model is not a small one on a table.
     """
 
     def __init__(
         self,
         task: TorchTask,
         model: Model,
-        metrics: PooledMetrics,
+        metrics: PooledMetrics | None,
         data: Callable[[bool], Batches],
         call: Call,
         rules: WeightRules,
     ) -> None:
         self._task = task
-        self._predict = metrics.predict or predict
         self._data = data
         self._call = call
         self._module = task.load_module(model).eval()
@@ -75,31 +80,36 @@ class TorchNetwork:
         self._parameters = {name: self._module.get_parameter(name) for name in trainable}
         layers = [self._module.get_submodule(path) for path in {name.rpartition(".")[0] for name in trainable}]
         scalers = list_layers(self._module)
+        # A regression under the task's own loss runs the model hundreds of times.
+        is_small = sum(one.numel() for one in self._module.parameters()) <= MAX_DISTILLED_VALUES
+        if (metrics is None and not is_small) or any(isinstance(one, torch.jit.ScriptModule) for one in layers):
+            raise LookupError
         size = min(8, data(False).batch_size)
+        batch = data(False).batch(list(range(size)))
         observer = LossObserver(task.loss)
-        self._observe([], observer, data(False).batch(list(range(size))))
-        seen, (scores, _) = self._observe([*scalers, *layers], self._predict, data(False).batch(list(range(size))))
+        seen, _ = self._observe([*scalers, *layers], observer, batch)
         called = [layer for layer in seen if layer in layers]
         head = self._head = self._entry = called[-1]
-        self._head_names = [
-            name for name, one in self._parameters.items() if any(one is own for own in head.parameters())
-        ]
+        own = {id(one): name for name, one in self._parameters.items()}
+        if type(head) is not nn.Linear or head.weight.numel() > MAX_HEAD_VALUES or head.in_features > MAX_FEATURES:
+            raise LookupError
+        self._head_names = own[id(head.weight)], own[id(head.bias)]
+        outputs_NO = _to_array(seen[head][1])
+        if outputs_NO.shape != (size, head.out_features):
+            raise LookupError
         function, _, _, options = observer.calls[0] if observer.calls else (None, None, None, {})
-        if type(head) is not nn.Linear or len(self._head_names) != 2 or head.weight.numel() > MAX_HEAD_VALUES:
-            raise LookupError
-        if head.in_features > MAX_FEATURES:
-            raise LookupError
-        self.family = _FAMILIES[metrics.kind]
-        outputs_NO, scores_NO = _to_array(seen[head][1]), _to_array(scores).reshape(size, -1)
-        if function in _ROBUST_LOSSES or outputs_NO.shape != scores_NO.shape:
-            raise LookupError
-        if metrics.scores == "logits":
-            scores_NO = compute_likelihood(self.family, scores_NO, scores_NO)[2]
-        if not _is_close(scores_NO, compute_likelihood(self.family, outputs_NO, outputs_NO)[2]):
-            raise LookupError
+        self.family: Family | None = None
+        if metrics is not None and function not in _ROBUST_LOSSES:
+            self._predict = metrics.predict or predict
+            family = _FAMILIES[metrics.kind]
+            scores_NO = _to_array(self._observe([], self._predict, batch)[1][0]).reshape(size, -1)
+            if metrics.scores == "logits":
+                scores_NO = compute_likelihood(family, scores_NO, scores_NO)[2]
+            if _is_close(scores_NO, compute_likelihood(family, outputs_NO, outputs_NO)[2]):
+                self.family = family
         self.offset_O = np.zeros(head.out_features)
         class_weights = options.get("weight" if self.family == "softmax" else "pos_weight")
-        if class_weights is not None and (class_weights := rules.select(class_weights)) is not None:
+        if self.family and class_weights is not None and (class_weights := rules.select(class_weights)) is not None:
             self.offset_O += np.log(_to_array(class_weights).ravel().clip(min=1e-6))
         self.is_linear = True
         self.is_whole = len(trainable) == 2
@@ -107,28 +117,61 @@ class TorchNetwork:
         if len(scalers) == 1 and scalers[0] in seen and torch.equal(seen[scalers[0]][1], seen[first][0]):
             first = scalers[0]
         is_table = seen[first][0].ndim == 2 and seen[first][0].shape[1] <= MAX_FEATURES
-        if first is head or not is_table or model.layout.num_trainable > MAX_DISTILLED_VALUES:
-            return
+        if first is not head and is_table and model.layout.num_trainable <= MAX_DISTILLED_VALUES:
+            self._enter_at(first, model, seen[first][0], outputs_NO)
+        if self.family is None:
+            labelled = self._observe([], partial(find_labelled_outputs, task.loss), batch)[1]
+            if not (is_small and self.is_whole and [*labelled] == [head]):
+                raise LookupError
+
+    def _enter_at(self, first: nn.Module, model: Model, inputs_NF: Tensor, outputs_NO: Floats) -> None:
+        """Take the inputs of the first layer as the features, if they determine the outputs."""
         self._entry = first
         with suppress(Exception):  # the outputs also depend on other inputs, or on the size of the batch
-            if _is_close(self.run(model, _to_array(seen[first][0].repeat(2, 1)))[0][size:], outputs_NO):
+            if _is_close(self.run(model, _to_array(inputs_NF.repeat(2, 1)))[0][len(inputs_NF) :], outputs_NO):
                 self.is_linear, self.is_whole = self.is_whole, True
                 return
-        self._entry = head
+        self._entry = self._head
 
     def read(self, model: Model, examples: Integers, *, held_out: bool = False) -> Records:
         load_trained(self._module, model)
         batches = self._data(held_out)
-        parts = []
-        for part in np.array_split(examples, math.ceil(len(examples) / batches.batch_size)):
-            seen, (_, labels) = self._observe([self._entry, self._head], self._predict, batches.batch(part.tolist()))
-            tensors = seen[self._entry][0], seen[self._head][1], labels
-            parts.append([_to_array(one).reshape(len(part), -1) for one in tensors])
+        function = self._predict if self.family else partial(skip_empty_means, self._task.loss)
+        parts, passes = [], []
+        for rows in np.array_split(np.arange(len(examples)), math.ceil(len(examples) / batches.batch_size)):
+            batch = batches.batch(examples[rows].tolist())
+            seen, result = self._observe([self._entry, self._head], function, batch)
+            tensors = seen[self._entry][0], seen[self._head][1], result[1] if self.family else torch.zeros(len(rows))
+            parts.append([_to_array(one).reshape(len(rows), -1) for one in tensors])
+            # A batch may have no label, and a loss may run the model twice.
+            if not self.family and math.isclose(self._compute_loss(batch, parts[-1][1])[0], result, rel_tol=TOLERANCE):
+                passes.append((batch, rows))
         inputs_NF, outputs_NO, targets_NO = map(np.concatenate, zip(*parts, strict=True))
+        if self.family is None:
+            return Records(inputs_NF, outputs_NO, targets_NO[:, :0], partial(self._sum_losses, passes))
         is_known_N = ~np.isnan(targets_NO).all(axis=1)
         if self.family == "softmax":
             targets_NO = (targets_NO == np.arange(outputs_NO.shape[1])).astype(np.float64)
         return Records(inputs_NF[is_known_N], outputs_NO[is_known_N], targets_NO[is_known_N])
+
+    def _sum_losses(self, passes: list[tuple[Any, Integers]], outputs_NO: Floats) -> tuple[float, Floats]:
+        total, gradient_NO = 0.0, np.zeros(outputs_NO.shape)
+        for batch, rows in passes:
+            mean, gradient_NO[rows] = self._compute_loss(batch, outputs_NO[rows])
+            total += len(rows) * mean
+            gradient_NO[rows] *= len(rows)
+        return total, gradient_NO
+
+    def _compute_loss(self, batch: Any, outputs_NO: Floats) -> tuple[float, Floats]:
+        """Return the task's loss of a batch with these outputs, and its gradient."""
+        outputs = torch.tensor(outputs_NO, dtype=self._head.weight.dtype, requires_grad=True)
+        # A distribution rejects an infinite parameter, and a loss may return a constant for a batch without labels.
+        with isolated_randomness(0, self._data(False).device), torch.enable_grad(), suppress(ValueError, RuntimeError):
+            loss = compute_loss_at(self._task.loss, self._module, copy_batch(batch), self._head, outputs)
+            (gradient,) = torch.autograd.grad(loss, outputs)
+            if loss.isfinite() and gradient.isfinite().all():
+                return loss.item(), _to_array(gradient)
+        return math.inf, np.zeros(outputs_NO.shape)
 
     def rescale(self, model: Model, inputs_NF: Floats) -> tuple[Model, Callable[[Floats], Floats]]:
         if not isinstance(self._entry, Standardize):
@@ -190,7 +233,7 @@ class TorchNetwork:
         ):
             for layer in layers:
                 stack.enter_context(layer.register_forward_hook(record))
-            return seen, self._call(function, self._module, batch)
+            return seen, self._call(function, self._module, copy_batch(batch))
 
 
 def _is_close(first: Floats, second: Floats) -> bool:

@@ -9,7 +9,8 @@ from functools import partial
 import numpy as np
 
 from ....client_sdk.adaptation.averaging import measure_columns
-from ....client_sdk.adaptation.regression import Family, Records
+from ....client_sdk.adaptation.likelihood import Family
+from ....client_sdk.adaptation.regression import Records
 from ....client_sdk.adaptation.scores import Optimizer, ScoreCollector, Scores
 from ....client_sdk.task import TrainingJob
 from ....client_sdk.tasks.pooled_metrics import PooledMetrics
@@ -40,7 +41,7 @@ class TabularLearner:
             self._rows[held_out] = inputs_RI[known_R] * _list_scales(wide).astype(np.float32), targets_R[known_R]
         self.is_linear = len(self._model.layers) == 1
         self.offset_O = np.zeros(self._model.preprocessing.num_outputs)
-        self.family: Family = "normal"
+        self.family: Family | None = "normal"
         if isinstance(self._model.preprocessing.target, Classes):
             self.family = "sigmoid" if len(self.offset_O) == 1 else "softmax"
 
@@ -53,6 +54,9 @@ class TabularLearner:
 
     def open_network(self, model: Model) -> TabularLearner:  # noqa: ARG002
         return self
+
+    def lacks_labels(self, model: Model) -> bool:  # noqa: ARG002
+        return False
 
     def read(self, model: Model, examples: Integers, *, held_out: bool = False) -> Records:
         inputs_RI, targets_R = (part[examples].astype(np.float64) for part in self._rows[held_out])

@@ -139,6 +139,7 @@ def test_a_small_site_without_a_case_keeps_the_federations_model():
 
 
 @pytest.mark.parametrize(("limit", "most"), [(3, 0), (4, 4), (None, 6)])
+@pytest.mark.usefixtures("large_model")
 def test_trainings_are_limited(monkeypatch, limit, most):
     fitted = []
     monkeypatch.setattr(recipe, "_train", lambda _, start, examples, *rest: fitted.append(examples) or start)
@@ -150,6 +151,7 @@ def test_trainings_are_limited(monkeypatch, limit, most):
 
 
 @pytest.mark.parametrize(("lead", "expected"), [(0.7, "fine-tuned"), (2.5, "alone")])
+@pytest.mark.usefixtures("large_model")
 def test_training_alone_must_lead_by_more_than_a_standard_error(monkeypatch, lead, expected):
     noise = np.tile([1.0, -1.0], 10)
     losses = iter([np.full(20, -9.0), noise - 9 - lead / np.sqrt(20)])  # of fine-tuning, and of training alone
@@ -189,15 +191,25 @@ def test_a_loss_that_compares_patients_is_scored_on_whole_batches():
     "changes",
     [
         {"model": lambda: nn.Sequential(nn.Linear(8, 2), nn.Tanh())},
-        {"model": lambda: nn.Linear(8, 2, bias=False)},
         {"loss": lambda model, batch: (model(batch[0])[:, 1] - batch[1]).abs().mean()},
         {"model": lambda: nn.Linear(8, 1), "loss": lambda model, batch: l1_loss(model(batch[0])[:, 0], 1.0 * batch[1])},
     ],
-    ids=["not the output", "no bias", "metrics of another loss", "median"],
+    ids=["not the output", "metrics of another loss", "median"],
 )
-def test_no_regression_replaces_what_it_does_not_fit(changes):
+def test_no_standard_loss_replaces_the_tasks_own(changes):
     task = make_task(**changes)
+    assert open_learner(task, task.initial(0)).open_network(task.initial(0)).family is None
+
+
+def test_a_head_without_a_bias_gets_no_regression():
+    task = make_task(model=lambda: nn.Linear(8, 2, bias=False))
     assert open_learner(task, task.initial(0)).open_network(task.initial(0)) is None
+
+
+@pytest.fixture
+def large_model(monkeypatch):
+    """Count every model as too large for a regression under its own loss."""
+    monkeypatch.setattr("foedus.client_sdk.adaptation.torch_network.MAX_DISTILLED_VALUES", 0)
 
 
 @pytest.mark.parametrize("factor", [0.05, 1, 100])
@@ -250,17 +262,22 @@ def test_the_recalibrated_model_gives_true_risks_despite_class_weights(loss):
 
 @pytest.mark.parametrize("loss", WEIGHTED_LOSSES)
 @pytest.mark.parametrize(("size", "keeps_risks"), [(90, True), (1500, False)])
-def test_class_weights_replace_true_risks_only_on_clear_evidence(loss, size, keeps_risks):
+@pytest.mark.parametrize("is_large", [False, True])
+def test_class_weights_replace_true_risks_only_on_clear_evidence(request, loss, size, keeps_risks, is_large):
+    if is_large:
+        request.getfixturevalue("large_model")
     task = make_rare_task(WEIGHTED_LOSSES[loss], size)
     federated = Model.of(task.layout(), {"weight": [[0] * 8, [0.6] * 8], "bias": [0, -1.44 - np.log(9)]})
     assert (abs(measure_mean_risk(task, adapt(task, federated).model) - 0.1) < 0.04) == keeps_risks
 
 
+@pytest.mark.usefixtures("large_model")
 def test_without_training_a_written_out_loss_is_recalibrated():
     task = make_rare_task(write_loss(1.0), 900)
     assert adapt(task, make_federated(task), max_trainings=0).comparison.chosen == "recalibrated"
 
 
+@pytest.mark.usefixtures("large_model")
 def test_recalibration_is_chosen_for_three_classes_of_another_prevalence():
     generator = np.random.default_rng(0)
     labels = torch.tensor(generator.choice(3, 2000, p=[0.9, 0.05, 0.05]))
@@ -277,6 +294,7 @@ def test_recalibration_is_chosen_for_three_classes_of_another_prevalence():
 
 
 @pytest.mark.parametrize("changes", [{}, {"loss": write_loss(1.0)}], ids=["regression", "training"])
+@pytest.mark.usefixtures("large_model")
 def test_adapting_discounts_weights_that_are_mostly_noise(changes):
     task = make_task(**changes)
     noisy = replace(task.initial(0), trainable_D=30 * task.initial(1).trainable_D)

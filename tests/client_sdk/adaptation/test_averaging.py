@@ -10,6 +10,7 @@ from foedus import Standardize, TorchTask, predict, simulate_tabular
 from foedus.client_sdk.adaptation import averaging, recipe
 from foedus.client_sdk.adaptation.engine import adapt, open_learner
 from foedus.client_sdk.adaptation.lbfgs import minimise
+from foedus.client_sdk.adaptation.likelihood import build_likelihood
 from foedus.client_sdk.adaptation.regression import Records, Regression
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.training.conversion import view_module
@@ -44,6 +45,13 @@ def draw(family, size, seed):
     return Records(features, 5e4 + 1e4 * outputs, 5e4 + 1e4 * rng.normal(outputs))
 
 
+def regress(family, records):
+    features, outputs, targets, _ = records
+    return Regression(
+        build_likelihood(family, outputs, targets), features, outputs, 1, np.zeros((10, outputs.shape[1]))
+    )
+
+
 def measure_error(fit, records, outputs):
     errors = fit(records.features_NF, outputs) - records.outputs_NO
     return np.mean((errors - errors.mean(1, keepdims=True) * (errors.shape[1] > 1)) ** 2)
@@ -58,7 +66,7 @@ def test_lbfgs_finds_the_minimum():
 @pytest.mark.parametrize("family", ["normal", "sigmoid", "softmax"])
 def test_the_own_regression_is_as_good_as_scikit_learn(family):
     records, new = draw(family, 150, 1), draw(family, 4000, 2)
-    outputs = Regression(family, records, 1, np.zeros((10, records.outputs_NO.shape[1]))).alone(*new[:2])
+    outputs = regress(family, records).alone(*new[:2])
     if family == "normal":
         expected = BayesianRidge().fit(records.features_NF, records.targets_NO[:, 0]).predict(new.features_NF)
         assert r2_score(expected, outputs) > 0.999
@@ -82,7 +90,7 @@ def test_a_small_site_gains_from_a_good_prior_and_ignores_a_bad_one(family, is_u
             for one in parts
         ]
         training = parts[0]._replace(outputs_NO=outputs[0])
-        regression = Regression(family, training, 1, np.zeros((10, outputs[0].shape[1])))
+        regression = regress(family, training)
         fits = regression.average(is_linear=True), regression.alone
         errors.append([measure_error(fit, parts[1], outputs[1]) for fit in fits])
     averaged, alone = np.mean(errors, axis=0)
@@ -301,7 +309,7 @@ def test_a_site_with_few_cases_does_not_flatten_true_risks():
         records = Records(
             records.features_NF, outputs, 1.0 * np.random.default_rng([seed, 1]).binomial(1, expit(outputs))
         )
-        fit = Regression("sigmoid", records, 1, np.zeros((10, 1))).average(is_linear=True)
+        fit = regress("sigmoid", records).average(is_linear=True)
         slopes.append(np.polyfit(outputs[:, 0], fit(*records[:2])[:, 0], 1)[0])
     assert np.median(slopes) > 0.85
 

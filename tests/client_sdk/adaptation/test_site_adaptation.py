@@ -183,6 +183,7 @@ async def test_a_tabular_model_is_adapted(tmp_path, target, model):
             enter("site", "data", "add", file, "--columns", ",".join(frame), "--max-epsilon", 8, "--home", home.path)
         world.sign()
         await train(world, homes, make_plan(target, model, 8.0, keys, rounds=2))
+    home = homes[0]
     result = foedus.adapt_site_model(home.path)
     chosen = result.candidates[result.chosen]
     assert list(chosen.classes) == keys.get("classes", [])

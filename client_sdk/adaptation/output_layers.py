@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.tuning.centring import CONVOLUTIONS
-from .trainer import Loss
+from ..training.trainer import Loss
 
 
 def compute_loss_at(loss: Loss, module: nn.Module, batch: Any, head: nn.Module, outputs: Tensor) -> Tensor:
-    """Return a batch's loss if ``head`` gave ``outputs``, which are broadcast to the shape of its own."""
-    with head.register_forward_hook(lambda _, __, own: outputs.to(own.device).expand_as(own).clone()):
+    """Return a batch's loss if ``head`` gave ``outputs``."""
+    with head.register_forward_hook(lambda _, __, own: outputs.to(own.device).clone()):
         return skip_empty_means(loss, module, batch)
 
 
