@@ -31,7 +31,7 @@ from .datasets import TABLES_DATASET, pop_stored_keys
 from .ledger.settings import NO_LIMIT, SITE_DATASET, DatasetSettings
 from .profiles import apply_profile, find_profile
 from .schema import DECLARES_SPLIT
-from .tables.registered import TableEntry
+from .tables.registered import TableEntry, record_replacement
 
 NO_CODE = "0" * 64  # pins the tabular task of a site that declares a dataset for its tables, but allows no training
 _LOOSEN = "add --loosen if that is intended"
@@ -99,7 +99,10 @@ def register_table(
         tables[name] = entry.model_dump(mode="json", exclude_defaults=True)
 
     MountRecord(home.path, entry.path).add(home.path / entry.path)
-    return _edit_policy(home, edit), replaced
+    policy = _edit_policy(home, edit)
+    if replaced:
+        record_replacement(home)
+    return policy, replaced
 
 
 def select_profile(home: SiteHome, profile: str, *, loosen: bool = False) -> Policy:
@@ -243,6 +246,7 @@ def unregister_table(home: SiteHome, name: str) -> Policy:
     def edit(document: Document, policy: Policy) -> None:
         get_entry(policy, name)
         del document["data"]["tables"][name]
+        record_replacement(home)
 
     return _edit_policy(home, edit)
 

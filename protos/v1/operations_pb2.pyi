@@ -713,7 +713,7 @@ class ListSitesReply(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ...) -> None: ...
 
 class Site(_message.Message):
-    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "is_split_worker", "copy_origin", "must_upgrade")
+    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "is_split_worker", "copy_origin", "must_upgrade", "tables_replaced_unix_seconds")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -738,6 +738,7 @@ class Site(_message.Message):
     IS_SPLIT_WORKER_FIELD_NUMBER: _ClassVar[int]
     COPY_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     MUST_UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    TABLES_REPLACED_UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     state: str
@@ -762,7 +763,8 @@ class Site(_message.Message):
     is_split_worker: bool
     copy_origin: str
     must_upgrade: str
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., is_split_worker: bool = ..., copy_origin: _Optional[str] = ..., must_upgrade: _Optional[str] = ...) -> None: ...
+    tables_replaced_unix_seconds: float
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., is_split_worker: bool = ..., copy_origin: _Optional[str] = ..., must_upgrade: _Optional[str] = ..., tables_replaced_unix_seconds: _Optional[float] = ...) -> None: ...
 
 class ShowRosterRequest(_message.Message):
     __slots__ = ()
