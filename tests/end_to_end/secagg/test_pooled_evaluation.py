@@ -105,5 +105,6 @@ async def test_policy_withholds_the_counts_but_not_the_metrics(tmp_path, evaluat
     (round,) = describe_run(shown)["rounds"]
     own = [roc_auc_score(labels, scores) for labels, scores in zip(LABELS[1:], SCORES[1:], strict=True)]
     assert round["evaluation_metrics"]["auc"] == pytest.approx(np.average(own, weights=[300, 160]))
-    assert (round["pooled"], "auc" in round["site_averages"]) == (None, True)
+    assert "auc" in round["site_averages"]
+    assert round["pooled"] is None if evaluation else round["pooled"]["performance"]["lacking_sites"] == ["site-2"]
     assert [notice.code for notice in shown.notices if "came from site-2." in notice.text] == ["metrics_not_pooled"]

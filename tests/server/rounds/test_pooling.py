@@ -53,7 +53,8 @@ MALFORMED = {
 @pytest.mark.parametrize("fault", MALFORMED)
 def test_malformed_counts_leave_the_averages_and_name_the_site(fault):
     outcome = combine(dict.fromkeys("abc", OWN), b=MALFORMED[fault]())
-    assert (outcome.pooled, outcome.metrics["auc"]) == (None, 0.75)
+    assert (outcome.pooled["metrics"], outcome.metrics["auc"]) == ([], 0.75)
+    assert outcome.pooled["performance"]["lacking_sites"] == ["b"]
     assert [notice.code for notice in outcome.notices if "came from b." in notice.text] == ["metrics_not_pooled"]
 
 
