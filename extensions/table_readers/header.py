@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 
 from ...client_sdk.policy.tables.options import fold_name
 from ...core.columns.cells import normalise
@@ -13,6 +14,7 @@ from .grid import HEAD_ROWS, STORED_NUMBER, flag, name_column, show
 
 _POSITION = re.compile(r"@([A-Z]{1,3})")  # a column chosen by its letters
 _VALUE = re.compile(rf"{STORED_NUMBER}|\s*[-+]?\d[\d.,:/ -]*$")
+_TYPES = ("STRING", "NUMBER", "BOOLEAN")  # cBioPortal's
 _MAX_LISTED = 50
 
 
@@ -27,10 +29,12 @@ def find_header_row(head: Sequence[Sequence[str]], headers: Sequence[str], given
     """Return the number of the header row, or 0 if there is none.
 
     It is the row with most of the requested ``headers``. Failing that, it is the first row that is about as wide as the
-    table and holds mostly text.
+    table and holds mostly text. A header that follows comment rows takes precedence.
     """
     if given is not None:
         return given if given <= len(head) else 0
+    if num_comments := _count_comments(head, headers):
+        return num_comments + 1
     scores: list[tuple[int, int]] = []
     for row in head:
         scores.append(score_header(row, headers))
@@ -42,6 +46,21 @@ def find_header_row(head: Sequence[Sequence[str]], headers: Sequence[str], given
     usual = sorted(filter(None, filled))[sum(map(bool, filled)) // 2] if any(filled) else 1
     wide = (number for number, count in enumerate(filled, 1) if count >= max(usual - 1, min(usual, 3), usual * 0.7))
     return next((number for number in wide if scores[number - 1][1] * 3 >= filled[number - 1]), 0)
+
+
+def _count_comments(head: Sequence[Sequence[str]], headers: Sequence[str]) -> int:
+    """Return the number of first rows that begin with "#" and describe the columns, as in an export of cBioPortal.
+
+    A header or a record can begin with "#" too. So one of the rows must state the columns' types, or the next row must
+    be a header with all requested columns.
+    """
+    rows = list(takewhile(lambda row: row and row[0].startswith("#"), head))
+    if not 1 < len(rows) < len(head) or rows[0][0].strip() == "#":  # that names a column of row numbers
+        return 0
+    has_types = any(row[0][1:] in _TYPES and {*row[1:]} <= {*_TYPES, ""} for row in rows)
+    header = head[len(rows)]
+    is_header = bool(headers) and score_header(header, headers) == (len(headers), len(header))
+    return len(rows) if has_types or is_header else 0
 
 
 def require_header_row(head: Sequence[Sequence[str]], headers: Sequence[str], given: int | None) -> int:

@@ -91,6 +91,13 @@ ORDINARY = {
     "an unmarked note below numbers": ("x,y\n1,2\n3,4\nAll values in years, rounded\n", [1, 3]),
     "a note of several cells": ("x,y,z\n1,2,3\n\nExported,2024-05-01,\n", [1]),
     "an ID that starts with a hash": ("y,x\n#1,5\n#2,\n", [5, None]),
+    "cBioPortal's description rows": (
+        "#Patient\tX\n#The ID\tA grade\n#STRING\tSTRING\n#1\t1\nPATIENT_ID\tX\nP1\tlow\n#2\thigh\n",
+        ["low", "high"],
+    ),
+    "descriptions without types": ("#Patient,X\n#The ID,A grade\nID,X\nP1,low\n", ["low"]),
+    "a header and records that start with a hash": ("#ID,x\n#1,low\n#2,high\nP3,low\n", ["low", "high", "low"]),
+    "a first record that repeats the header's name": ("#,x\n#1,y\nP2,x\nP3,z\n", ["y", "x", "z"]),
     "total as a later category": ("y,x\n1,partial\n2,total\n", ["partial", "total"]),
     "trouble in other columns": (b"x,y,y,z\n1,<5,#REF!,\xcf\xf0\xe8\xe2\n2,01/02/03,1%,\x81\n", [1, 2]),
     "UTF-16 without a mark or Latin start": ("Возраст,x\n50,1\n60,2\n".encode("utf-16-le"), [1, 2]),
