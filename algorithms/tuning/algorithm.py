@@ -20,7 +20,7 @@ from ...models.modelfile import Model
 from ...models.structure import Layer, Structure, count_learning_values, find_structure
 from ...plan import AGREEMENT, MAX_CLIP_NORM, MIN_CLIP_NORM, AlgorithmPlan, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
-from .debiasing import MAX_GROUP_CLIP_NORM, clips_proportionally, debias
+from .debiasing import MAX_GROUP_CLIP_NORM, bound_step, clips_proportionally, debias
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .distance import Distance, accelerate, choose_distance
@@ -262,7 +262,8 @@ class AutoTune(Algorithm):
         body = _measure_body(structure, round.layout, round.received_D)
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = distance.server * training_noise / math.sqrt(len(round.sites))
-        chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
+        longest = bound_step(structure, scales.tail)
+        chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share, longest)
         is_proportional = False
         if structure.is_debiased and state:  # ``choose_start`` reads the inputs' spread from the first settings
             num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))

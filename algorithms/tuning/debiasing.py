@@ -12,7 +12,7 @@ import math
 from collections.abc import Mapping
 
 from ...models.structure import FEW_OUTPUTS, Structure
-from .recipe import GroupSettings
+from .recipe import LONGEST_STEP, GroupSettings
 from .statistics import Scales
 
 STEP_GAIN = 1.5  # makes up for a part of the signal that proportional clipping loses
@@ -23,6 +23,7 @@ NOISY_MEASUREMENT = 5e-3  # that of five sites with 900 records each, at ε = 8 
 WIDE_HEAD = 128  # from this many inputs on, the noise in the weights does more harm than the bias of clipping
 USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
 SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
+STEP_PER_INPUT = 1 / 6
 # A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
 # larger norms than this overflow in float32, and such examples count as zero.
 MAX_GROUP_CLIP_NORM = 1e18
@@ -43,6 +44,17 @@ def _is_small_logistic_model(structure: Structure, scales: Scales) -> bool:
     if structure.body or structure.head is None or scales.loss_scale is None:
         return False
     return scales.loss_scale.is_classifier and structure.num_outputs <= FEW_OUTPUTS and structure.head.width < WIDE_HEAD
+
+
+def bound_step(structure: Structure, tail: float) -> float:
+    """Return the longest stable step.
+
+    Clipping damps the oscillation of a long step, but not if the clip norms cover skewed errors. The fewer inputs a
+    linear model has, the larger is the share of their variance in one direction, and thus the curvature.
+    """
+    if structure.body or structure.head is None or tail <= SKEWED_TAIL:
+        return LONGEST_STEP
+    return min(LONGEST_STEP, STEP_PER_INPUT * structure.head.width)
 
 
 def debias(

@@ -72,7 +72,12 @@ def divide_sensitivity(structure: Structure) -> dict[str, float]:
 
 
 def choose_settings(
-    structure: Structure, norms: Mapping[str, float], noise: float, body: Body, share: float = 1.0
+    structure: Structure,
+    norms: Mapping[str, float],
+    noise: float,
+    body: Body,
+    share: float = 1.0,
+    longest: float = LONGEST_STEP,
 ) -> dict[str, GroupSettings]:
     """Return the settings of each group.
 
@@ -80,6 +85,7 @@ def choose_settings(
         norms: The typical norms, as in ``Scales``.
         noise: The standard deviation of the noise in the sum of all steps' mean gradients, in units of the clip norm.
         share: The records' mean share of the clip norm. It shortens the mean gradient, but not the noise.
+        longest: The bound on the length of a weight's step.
     """
     error, loss, settings = norms["error"], norms["loss"], {}
     if structure.is_lora_only:
@@ -94,7 +100,7 @@ def choose_settings(
         allowance = _choose_noise_allowance(structure, noise, body) if group == "body" else 1.0
         length = NOISE_TOLERANCE / own_noise
         length = max(length, min(allowance**2 * length, LONGEST_ALLOWED_STEP))
-        step = min(LONGEST_STEP / share, length) * loss / gradient_norm
+        step = min(longest / share, length) * loss / gradient_norm
         if group == "body":
             by_noise = allowance * BODY_NOISE * body.norm / (own_noise * math.sqrt(body.size))
             step = min(step, BODY_STEP * body.norm / share, by_noise)

@@ -1,5 +1,7 @@
 """Proportional clipping, wider clip norms for skewed errors, and the server's weight decay."""
 
+from functools import partial
+
 import foedus
 import numpy as np
 import pytest
@@ -129,6 +131,13 @@ def test_only_a_small_logistic_model_clips_proportionally_from_round_ten(records
     assert sum(tuning.is_proportional for _, tuning in results) == expected
 
 
+def test_a_narrow_linear_model_of_a_skewed_target_takes_stable_steps():
+    """Gradient descent on a squared error diverges if the learning rate times the inputs' variance exceeds 1."""
+    _, tuning = serve(*square(np.exp(1.2 * NORMAL)), build=lambda: build_linear(9), last=30, noise=1e-4)[-1]
+    head, variance = tuning.groups["head"], 2  # of two equal inputs among nine
+    assert 0.1 < variance * head.step / head.clip_norm < 1
+
+
 def test_many_classes_at_small_sites_keep_ordinary_clipping():
     records = np.full(9, np.log(20)), np.full(9, 0.97)
     _, tuning = serve(*records, build=lambda: build_network(20), last=17, noise=0.02)[-1]
@@ -139,9 +148,10 @@ def list_rates(tuning):
     return {group: one.step / one.clip_norm for group, one in tuning.groups.items()}
 
 
-def test_skewed_errors_leave_a_linear_model_its_learning_rates():
+def test_skewed_errors_leave_a_wide_linear_model_its_learning_rates():
     records = square(10_000 * np.exp(1.2 * NORMAL))
-    wide, plain = (serve(*records, build=build_linear, suffix=suffix, last=3)[-1][1] for suffix in (DEBIASED, ""))
+    build = partial(build_linear, 48)
+    wide, plain = (serve(*records, build=build, suffix=suffix, last=3)[-1][1] for suffix in (DEBIASED, ""))
     assert wide.groups["bias"].clip_norm > 2 * plain.groups["bias"].clip_norm
     assert list_rates(wide) == pytest.approx(list_rates(plain), rel=1e-4)
 
