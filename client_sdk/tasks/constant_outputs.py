@@ -1,6 +1,6 @@
 """Compare a torch model with the best constant prediction, by giving the task's loss a constant as the model's output.
 
-Shape suffixes: N examples, O outputs, C candidate constants.
+Shape suffixes: N examples, O outputs.
 """
 
 from __future__ import annotations
@@ -8,26 +8,20 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from ...core.counts.gain import Gain
-from ...core.counts.ranks import Floats
-from ...privacy.evaluation_gain import MAX_OUTPUTS, ExampleLosses
 from ..dpsgd.batching.physical_batch import count_bytes
 from ..training.batch_types import batch_leaves, map_batch, to_device
 from ..training.loading import CPU
 from ..training.rng import isolated_randomness
 from ..training.trainer import Loss
 from .torch_pass import SEED, copy_batch
-
-if TYPE_CHECKING:
-    from .torch_evaluation import SeparateEvaluation
 
 MAX_BYTES = 256 << 20  # of the batches that an exact evaluation keeps
 _MAX_EXACT_OUTPUTS = 10_000
@@ -36,7 +30,7 @@ _TOLERANCE = 1e-3
 
 
 @dataclass(frozen=True, slots=True)
-class _Call:
+class ModelCall:
     """A batch, and what the model returned for it."""
 
     batch: Any
@@ -87,7 +81,7 @@ class OutputRecorder:
         self._module = module
         self._outputs: list[Any] | None = None
         self._stride = 1
-        self.calls: dict[int, _Call] = {}
+        self.calls: dict[int, ModelCall] = {}
 
     @contextmanager
     def attach(self) -> Iterator[None]:
@@ -115,7 +109,7 @@ class OutputRecorder:
             return value  # a model may also return its own loss
         size = size or len(torch.atleast_1d(tensors[0]))
         if size and all(one.numel() % size == 0 for one in tensors):
-            self.calls[number] = _Call(to_device(batch, CPU), to_device(outputs[0], CPU), size)
+            self.calls[number] = ModelCall(to_device(batch, CPU), to_device(outputs[0], CPU), size)
             if number and len(self.calls) * count_bytes([batch, tensors]) > MAX_BYTES:
                 self._stride *= 2
                 self.calls = {key: call for key, call in self.calls.items() if not key % self._stride}
@@ -131,7 +125,7 @@ class OutputRecorder:
         return None
 
     def _differentiate(
-        self, loss: Loss, calls: list[_Call], device: torch.device, outputs_NO: Tensor
+        self, loss: Loss, calls: list[ModelCall], device: torch.device, outputs_NO: Tensor
     ) -> tuple[float, Tensor]:
         """Return the sum of the examples' losses, and its gradient."""
         total, gradients = 0.0, []
@@ -144,7 +138,9 @@ class OutputRecorder:
         return total, torch.cat(gradients)
 
 
-def _compare(differentiate: Callable[[Tensor], tuple[float, Tensor]], calls: list[_Call], count: int) -> Gain | None:
+def _compare(
+    differentiate: Callable[[Tensor], tuple[float, Tensor]], calls: list[ModelCall], count: int
+) -> Gain | None:
     """Fit the constant with L-BFGS, starting from the model's mean output."""
     outputs_NO = torch.cat([call.flatten() for call in calls])
     constant_O, size = outputs_NO.mean(0), len(outputs_NO)
@@ -171,56 +167,3 @@ def _compare(differentiate: Callable[[Tensor], tuple[float, Tensor]], calls: lis
     if best == own == 0 and any(differentiate(outputs_NO + shift)[0] for shift in (-1e3, 1e3)):
         return None  # both are perfect, although the examples have labels
     return Gain(best - own / size, float(gains_N.std()) * math.sqrt(count / size))
-
-
-def read_losses(
-    separate: SeparateEvaluation, module: nn.Module, units: list[list[int]], check: Callable[[], None]
-) -> ExampleLosses:
-    """Return the model's outputs for each example alone, and a function that compares them with constants."""
-    loss = separate.evaluator.loss
-    assert loss is not None  # noqa: S101  (only a failure removes it)
-
-    def read(function: Callable[[_Call, Tensor], Tensor], index: int, failed: Floats) -> Floats:
-        found = []
-
-        def observe(copies: int, _module: Any, batch: Any) -> Tensor:
-            recorder = OutputRecorder(module)
-            with recorder.attach():
-                value = recorder.run(loss, 0, batch, copies)
-            found.append(function(to_device(recorder.calls[0], value.device), value))
-            return value
-
-        check()
-        for copies in (1, 2):  # a bare squeeze() drops a batch dimension of 1
-            with suppress(Exception):  # a failure would reveal this record
-                separate.attempt(
-                    index, replace(separate.evaluator, loss=partial(observe, copies), metrics=None), copies
-                )
-                return found[-1].cpu().numpy()
-        return failed
-
-    def compute_gains(constants_CO: Floats) -> Floats:
-        def subtract(call: _Call, own: Tensor) -> Tensor:
-            losses_C = _map_constants(partial(call.compute_loss, loss, module), torch.from_numpy(constants_CO))
-            return (losses_C.nan_to_num(math.inf) - own).float()
-
-        rows = [read(subtract, index, np.zeros(len(constants_CO), np.float32)) for index in indices]
-        separate.verify()
-        return np.reshape(rows, (-1, len(constants_CO)))
-
-    indices = range(len(separate.examples))
-    outputs = [read(lambda call, _: call.flatten()[0, : MAX_OUTPUTS + 1].clone(), at, np.zeros(0)) for at in indices]
-    separate.verify()
-    return ExampleLosses(np.array([1 / len(unit) for unit in units for _ in unit]), outputs, compute_gains)
-
-
-def _map_constants(compute: Callable[[Tensor], Tensor], constants_CO: Tensor) -> Tensor:
-    """Return one example's loss for each constant, or infinity where the loss rejects it."""
-    with suppress(Exception):
-        return torch.vmap(compute, randomness="same")(constants_CO)
-    losses_C = compute(constants_CO[0]).repeat(len(constants_CO))
-    for index, constant_O in enumerate(constants_CO):
-        losses_C[index] = math.inf
-        with suppress(RuntimeError, ValueError):
-            losses_C[index] = compute(constant_O)
-    return losses_C

@@ -30,7 +30,7 @@ from ..training.trainer import (
     Batches,
     module_mode,
 )
-from .constant_outputs import read_losses
+from .example_losses import read_losses
 from .means.torch_means import find_means, find_predictions, find_weight_obstacle
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics

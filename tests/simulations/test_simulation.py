@@ -164,18 +164,18 @@ def test_without_pandas_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
         history().frame()
 
 
-@pytest.mark.parametrize(("buffers", "loss", "stored"), [("local", 0.0, 0.0), ("average", 4.0, 3.0)])
+@pytest.mark.parametrize(("buffers", "loss", "stored"), [("local", 1.0, 0.0), ("average", 5.0, 3.0)])
 def test_batchnorm_statistics_follow_the_plan(buffers, loss, stored):
-    """Two sites have means 1 and 5. The loss is the squared error of the running mean that a site evaluates with."""
+    """Two sites have means 1 and 5. The loss is 1 plus the squared error of the running mean in evaluation."""
 
     def make_task(mean):
         data = TensorDataset(mean + torch.tensor([[-1.0], [1.0]]))
         return foedus.TorchTask(
             name="norm",
             model=lambda: nn.BatchNorm1d(1, momentum=1.0),
-            loss=lambda model, batch: 0 * model(batch[0]).sum() + (model.running_mean[0] - mean) ** 2,
+            loss=lambda model, batch: 1 + 0 * model(batch[0]).sum() + (model.running_mean[0] - mean) ** 2,
             train_data=lambda: data,
-            test_data=lambda: data,
+            test_data=lambda: TensorDataset(mean + torch.tensor([[-2.0], [2.0]])),
         )
 
     tasks = {"a": make_task(1.0), "b": make_task(5.0)}

@@ -19,6 +19,7 @@ from foedus.protos.v1 import common_pb2, operations_pb2
 from foedus.server.api.messages import read_summary
 from foedus.server.commands.run_display import RunView, format_duration
 from loopback import plan
+from opt_outs import PLAIN
 from real_sites import TASK
 from rich.console import Console
 from threaded_federation import load_toy, serve
@@ -113,7 +114,7 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
     with serve(tmp_path, source=f"GATE = {str(gate)!r}\n{GATED}") as home, ExitStack() as stack:
         stack.callback(gate.touch)  # after a failure, the sites would train for ever
         client = foedus.connect(home)
-        run = client.submit(PLAN, load_toy())
+        run = client.submit(PLAIN | PLAN, load_toy())
         with watch_on_terminal(client, run) as (process, read_until):
             read_until(r"━.* 2/4 rounds, about \d+ s left\s+(evaluation: .*\s+)?round 3, train: 0 of 2 sites done")
             read_until("auc=2")  # in the live view, or above it if the watch began before that evaluation
