@@ -1,4 +1,4 @@
-"""Fingerprints of the state of a frozen base that a model file does not hold, such as QLoRA's scales."""
+"""Fingerprints of what a model file's tensors do not hold, such as QLoRA's scales and the names of the columns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_BUFFERS = 256
 MAX_JSON_LENGTH = 1 << 17
 NUM_PROJECTIONS = 3
 TOLERANCE = 1e-4  # of a buffer's norm
-FIX = "make the task load the same checkpoint, configuration and quantisation as the initial model"
+FIX = "make the task use the same columns, checkpoint, configuration and quantisation as the initial model"
 
 _run_state: ContextVar[str] = ContextVar("base_state", default="")
 
@@ -29,19 +29,20 @@ class BaseState:
         sha256: The digest of its extra ``state_dict`` entries and of the insides of its tensor subclasses, or "".
         buffers: The norm and a few projections of each non-persistent buffer of the base, by name.
         head: If a run has frozen the base of a task that freezes nothing, the path of the layer that still trains.
+        columns: The digest of the names in its ``Standardize`` layers, or "" if they have none.
     """
 
     sha256: str = ""
     buffers: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
     head: str = ""
+    columns: str = ""
 
     def to_json(self) -> str:
         """Return the fingerprints as JSON, or "" if there are none."""
-        if not self.sha256 and not self.buffers and not self.head:
+        if self == BaseState():
             return ""
-        fields = {"sha256": self.sha256, "buffers": self.buffers}
-        if self.head:
-            fields["head"] = self.head
+        optional = {key: value for key, value in (("head", self.head), ("columns", self.columns)) if value}
+        fields = {"sha256": self.sha256, "buffers": self.buffers, **optional}
         return json.dumps(fields, separators=(",", ":"))
 
     @staticmethod
@@ -56,7 +57,9 @@ class BaseState:
             buffers = {str(name): tuple(map(float, values)) for name, values in fields["buffers"].items()}
             if any(len(values) != 1 + NUM_PROJECTIONS or not math.isfinite(sum(values)) for values in buffers.values()):
                 raise ValueError
-            return BaseState(str(fields["sha256"]), buffers, str(fields.get("head", "")))
+            return BaseState(
+                str(fields["sha256"]), buffers, str(fields.get("head", "")), str(fields.get("columns", ""))
+            )
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             hint = "write the initial model again with 'foedus task init TASK FILE'"
             raise ConfigError("the model's fingerprints of its frozen base are malformed", hint=hint) from None
@@ -66,6 +69,8 @@ class BaseState:
 
         A buffer that only one has is not compared, because libraries rename them.
         """
+        if self.columns and own.columns and self.columns != own.columns:
+            return "the task's Standardize layer names other columns than the model's, or has them in another order"
         differs = "the task's frozen base differs from the model's in"
         if self.sha256 != own.sha256 and not self.head:  # that digest is of the model before it was frozen
             return f"{differs} the state beside its tensors, such as quantisation scales"

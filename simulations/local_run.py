@@ -13,6 +13,7 @@ from ..algorithms.personalised import find_personal, personalise_all
 from ..algorithms.private_training.selection import select_private_training
 from ..client_sdk.policy.algorithms import ORDINARY
 from ..client_sdk.policy.ledger.settings import SITE_DATASET
+from ..client_sdk.storage.columns import ColumnStore
 from ..client_sdk.storage.home import SiteHome
 from ..client_sdk.storage.state_store import StateStore
 from ..client_sdk.task import Task
@@ -64,6 +65,8 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
     with local_federation({member: tasks[site] for member, site in sites.items()}, policy=policy) as federation:
         client = federation.client
         submitted = client.submit(_remove_time_limits(plan), initial)
+        for member in sites if initial.layout.num_columns else ():  # the simulation has compared their columns
+            ColumnStore(SiteHome(federation.folder / member), submitted.id).approve(accept=True)
         try:
             run = _wait(client, submitted.id, plan.rounds)
         except RoundFailed:

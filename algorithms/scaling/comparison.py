@@ -1,6 +1,7 @@
 """The comparison of one site's histograms with the common scale. See docs/design/scaling.md.
 
-It finds another unit and swapped columns, and tolerates other patients. Shape suffixes: F columns, H bins.
+It finds another unit, codes for missing values and swapped columns, and tolerates other patients.
+Shape suffixes: F columns, H bins.
 """
 
 from __future__ import annotations
@@ -12,15 +13,13 @@ import numpy as np
 
 from ...core.notice import Notice
 from ..interface import Vector
-from .histograms import NUM_BINS, Floats, Mask, estimate_columns, find_shares
+from .histograms import NUM_BINS, Estimate, Floats, list_estimates
 
-# Sites differ more in a wide column, so two limits depend on the common coefficient of variation.
-VARIATIONS = (0.0, 0.35, 0.6, 1.1)
-LEAST_FACTORS = (8.5, 9.0, 18.0, 50.0)  # that count as another unit
-MOST_SHARED = (0.25, 0.25, 0.25, 0.05)  # the site's count at the expected magnitudes, relative to its fullest bin
-SHAPE_TOLERANCE, ANY_SHAPE = 2.0, 40.0  # how much the relative spread may grow, unless the factor exceeds the second
-FAR = 7.0  # a distance of the centres, in sums of both scales, that other patients do not explain
-SWAPPED, SWAP_GAIN = 1.0, 3.0  # the least such distance of two swapped columns, and the factor by which a swap cuts it
+# The widest gap that other patients explain, in the site's own spreads and in the common ones.
+OWN_SPREADS, COMMON_SPREADS = 20.0, 14.0
+LEAST_DISTANCE = 0.35  # of the centres, in common scales; a site may lack the large values of a skewed column
+MOST_NOISE = 0.15  # relative to a column
+SWAPPED, SWAP_GAIN = 1.0, 3.0  # a swapped column's least distance, in sums of both scales, and a swap's gain
 # Below this distance, a swapped column also needs this share of the other's scale. Selected patients have less.
 CLEARLY_SWAPPED, SWAP_SPREAD = 1.3, 1 / 3
 MAX_LISTED = 10
@@ -39,7 +38,7 @@ class Mismatch:
     def describe(self, names: Sequence[str]) -> str:
         """Return a sentence for the site's administrator."""
         own, common = ("{:.3g} ± {:.3g}".format(*pair) for pair in (self.own, self.common))
-        cause = "Check its unit."
+        cause = "Check that this site and the others use one unit, and NaN for missing values."
         if self.resembles is not None:
             cause = f"It may be swapped with {names[self.resembles]}."
         return f"The site's {names[self.column]} is {own}, but the model expects {common}. {cause}"
@@ -47,29 +46,20 @@ class Mismatch:
 
 def compare_columns(histograms: Floats | Vector, scale_S: Sequence[float] | Vector) -> list[Mismatch]:
     """Return the columns that differ grossly from the scale. A column that the noise hides does not differ."""
-    counts_FH = np.asarray(histograms, np.float64).reshape(-1, NUM_BINS)
-    centres_F, scales_F = estimate_columns(counts_FH)
+    estimates = list_estimates(np.asarray(histograms, np.float64).reshape(-1, NUM_BINS))
+    centres_F, scales_F, *_, noises_F = np.array(estimates).T
     common_centres_F, common_scales_F = np.asarray(scale_S, np.float64).reshape(-1, 2).T
-    is_known_F = (scales_F > 0) & (common_scales_F > 0)
+    is_unscaled_F = (common_scales_F == 1) & (common_centres_F >= 0) & (common_centres_F <= 1)  # a flag, or hidden
+    is_known_F = (scales_F > 0) & (noises_F < MOST_NOISE) & (common_scales_F > 0) & ~is_unscaled_F
+    is_apart_F = np.array([*map(_is_apart, estimates, common_centres_F, common_scales_F)])
     with np.errstate(all="ignore"):  # the unknown columns
         distances_FF = np.abs(centres_F[:, None] - common_centres_F) / (scales_F[:, None] + common_scales_F)
-        ratios_F = np.hypot(centres_F, scales_F) / np.hypot(common_centres_F, common_scales_F)
-        factors_F = np.maximum(ratios_F, 1 / ratios_F)
-        variations_F = common_scales_F / np.abs(common_centres_F)
-        is_multiple_F = factors_F > np.interp(variations_F, VARIATIONS, LEAST_FACTORS)
-        is_multiple_F &= (scales_F < SHAPE_TOLERANCE * ratios_F * common_scales_F) | (factors_F > ANY_SHAPE)
     distances_F = distances_FF.diagonal()
-    is_other_unit_F = is_multiple_F | (distances_F > FAR)
-    # The noise can make a sparse column look like a flag, and the estimate for a bimodal one may follow either mode.
-    is_other_unit_F &= ~_is_flag(centres_F, scales_F) & ~_is_flag(common_centres_F, common_scales_F)
-    steps_F = np.where(ratios_F < 1, 4.0, 0.25)  # one coarse bin, away from the site's values
-    shares_F = sum(find_shares(counts_FH, common_centres_F * steps_F**power) for power in range(3))
-    is_other_unit_F &= (factors_F < 4) | (shares_F < np.interp(variations_F, VARIATIONS, MOST_SHARED))
     fits_FF = (SWAP_GAIN * distances_FF < distances_F[:, None]) & (is_known_F & (distances_F > SWAPPED))
     fits_FF &= (scales_F[:, None] > SWAP_SPREAD * common_scales_F) | (distances_F > CLEARLY_SWAPPED)
     is_swapped_FF = fits_FF & fits_FF.T
     mismatches = []
-    for column in np.flatnonzero(is_known_F & (is_other_unit_F | is_swapped_FF.any(axis=1))).tolist():
+    for column in np.flatnonzero(is_known_F & (is_apart_F | is_swapped_FF.any(axis=1))).tolist():
         resembles = None
         if is_swapped_FF[column].any():
             resembles = int(np.where(is_swapped_FF[column], distances_FF[column], np.inf).argmin())
@@ -78,8 +68,19 @@ def compare_columns(histograms: Floats | Vector, scale_S: Sequence[float] | Vect
     return mismatches
 
 
-def _is_flag(centres_F: Floats, scales_F: Floats) -> Mask:
-    return np.asarray((scales_F == 1) & (centres_F >= 0) & (centres_F <= 1))
+def _is_apart(own: Estimate, centre: float, scale: float) -> bool:
+    """Return whether the gap between a site's values and the common centre is too wide for either spread.
+
+    A site with another unit widens the common scale, but not its own spread.
+    """
+    gap, size = max(own.low - centre, centre - own.high), abs(own.centre)
+    doubt = (6 * own.noise) ** 2  # noise cuts off the tails, which makes a column look narrow
+    if gap <= 0 or abs(own.centre - centre) < max(LEAST_DISTANCE, 3 * doubt) * scale:
+        return False
+    is_code = own.low == own.high and size > abs(centre)
+    # An attribute of the site barely varies there, and a referral centre's values can be several times the usual ones.
+    own_spread = 1.0 if is_code else max(own.scale + doubt * size, min(1.0, 0.1 * size))
+    return gap + 0.75 * scale > OWN_SPREADS * own_spread or gap > COMMON_SPREADS * max(scale, 0.4 * abs(centre))
 
 
 def warn_of_mismatch(site: str, columns: Sequence[str], details: str = IN_LOG, *, is_accepted: bool = False) -> Notice:

@@ -10,6 +10,7 @@ Shape suffixes: R rows, F columns, H bins of all histograms, B bins of one, C ce
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -40,11 +41,26 @@ _MIDDLE = _Histogram(98, 60, 31, 0.55)  # bins of 10%
 _FINE = _Histogram(158, 124, 1, 0.45)  # bins of 0.3%
 NUM_BINS = _FINE.start + _FINE.size
 
-_CERTAIN, _SIGNIFICANT, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.0, 1.5  # in deviations of the noise
-_SECOND_MODE, _TAIL = 0.25, 0.01  # the least counts, relative to the fullest bin, of a distant and an adjacent bin
+_CERTAIN, _SIGNIFICANT, _PROBABLE, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.5, 3.0, 1.5  # in deviations of the noise
+_SECOND_MODE, _TAIL = 0.25, 0.01  # the least counts, relative to the fullest bin, of a distant mode and an adjacent bin
+_LOST_MODE, _MOSTLY_ZERO = 0.04, 0.75  # shares of a column
 _STRAY = 30.0  # times the median distance from a common value
-_GAP = 3.0  # the ratio of two quantiles with only 4% of the values between them
 _CLIPPED, _IGNORED = 1.5, 5.0  # the distances of such values from the outer deciles, in interdecile ranges
+
+
+class Estimate(NamedTuple):
+    """What noisy histograms show of a column. The scale is 0 if the noise hides it.
+
+    Attributes:
+        low, high: The 10% and 95% quantiles. Zeros count only if most values are 0, since they have no unit.
+        noise: The deviation of the noise in a fine bin, relative to the whole column.
+    """
+
+    centre: float = 0.0
+    scale: float = 0.0
+    low: float = 0.0
+    high: float = 0.0
+    noise: float = 0.0
 
 
 def encode_rows(values_RF: Floats) -> Floats:
@@ -65,26 +81,20 @@ def encode_rows(values_RF: Floats) -> Floats:
     return counts_FH / max(1, len(values_RF))
 
 
-def estimate_columns(counts_FH: Floats, *, is_mean: bool = False) -> tuple[Floats, Floats]:
-    """Return each column's centre and scale from noisy histograms. Both are 0 if the noise hides the column.
-
-    ``is_mean`` says that they are a mean over sites, from which no robust rule has removed a site with another unit.
-    """
-    # Nearly all coarse bins are empty. They show the noise that is left after any rule, whatever a site claims.
-    noise = _COARSE.weight * float(np.quantile(np.abs(_COARSE.read(counts_FH)), 0.8)) / 1.28
-    estimates = [_estimate_column(counts_H, max(noise, 1e-9), is_mean) for counts_H in counts_FH]
-    centres_F, scales_F = np.array(estimates).T
+def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
+    """Return each column's centre and scale from noisy histograms. Both are 0 if the noise hides the column."""
+    centres_F, scales_F, *_ = np.array(list_estimates(counts_FH)).T
     return centres_F, scales_F
 
 
-def find_shares(counts_FH: Floats, values_F: Floats) -> Floats:
-    """Return each column's count in the coarse bin of a value, relative to its fullest coarse bin."""
-    coarse_FB = _COARSE.read(counts_FH)
-    found_F = (coarse_FB * _COARSE.read(encode_rows(values_F[None]))).sum(axis=1)
-    return np.asarray(found_F / np.maximum(coarse_FB.max(axis=1), 1e-100))
+def list_estimates(counts_FH: Floats) -> list[Estimate]:
+    """Return each column's estimate from noisy histograms."""
+    # Nearly all coarse bins are empty. They show the noise that is left after any rule, whatever a site claims.
+    noise = _COARSE.weight * float(np.quantile(np.abs(_COARSE.read(counts_FH)), 0.8)) / 1.28
+    return [_estimate_column(counts_H, max(noise, 1e-9)) for counts_H in counts_FH]
 
 
-def _estimate_column(counts_H: Floats, noise: float, is_mean: bool) -> tuple[float, float]:
+def _estimate_column(counts_H: Floats, noise: float) -> Estimate:
     flags_B = _FLAGS.read(counts_H)
     flags_B = np.where(flags_B > _LIKELY * noise / _FLAGS.weight, flags_B, 0.0)
     coarse_B = _COARSE.read(counts_H)
@@ -94,22 +104,34 @@ def _estimate_column(counts_H: Floats, noise: float, is_mean: bool) -> tuple[flo
     shares_C = np.repeat(coarse_B[bins] / _COARSE.width, _COARSE.width)
     for coarser, finer in ((_COARSE, _MIDDLE), (_MIDDLE, _FINE)):
         shares_C = _refine(cells_C // finer.width, shares_C, finer.read(counts_H), noise / finer.weight, coarser.width)
+    # Beside a narrow mode, the finer bins may not confirm a wide or distant one.
+    lost_B = coarse_B[bins] - shares_C.reshape(-1, _COARSE.width).sum(axis=1)
+    least = max(_SIGNIFICANT * noise / _COARSE.weight, _LOST_MODE * coarse_B[bins].sum())
+    lost_B *= (lost_B > least) & (lost_B > coarse_B[bins] / 3)
+    shares_C = shares_C + np.repeat(lost_B / _COARSE.width, _COARSE.width)
     values_C = signs_C * 4.0 ** ((cells_C + 0.5) / _COARSE.width - 0.5 + _LOWEST_POWER)
     unexplained_B = coarse_B.copy()
     unexplained_B[bins] -= shares_C.reshape(-1, _COARSE.width).sum(axis=1)
     values_C = np.concatenate([[0.0, 1.0], values_C])
     shares_C = np.concatenate([flags_B, shares_C])
-    if not shares_C.any():
-        return 0.0, 0.0
-    if shares_C.max() < 0.5 * shares_C.sum():
-        values_C, shares_C = _limit_outliers(values_C, _drop_larger_unit(values_C, shares_C) if is_mean else shares_C)
-        centre = float(np.average(values_C, weights=shares_C))
-        return centre, _measure_distance(values_C, shares_C, centre)
-    # Beside a common value, such as a detection limit, the small and distant bins are what the column is about.
-    is_real_B = unexplained_B > max(_CERTAIN * noise / _COARSE.weight, _TAIL * shares_C.sum())
+    total = float(shares_C.sum())
+    if not total:
+        return Estimate()
     powers_B = 4.0 ** (np.arange(_NUM_POWERS) + _LOWEST_POWER)
-    values_C = np.concatenate([values_C, powers_B, -powers_B])
-    return _summarise_around_mode(values_C, np.concatenate([shares_C, unexplained_B * is_real_B]))
+    all_values_C, scores_B = np.concatenate([values_C, powers_B, -powers_B]), unexplained_B * _COARSE.weight / noise
+    if shares_C.max() < 0.5 * total:
+        limited_C, kept_C = _limit_outliers(values_C, shares_C)
+        centre = float(np.average(limited_C, weights=kept_C))
+        scale = _measure_distance(limited_C, kept_C, centre)
+    else:
+        # Beside a common value, such as a detection limit, the small and distant bins are what the column is about.
+        distant_B = unexplained_B * (scores_B > _CERTAIN) * (unexplained_B > _TAIL * total)
+        centre, scale = _summarise_around_mode(all_values_C, np.concatenate([shares_C, distant_B]))
+    scores_B[bins] = 0  # their values have been placed
+    likely_C = np.concatenate([shares_C, unexplained_B * (scores_B > _PROBABLE)])
+    likely_C[0] *= shares_C[0] > _MOSTLY_ZERO * total
+    low, high = _find_quantiles(all_values_C, likely_C, [0.1, 0.95]).tolist()
+    return Estimate(centre, scale, low, high, noise / _FINE.weight / total)
 
 
 def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
@@ -124,7 +146,8 @@ def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
     else:
         needed_B[evidence_B.argmax()] = _SIGNIFICANT  # the values must be somewhere
     is_plausible_B = scores_B > max(_PLAUSIBLE, _TAIL * peak)
-    is_kept_B: Mask = is_plausible_B & (evidence_B > needed_B) & (scores_B > _SECOND_MODE * peak)
+    modes_B = scores_B + (below_B + above_B) * (scores_B >= np.maximum(below_B, above_B))  # one may span three bins
+    is_kept_B: Mask = is_plausible_B & (evidence_B > needed_B) & (modes_B > _SECOND_MODE * peak)
     is_firm_B = is_kept_B.copy()
     while True:
         # A bin that may be noise is kept, but does not vouch for its own neighbours.
@@ -195,16 +218,6 @@ def _summarise_around_mode(values_C: Floats, shares_C: Floats) -> tuple[float, f
 
 def _measure_distance(values_C: Floats, shares_C: Floats, origin: float) -> float:
     return float(np.sqrt(np.average((values_C - origin) ** 2, weights=shares_C)))
-
-
-def _drop_larger_unit(values_C: Floats, shares_C: Floats) -> Floats:
-    """Remove a minority of the values beyond a gap. In a mean over sites, one site's unit would set the scale."""
-    sizes_C, levels = np.abs(values_C), np.arange(0.5, 0.88, 0.01)
-    below, above = (_find_quantiles(sizes_C, shares_C, list(levels + step)) for step in (0, 0.04))
-    gaps = np.flatnonzero((above > _GAP * below) & (below > 0))
-    if not len(gaps):
-        return shares_C
-    return np.where(sizes_C < np.sqrt(below[gaps[0]] * above[gaps[0]]), shares_C, 0.0)
 
 
 def _limit_outliers(values_C: Floats, shares_C: Floats) -> tuple[Floats, Floats]:

@@ -46,9 +46,9 @@ def declare_histograms(layout: Layout) -> tuple[Extra, ...]:
     return (Extra(HISTOGRAMS, layout.num_columns * NUM_BINS, "noisy histograms of its columns", noised=True),)
 
 
-def choose_scale(before_S: Vector, histograms_E: Vector, *, is_mean: bool = False) -> tuple[Vector, list[int]]:
+def choose_scale(before_S: Vector, histograms_E: Vector) -> tuple[Vector, list[int]]:
     """Return the layers' buffers, and the columns that stay as they are because the noise hides them."""
-    centres_F, scales_F = estimate_columns(histograms_E.astype(np.float64).reshape(-1, NUM_BINS), is_mean=is_mean)
+    centres_F, scales_F = estimate_columns(histograms_E.astype(np.float64).reshape(-1, NUM_BINS))
     after_F2 = before_S.reshape(-1, 2).copy()
     is_open_F = after_F2[:, 1] == 0
     is_hidden_F = is_open_F & (scales_F == 0)

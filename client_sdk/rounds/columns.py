@@ -82,14 +82,14 @@ class ColumnCheck:
     """The check for one job. It runs task code, so call it in a thread.
 
     Attributes:
-        waits: An administrator approves the site's studies, and so can end a wait.
+        has_approvals: An administrator approves the site's studies, and then compares the columns exactly.
         may_release: Nothing at the site or in the job has a privacy budget, so new histograms cost nothing.
     """
 
     store: ColumnStore
     task: SiteTask
     control: Control
-    waits: bool
+    has_approvals: bool
     may_release: bool
 
     def update(self, model: StoredModel, parameters: dict[str, Any]) -> ColumnRecord:
@@ -101,7 +101,7 @@ class ColumnCheck:
                 return record
             self.store.update(scale=scale, parameters=parameters)
             differing = self._compare_first(record.histograms, scale, parameters)[:MAX_LISTED]
-            is_waiting = self.waits and bool(differing)
+            is_waiting = bool(differing) and record.decision != "accepted"
             return self.store.update(histograms="", differing=differing, is_waiting=is_waiting, is_current=True)
         if not record.is_current:
             retire_workers({get_name(self.task): self.task})  # a worker may hold the data from before the correction
@@ -111,14 +111,14 @@ class ColumnCheck:
 
     def require(self, record: ColumnRecord) -> None:
         """Raise ``report_fault``'s error while the site waits for its administrator."""
-        if self.waits and record.is_waiting:
+        if record.is_waiting:
             columns = ", ".join(record.differing or ())
             cause = f"the values of {columns} differ grossly from the model's scale, and await the site's administrator"
             hint = f"correct the data, and run 'foedus site studies approve {self.store.run}'"
-            raise report_fault(self.task, cause, f"{hint}. If the values are right, add --accept-columns")
+            raise report_fault(self.task, cause, f"{hint}. If all sites' values are right, add --accept-columns")
 
     def _compare_first(self, histograms: str, scale: tuple[float, ...], parameters: dict[str, Any]) -> tuple[str, ...]:
-        noisy = self.may_release and not self.waits and not histograms
+        noisy = self.may_release and not self.has_approvals and not histograms
         released = compare_exactly(self.store, self.task, self.control, noisy=noisy)
         if not histograms:
             return released

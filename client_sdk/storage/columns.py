@@ -70,7 +70,8 @@ class ColumnStore:
         if record.comparison and not accept:
             raise ConfigError(
                 f"the site's columns differ grossly from the model's scale. {' '.join(record.comparison)}",
-                hint="correct the data and approve again, or add --accept-columns if these values are right",
+                hint="correct the data and approve again, or add --accept-columns if all sites' values are right. "
+                "If another site's unit has distorted the scale, the researcher must submit the study again",
             )
         if record.is_waiting or (accept and record.differing is None):
             self.update(is_waiting=False, decision="accepted" if accept else "corrected", is_current=False)

@@ -15,7 +15,6 @@ from ...algorithms.interface import Vector
 from ...algorithms.scaling.comparison import compare_columns
 from ...algorithms.scaling.histograms import Floats
 from ...models.modelfile import Model
-from ..config.data_rules import DataNotes
 from ..task import Task, no_check
 from .placement import find_torch_task
 
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from .torch_task import TorchTask
 
 SAMPLE_SIZE, LEAST_SAMPLE_SIZE = 512, 30  # examples; a few patients can differ from the others in any way
-NUM_SERIES = 32
+NUM_SERIES = 128
 LEAST_PADDING = 0.05  # of the steps
 
 
@@ -67,6 +66,16 @@ def compare_task(
     return ColumnComparison(sentences, tuple(names[one.column] for one in released))
 
 
+def sample_histograms(task: Task, model: Model) -> Floats | Vector | None:
+    """Return the exact histograms of a sample of the training set, or None without columns or enough examples."""
+    if (torch_task := _find_scaled(task)) is None:
+        return None
+    from .torch_columns import read_sample, sum_histograms
+
+    sample = read_sample(torch_task, torch_task.load_module(model), SAMPLE_SIZE, no_check)
+    return sum_histograms(sample, noisy=False) if len(sample) >= LEAST_SAMPLE_SIZE else None
+
+
 def describe_mismatches(task: Task, model: Model, *, held_out: bool = False) -> list[str]:
     """Return a sentence for each column that differs grossly from the model's scale. It must stay at the site."""
     return [*compare_task(task, model, held_out=held_out).sentences.values()]
@@ -84,10 +93,10 @@ def list_column_names(task: Task, *, only_declared: bool = True) -> tuple[str, .
     return tuple(name_columns(module))
 
 
-def describe_padding(task: Task) -> DataNotes:
-    """Return a question if a series seems to be padded with zeros that its layer does not know about."""
+def describe_padding(task: Task) -> str:
+    """Return the fault and its fix if a series seems to be padded with zeros that its layer does not know about."""
     if (torch_task := _find_scaled(task)) is None:
-        return DataNotes()
+        return ""
     from ..training.standardize import list_layers
     from .torch_columns import read_sample
 
@@ -95,13 +104,12 @@ def describe_padding(task: Task) -> DataNotes:
     sample = read_sample(torch_task, module, NUM_SERIES, no_check)
     for layer, series in zip(list_layers(module), zip(*sample, strict=True), strict=False):
         if layer.padding_value is None and (share := _find_padding(series)):
-            question = (
-                f"In {share:.0%} of the steps of a series, every channel is zero. They count as measurements, and "
-                "distort the scale if they are padding. In that case, pad with NaN, or give the Standardize layer "
+            return (
+                f"In {share:.0%} of the steps of a series, every channel is zero. As measurements, they would "
+                "distort the scale. If they are padding, pad with NaN, or give the Standardize layer "
                 "padding_value=0. If they are measurements, give it padding_value=math.nan."
             )
-            return DataNotes(questions=(question,))
-    return DataNotes()
+    return ""
 
 
 def _find_padding(series: Sequence[Floats]) -> float:

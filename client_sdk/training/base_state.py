@@ -19,6 +19,7 @@ with explain_imports():
 
 from ...models.base_state import MAX_BUFFERS, NUM_PROJECTIONS, BaseState, get_run_base_state, raise_difference
 from ...models.layout import Layout
+from .standardize import list_layers
 
 MAX_DEPTH = 6  # of nested containers and objects
 _BLOCK = 1 << 20  # values
@@ -34,7 +35,9 @@ def read_base_state(module: nn.Module) -> BaseState:
             digest.update(part)
             is_empty = False
     buffers = {name: _project(buffer) for name, buffer in [*_list_base_buffers(module)][:MAX_BUFFERS]}
-    return BaseState("" if is_empty else digest.hexdigest(), buffers)
+    names = [name.casefold() for layer in list_layers(module) for name in layer.names]
+    columns = hashlib.sha256("\0".join(names).encode()).hexdigest() if names else ""
+    return BaseState("" if is_empty else digest.hexdigest(), buffers, columns=columns)
 
 
 def require_base_state(module: nn.Module, layout: Layout) -> None:

@@ -97,7 +97,6 @@ def step_model(
     buffers: Literal["average", "local"] = "average",
     noise: Callable[[int, Block], Block] | None = None,
     server_half: ServerHalf | None = None,
-    is_mean: bool = True,
     block: int | None = None,
     workers: Workers | None = None,
 ) -> StepFiles:
@@ -123,7 +122,6 @@ def step_model(
         beside: The combination for buffers and counters. Defaults to ``combination``.
         noise: Maps (first coordinate, block of the aggregate) to the noisy block that replaces it.
         server_half: Replaces the aggregate before the optimizer sees it. It holds whole vectors in memory.
-        is_mean: Whether the rule tolerates no Byzantine site, so that every site's histograms count.
         block: Columns per block. The default depends on N.
         workers: The executor for blocks. Defaults to threads in this process.
 
@@ -145,7 +143,7 @@ def step_model(
     notices = result.notices if result else ()
     scale_S = model.read_scale()
     if model.layout.needs_scale:
-        scale_S, notice = settle_scale(model, _combine_extras(updates, beside, columns, workers), is_mean=is_mean)
+        scale_S, notice = settle_scale(model, _combine_extras(updates, beside, columns, workers))
         notices = (notice, *notices)
     with ExitStack() as files:
         model_file = files.enter_context(hashed_file(out))

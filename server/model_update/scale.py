@@ -12,10 +12,10 @@ SCALE_ALARM = "scale_alarm"  # the code of the warning that pauses the run
 _MAX_LISTED = 10
 
 
-def settle_scale(model: ModelFile, extras_E: Vector, *, is_mean: bool) -> tuple[Vector, Notice]:
+def settle_scale(model: ModelFile, extras_E: Vector) -> tuple[Vector, Notice]:
     """Return the scale for the aggregate of the sites' extras, which end with their histograms."""
     total = model.layout.num_columns
-    scale_S, hidden = choose_scale(model.read_scale(), extras_E[-total * NUM_BINS :], is_mean=is_mean)
+    scale_S, hidden = choose_scale(model.read_scale(), extras_E[-total * NUM_BINS :])
     if not hidden:
         return scale_S, Notice("scale_measured", f"Round 1 measured the centre and scale of {total} columns.", "info")
     listed = ", ".join(map(str, hidden[:_MAX_LISTED]))

@@ -10,7 +10,6 @@ from ...aggregators.decision import WeightedSum
 from ...errors import RoundFailed
 from ...models.layout import Layout, Role
 from ...plan import Plan
-from ...planning.byzantine import count_byzantine
 from ...privacy.mechanisms.clipped_mean import MeanNoise
 from ..storage.records import NoisedRelease
 from .aggregate import Aggregate, StepContext
@@ -60,7 +59,6 @@ def advance_model(plan: Plan | ServerOptimizer, context: StepContext, aggregate:
         buffers=buffer_mode,
         noise=noise,
         server_half=server_half,
-        is_mean=not isinstance(plan, Plan) or count_byzantine(plan) == 0,
         workers=context.workers,
     )
     return replace(

@@ -69,9 +69,7 @@ async def choose_settings(
     server_half = build_server_half(plan, context, aggregate)
     base = None
     if context.model.layout.needs_scale:
-        scale_S, notice = await asyncio.to_thread(
-            settle_scale, context.model, extras_E.astype(np.float32), is_mean=not uses_median(plan)
-        )
+        scale_S, notice = await asyncio.to_thread(settle_scale, context.model, extras_E.astype(np.float32))
         record_notice(fed, run.id, notice, round.number)
         base = await asyncio.to_thread(_write_with_scale, context.model, scale_S, context.scratch("model"))
     if server_half is None:

@@ -13,6 +13,7 @@ from foedus.algorithms.extras import encode_extras
 from foedus.algorithms.scaling.comparison import compare_columns
 from foedus.algorithms.scaling.histograms import encode_rows
 from foedus.algorithms.scaling.measuring_round import choose_scale
+from foedus.client_sdk.connection.reviewer.base_state import review_base
 from foedus.client_sdk.rounds.columns import ColumnCheck, compare_exactly
 from foedus.client_sdk.rounds.health import is_fault
 from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
@@ -20,7 +21,8 @@ from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.columns import ColumnStore
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.tasks.column_check import describe_mismatches, describe_padding
-from foedus.errors import ConfigError, TaskFailed
+from foedus.errors import BaseUnavailable, ConfigError, TaskFailed
+from foedus.plan import Plan
 from laboratory_task import COLUMNS, build, draw, to_micromoles
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -35,7 +37,7 @@ def release(features, seed, noise=0.01):
 
 
 def pool(histograms, how=np.median):
-    return choose_scale(np.zeros(2 * len(histograms[0]), "float32"), how(histograms, axis=0), is_mean=how is np.mean)[0]
+    return choose_scale(np.zeros(2 * len(histograms[0]), "float32"), how(histograms, axis=0))[0]
 
 
 def scale_column(column, factor):
@@ -51,29 +53,79 @@ def make_children(features):
     return np.column_stack([age, features[:, 1:] * [0.4, 0.9, 1, 0.75, 1]])
 
 
-@pytest.mark.parametrize("how", [np.median, np.mean])
+def fill(column, value):
+    return lambda features: np.where(np.arange(6) == column, value, features)
+
+
+def compare_four(change, how, seed, num_odd=1):
+    sites = [draw(500, [seed, site])[0] for site in range(4)]
+    sites[:num_odd] = map(change, sites[:num_odd])
+    histograms = [release(one, [seed, site]) for site, one in enumerate(sites)]
+    return [[one.column for one in compare_columns(own, pool(histograms, how))] for own in histograms]
+
+
+TOO_LARGE = {
+    "µmol": (to_micromoles, [1]),
+    "g/L": (scale_column(2, 10), [2]),
+    "months": (scale_column(0, 12), [0]),
+    "999": (fill(4, 999), [4]),
+}
+FAULTS = {
+    "smaller": (scale_column(1, 1 / 88.4), [1]),
+    "a factor of 18": (scale_column(4, 1 / 18), [4]),
+    "zeros": (fill(4, 0), [4]),
+}
+SWAPS = {"swap": (swap(1, 2), [1, 2]), "far swap": (swap(2, 4), [2, 4])}
+HONEST = {
+    "children": (make_children, []),
+    "dialysis": (scale_column(1, 6), []),
+    "missing": (scale_column(3, math.nan), []),
+    "women": (scale_column(5, 0), []),
+}
+CASES = TOO_LARGE | FAULTS | SWAPS | HONEST
+
+
 @pytest.mark.parametrize(
-    ("change", "expected"),
-    [
-        (to_micromoles, [1]),
-        (scale_column(1, 1 / 88.4), [1]),
-        (scale_column(2, 10), [2]),
-        (scale_column(0, 12), [0]),
-        (swap(1, 2), [1, 2]),
-        (swap(2, 4), [2, 4]),
-        (make_children, []),
-        (scale_column(1, 6), []),
-        (scale_column(3, math.nan), []),
-        (scale_column(5, 0), []),
-    ],
-    ids=["µmol", "smaller", "g/L", "months", "swap", "far swap", "children", "dialysis", "missing", "women"],
+    ("case", "how"), [*((case, np.median) for case in CASES), *((case, np.mean) for case in FAULTS | HONEST)]
 )
-def test_only_the_site_with_a_fault_differs(change, expected, how):
+def test_only_the_site_with_a_fault_differs(case, how):
+    change, expected = CASES[case]
     for seed in range(5):
-        sites = [draw(500, [seed, site])[0] for site in range(4)]
-        histograms = [release(one, [seed, site]) for site, one in enumerate([change(sites[0]), *sites[1:]])]
-        found = [[one.column for one in compare_columns(own, pool(histograms, how))] for own in histograms]
-        assert found == [expected, [], [], []]
+        assert compare_four(change, how, seed) == [expected, [], [], []]
+
+
+@pytest.mark.parametrize("case", TOO_LARGE | SWAPS)
+def test_fault_that_distorts_a_mean_stops_the_sites_that_the_scale_does_not_fit(case):
+    change, expected = CASES[case]
+    for seed in range(5):
+        assert set() < {*np.concatenate(compare_four(change, np.mean, seed))} <= {*expected}
+
+
+@pytest.mark.parametrize("how", [np.median, np.mean])
+@pytest.mark.parametrize("case", TOO_LARGE | FAULTS | HONEST)
+def test_two_odd_sites_of_four(case, how):
+    change, expected = CASES[case]
+    for seed in range(3):
+        assert sorted({*np.concatenate(compare_four(change, how, seed, num_odd=2))}) == expected
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "share"), [(8, 58, 0.35), (1, 8, 0.25), (5, 500, 0.4), (1.2, 128, 0.23), (60, 2, 0.25)]
+)
+def test_scale_covers_both_modes(low, high, share):
+    random = np.random.default_rng(0)
+    sites = np.where(random.random((4, 600, 1)) < share, high, low) * random.normal(1, 0.11, (4, 600, 1))
+    histograms = [release(one, seed, noise=0.002) for seed, one in enumerate(sites)]
+    for how in (np.mean, np.median):
+        assert np.abs(np.log2(pool(histograms, how) / [sites.mean(), sites.std()])).max() < 1
+
+
+def test_drug_that_one_site_never_gives_does_not_differ():
+    random = np.random.default_rng(0)
+    doses = (random.random((500, 1)) < 0.3) * random.lognormal(6, 0.5, (500, 1))
+    scale = pool([release(doses, 0)])
+    assert compare_columns(release(0 * doses, 1), scale) == []
+    assert compare_columns(release(1000 * doses, 1), scale)
 
 
 def test_swap_of_similar_columns_is_named():
@@ -113,10 +165,10 @@ def test_noise_alone_does_not_differ():
 
 
 class Site:
-    def __init__(self, folder, features, released=None, *, waits=True, may_release=False):
+    def __init__(self, folder, features, released=None, *, has_approvals=True, may_release=False):
         self.store = ColumnStore(SiteHome(folder), "r1")
         task = InstalledTask(build(features, LABELS), "0" * 64)
-        self.check = ColumnCheck(self.store, task, NO_CONTROL, waits, may_release)
+        self.check = ColumnCheck(self.store, task, NO_CONTROL, has_approvals, may_release)
         if released is not None:
             self.store.update(histograms=encode_extras({"": release(released, 0)}))
 
@@ -127,10 +179,10 @@ class Site:
         return record
 
 
-@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize("has_approvals", [False, True])
 @pytest.mark.parametrize("released", [FEATURES, None], ids=["measured", "kept"])
-def test_exact_comparison_never_reaches_the_server(tmp_path, released, waits):
-    record = Site(tmp_path, to_micromoles(FEATURES), released, waits=waits).receive()
+def test_exact_comparison_never_reaches_the_server(tmp_path, released, has_approvals):
+    record = Site(tmp_path, to_micromoles(FEATURES), released, has_approvals=has_approvals).receive()
     assert (record.differing, record.is_waiting) == ((), False)
     assert "creatinine" in record.comparison[0]
 
@@ -141,8 +193,9 @@ def test_server_cannot_compare_a_second_scale(tmp_path):
     assert site.receive(to_micromoles(FEATURES)).differing == ()
 
 
-def test_only_an_approval_ends_the_wait(tmp_path):
-    wrong = Site(tmp_path, to_micromoles(FEATURES), to_micromoles(FEATURES))
+@pytest.mark.parametrize("has_approvals", [False, True])
+def test_only_an_approval_ends_the_wait(tmp_path, has_approvals):
+    wrong = Site(tmp_path, to_micromoles(FEATURES), to_micromoles(FEATURES), has_approvals=has_approvals)
     with pytest.raises(TaskFailed, match="values of creatinine differ") as caught:
         wrong.receive()
     assert is_fault(caught.value)
@@ -167,19 +220,50 @@ def test_decision_follows_the_administrator_and_not_the_records(tmp_path, featur
     assert site.receive().decision == "accepted"
 
 
-def test_site_without_any_budget_reports_against_a_kept_scale(tmp_path):
-    site = Site(tmp_path, to_micromoles(FEATURES), waits=False, may_release=True)
+def test_site_without_any_budget_stops_at_a_kept_scale(tmp_path):
+    site = Site(tmp_path, to_micromoles(FEATURES), has_approvals=False, may_release=True)
+    with pytest.raises(TaskFailed, match="values of creatinine differ"):
+        site.receive()
+
+
+def test_site_that_has_accepted_in_advance_does_not_wait(tmp_path):
+    site = Site(tmp_path, to_micromoles(FEATURES), to_micromoles(FEATURES), has_approvals=False)
+    site.store.approve(accept=True)
     assert site.receive().differing == ("creatinine",)
 
 
-def test_simulation_names_the_site_also_if_it_keeps_the_scale():
-    tasks = {site: build(*draw(200, index)) for index, site in enumerate(["north", "south", "east"])}
-    first = foedus.simulate(tasks, **PLAIN)
+def test_simulation_refuses_another_unit_also_if_it_keeps_the_scale():
+    tasks = {site: build(*draw(200, index)) for index, site in enumerate(["north", "south"])}
+    first = foedus.simulate(tasks | {"children": build(make_children(FEATURES).astype("f4"), LABELS)}, **PLAIN)
     assert not [notice for notice in first.notices if notice.code.startswith("columns_")]
-    west = build(to_micromoles(FEATURES[:200]), LABELS[:200])
-    later = foedus.simulate(tasks | {"west": west}, model=first.model, **PLAIN)
-    assert [one.code for one in later.notices if "creatinine" in one.text] == ["columns_differ_west"]
-    assert "creatinine" in describe_mismatches(west, first.model, held_out=True)[0]
+    tasks["west"] = build(to_micromoles(FEATURES[:200]), LABELS[:200])
+    for model in (None, first.model):
+        with pytest.raises(ConfigError, match="At west, the values of creatinine differ"):
+            foedus.simulate(tasks, model=model, **PLAIN)
+    accepted = foedus.simulate(tasks, accept_columns=True, **PLAIN)
+    assert [one.code for one in accepted.notices if "creatinine" in one.text] == ["columns_accepted_west"]
+    assert "creatinine" in describe_mismatches(tasks["west"], first.model, held_out=True)[0]
+
+
+def name_task(names):
+    return replace(build(FEATURES, LABELS), model=lambda: nn.Sequential(foedus.Standardize(names), nn.Linear(6, 2)))
+
+
+def test_other_names_are_refused():
+    north, west = name_task(COLUMNS), name_task([*COLUMNS[:4], "male", "pressure"])
+    with pytest.raises(ConfigError, match="column 4 of Standardize is 'pressure' at north, but 'male' at west"):
+        foedus.simulate({"north": north, "west": west}, **PLAIN)
+    model, plan = north.initial(0), Plan(name="risk", task="risk")
+    (objection,) = review_base(InstalledTask(west, "0" * 64), plan, model.layout.base_state, NO_CONTROL)
+    assert "another order" in objection.reason
+    with pytest.raises(BaseUnavailable, match="another order"):
+        west.load_module(model)
+
+
+@pytest.mark.parametrize("names", [6, [name.title() for name in COLUMNS]], ids=["unnamed", "capitals"])
+def test_site_without_other_names_takes_part(names):
+    history = foedus.simulate({"north": name_task(COLUMNS), "west": name_task(names)}, **PLAIN)
+    name_task(names).load_module(history.model)
 
 
 def test_extra_column_gives_the_layers_error():
@@ -202,20 +286,20 @@ def draw_stays(padding):
     return values.where((torch.arange(24) < torch.randint(6, 25, (200, 1)))[..., None], padding)
 
 
-def test_zero_padding_is_noticed_unless_it_is_declared():
+def test_zero_padding_is_refused_unless_it_is_declared():
     stays = draw_stays(0.0)
     for padded in (stays, stays.flip(1), stays[..., :1], stays[:, torch.randperm(24)]):
-        assert "pad with NaN" in describe_padding(make_series(padded)).questions[0]
+        assert "pad with NaN" in describe_padding(make_series(padded))
     for value in (0, math.nan):
-        assert not describe_padding(make_series(stays, padding_value=value)).questions
-    notices = foedus.simulate(make_series(stays), sites=2, **PLAIN).notices
-    assert "zero_padding" in [notice.code for notice in notices]
+        assert not describe_padding(make_series(stays, padding_value=value))
+    with pytest.raises(ConfigError, match="padding_value=0"):
+        foedus.simulate(make_series(stays), sites=2, **PLAIN)
 
 
 def test_counts_tables_and_nan_are_not_padding():
     counts = torch.poisson(torch.full((200, 48, 2), 0.4))
     for values in (counts, counts[..., :1], counts[:, 0], draw_stays(math.nan)):
-        assert not describe_padding(make_series(values)).questions
+        assert not describe_padding(make_series(values))
 
 
 @pytest.mark.middle
