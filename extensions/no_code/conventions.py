@@ -91,7 +91,7 @@ def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answe
         raise ConfigError(
             "; ".join([*problems, _UNSPENT]),
             hint="define each such column in [dictionary], with its unit or all its valid codes; a site maps other "
-            "codes with --replace COLUMN:OLD=NEW",
+            "codes with --replace COLUMN:OLD=NEW. If the column is a count, give it an entry in tabular.ranges",
         )
     table, num_sites = marks[plan.tabular.target], answered[0][1].num_sites
     num_unchecked = num_sites - table.get(_HAS_LAYOUT, 0)
@@ -137,12 +137,10 @@ def _describe_shift(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> s
 
 
 def _may_be_intended(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> bool:
-    """Return whether a column may be a count, whose range varies between sites, or its definition allows all codes."""
-    codes, tabular = _list_codes(sites), plan.tabular
+    """Return whether the plan gives a column a range, as for a count, or a definition that allows all its codes."""
     if name not in plan.dictionary:
-        has_classes = name in tabular.categorical or (name == tabular.target and bool(tabular.labels))
-        return not has_classes and any(high - low > 1 for low, high in codes)
+        return name in plan.tabular.ranges
     variable = plan.dictionary[name]
     if variable.categories:
-        return bool((find_categories(np.unique(codes), list(variable.index_spellings())) >= 0).all())
+        return bool((find_categories(np.unique(_list_codes(sites)), list(variable.index_spellings())) >= 0).all())
     return variable.type == "number"

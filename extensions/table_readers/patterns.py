@@ -17,6 +17,7 @@ from .table import Table
 from .undecided import BLANK, list_words, marks_only_events
 
 _MIN_CODED_SHARE = 0.95
+_MAX_BESIDE_SHARE = 0.01  # of the values next to the codes; a count has more
 _MAX_STATES = 10  # a column with more different values is not an event
 
 
@@ -77,6 +78,10 @@ def _find_codes(table: Table, name: str) -> tuple[int, int] | None:
     if len(codes) < 2:
         return None
     num_coded = np.isin(values_R, range(codes[0], codes[-1] + 1)).sum()
-    if num_coded < _MIN_CODED_SHARE * table.find_present(name).sum():
+    num_present = table.find_present(name).sum()
+    is_count = (
+        len(codes) > 2 and np.isin(values_R, [codes[0] - 1, codes[-1] + 1]).sum() > _MAX_BESIDE_SHARE * num_present
+    )
+    if is_count or num_coded < _MIN_CODED_SHARE * num_present:
         return None
     return codes[0], codes[-1]

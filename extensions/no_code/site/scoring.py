@@ -26,7 +26,8 @@ from ....models.modelfile import Model, ModelFile
 from ...table_readers.dictionary.requests import apply_dictionary
 from ...table_readers.registration import find_unreadable, keep_first_records
 from ..model import TabularModel
-from ..preprocessing import MAX_DEVIATIONS, Categorical, Numeric
+from ..preprocessing import Categorical, Numeric
+from .unusual import describe_unusual
 
 with explain_imports():
     from ...table_readers.reader import read_table
@@ -102,7 +103,7 @@ def predict(
     """Score every record of a CSV, Excel, Parquet, SPSS, Stata or SAS file with a model of the tabular task.
 
     The file needs the model's features, but not its target. Missing values are allowed. If the model has a data
-    dictionary, the file is checked against it and converted; otherwise unusual values cause warnings.
+    dictionary, the file is checked against it and converted; otherwise a few unusual values cause warnings.
 
     Args:
         model: A model, or a file from ``foedus site model`` or ``foedus run fetch``.
@@ -115,7 +116,8 @@ def predict(
 
     Raises:
         ConfigError: The model is not tabular, a feature is missing or does not fit the dictionary, a numeric feature
-            has a cell that is no number, or ``home`` is not a site's home.
+            has a cell that is no number, a column seems to have another unit or other categories, or ``home`` is not a
+            site's home.
     """
     if not isinstance(file, str | os.PathLike):
         raise ConfigError(
@@ -133,7 +135,9 @@ def predict(
     doubts = [_describe_doubt(table, feature, dictionary.get(feature.column)) for feature in features]
     table = _apply_dictionary(table, dictionary)
     columns = {feature.column: _read_feature(table, feature) for feature in features}
-    unusual = (_describe_unusual(table, feature, columns[feature.column]) for feature in features)
+    unusual = [
+        describe_unusual(one, columns[one.column], table.rows, is_defined=one.column in dictionary) for one in features
+    ]
     filled = _list_filled(table, features)
     warnings = tuple(filter(None, (*changes, *doubts, *unusual)))
     for warning in warnings:
@@ -200,15 +204,3 @@ def _read_feature(table: Table, feature: Numeric | Categorical) -> npt.NDArray[A
     # A file with only "yes" and "no" is read as booleans, but the model knows the words if training saw a third one.
     words_R = table.spell_as(feature.column, column.text_D.to_pylist())
     return np.where(feature.find_unusual(words_R), values_R, words_R)
-
-
-def _describe_unusual(table: Table, feature: Numeric | Categorical, values_R: npt.NDArray[Any]) -> str:
-    if not len(found := np.flatnonzero(feature.find_unusual(values_R))):
-        return ""
-    problem = (
-        f"are clipped to {feature.centre:.4g} ± {MAX_DEVIATIONS * feature.scale:.4g}; check the units"
-        if isinstance(feature, Numeric)
-        else "are categories that were rare or absent in training"
-    )
-    first = f"{str(values_R[found[0]])[:60]!r} in row {table.rows[found[0]]}"
-    return f"{len(found)} of {len(table)} values of {feature.column!r}, first {first}, {problem}"

@@ -202,15 +202,70 @@ def test_a_small_site_with_other_conventions_stops_the_plan(tmp_path, change, me
 
 
 @pytest.mark.parametrize("target", ["event", "illnesses"])
-def test_a_count_that_starts_higher_at_one_site_only_warns(tmp_path, target):
+def test_shifted_numbers_stop_the_plan_unless_they_have_a_range(tmp_path, target):
     frames = [one.assign(illnesses=one.id % 5 + (number == 3)) for number, one in enumerate(SITES)]
     tabular = {"target": "event", "features": ["weight", "illnesses"], "model": "logistic"}
     if target == "illnesses":
         tabular = {"target": target, "features": ["weight"], "model": "linear"}
-    history = foedus.simulate_tabular(
-        {"name": "t", "rounds": 1, "privacy": None, "tabular": tabular}, save(tmp_path, *frames)
-    )
-    assert any("'illnesses' has the codes 0 to 4 at some sites, and 1 to 5" in one.text for one in history.notices)
+    plan, files = {"name": "t", "rounds": 1, "privacy": None}, save(tmp_path, *frames)
+    with pytest.raises(ConfigError, match="'illnesses' has the codes 0 to 4 at some sites, and 1 to 5"):
+        foedus.simulate_tabular(plan | {"tabular": tabular}, files)
+    foedus.simulate_tabular(plan | {"tabular": tabular | {"ranges": {"illnesses": [0, 5]}}}, files)
+
+
+def test_a_count_whose_frequent_values_start_higher_at_one_site_is_not_a_code(tmp_path):
+    counts = [[150, 150, 100, 60, 32, 8]] * 3 + [[8, 100, 150, 130, 80, 32]]
+    frames = [one.assign(illnesses=np.repeat(range(6), own)) for one, own in zip(SITES, counts, strict=True)]
+    tabular = TABULAR | {"features": ["weight", "illnesses"]}
+    foedus.simulate_tabular({"name": "t", "rounds": 1, "privacy": None, "tabular": tabular}, save(tmp_path, *frames))
+
+
+@pytest.fixture(scope="module")
+def bare_model(tmp_path_factory):
+    """A model without a dictionary. Most diagnoses are too rare to keep, and the range of crp is far too wide."""
+    tabular = TABULAR | {"features": ["weight", "sex", "diagnosis", "crp"], "ranges": {"crp": [0, 1000]}}
+    files = save(tmp_path_factory.mktemp("bare"), *map(add_tests, SITES))
+    return foedus.simulate_tabular({"name": "t", "rounds": 3, "privacy": None, "tabular": tabular}, files).model
+
+
+def add_tests(frame):
+    codes = [f"C{index % 3}" if index % 5 < 2 else f"R{weight}-{index}" for index, weight in enumerate(frame.weight)]
+    return frame.assign(diagnosis=codes, crp=frame.weight / 15)
+
+
+NEW = add_tests(make_site(9, 100))
+
+
+@pytest.mark.parametrize(
+    ("change", "options"),
+    [
+        ({"weight": NEW.weight * 1000}, {"rename": {"raw": "weight"}, "derive": {"weight": "raw / 1000"}}),
+        ({"weight": NEW.weight / 18}, {"rename": {"raw": "weight"}, "derive": {"weight": "raw * 18"}}),
+        ({"sex": NEW.sex.map({"M": "man", "F": "woman"})}, {"replace": {"sex": {"man": "M", "woman": "F"}}}),
+    ],
+    ids=["larger", "smaller", "spelling"],
+)
+def test_predict_refuses_another_unit_or_spelling_until_it_is_converted(bare_model, tmp_path, change, options):
+    plain, changed = save(tmp_path, NEW, NEW.assign(**change))
+    with pytest.raises(ConfigError, match=f"'{next(iter(change))}'") as caught:
+        foedus.predict(bare_model, changed)
+    assert f"--{next(iter(options))}" in caught.value.hint
+    found, expected = foedus.predict(bare_model, changed, ReadOptions(**options)), foedus.predict(bare_model, plain)
+    np.testing.assert_allclose(found.columns["probability_1"], expected.columns["probability_1"], atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        NEW[:1].assign(weight=400, sex="X"),
+        NEW.assign(weight=150),
+        NEW.assign(weight=np.linspace(3, 50, 100)),
+        NEW.assign(weight=NEW.weight.where(NEW.id > 4, 999)),
+    ],
+    ids=["one patient", "what if", "children", "stray codes"],
+)
+def test_predict_scores_unusual_patients(bare_model, tmp_path, frame):
+    assert len(foedus.predict(bare_model, *save(tmp_path, frame))) == len(frame)
 
 
 def test_shifted_codes_of_a_declared_category_stop_the_plan(tmp_path):
