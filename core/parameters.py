@@ -25,6 +25,7 @@ DICTIONARY = "foedus.dictionary"  # a reserved name: the digest of the data dict
 Scalar = bool | int | float | str
 
 _current: ContextVar[Mapping[str, Any]] = ContextVar("foedus_parameters")
+_requested: ContextVar[set[str] | None] = ContextVar("foedus_requested_parameters", default=None)
 
 
 def validate_parameters(values: object) -> dict[str, Any]:
@@ -71,7 +72,33 @@ def current_parameters() -> dict[str, Any]:
     The result is empty where no plan applies: while the task is loaded, while its layout or initial model is built,
     and in threads or spawned processes that the task starts. Parameters must not change the model's tensors.
     """
-    return deepcopy(dict(_current.get({})))
+    parameters = deepcopy(dict(_current.get({})))
+    return parameters if _requested.get() is None else _Watched(parameters)
+
+
+class _Watched(dict[str, Any]):
+    def get(self, name: str, default: Any = None) -> Any:
+        return self[name] if name in self else default  # noqa: SIM401
+
+    def __getitem__(self, name: str) -> Any:
+        self.__contains__(name)
+        return super().__getitem__(name)
+
+    def __contains__(self, name: object) -> bool:
+        if (requested := _requested.get()) is not None:
+            requested.add(str(name))
+        return super().__contains__(name)
+
+
+@contextmanager
+def watch_parameters() -> Iterator[set[str]]:
+    """Collect the names that code looks up in ``current_parameters()`` within the block."""
+    requested: set[str] = set()
+    token = _requested.set(requested)
+    try:
+        yield requested
+    finally:
+        _requested.reset(token)
 
 
 @contextmanager

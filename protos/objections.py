@@ -77,5 +77,5 @@ def find_best_numbering(numberings: Iterable[str]) -> str:
 
 
 def is_outranked(numbering: str, best: str) -> bool:
-    """Return whether a site's list of classes must differ from that of a site with the numbering ``best``."""
-    return numbering in _RANKED_NUMBERINGS and find_best_numbering([numbering, best]) != numbering
+    """Return whether a site names only some outputs, or has other classes than a site with the numbering ``best``."""
+    return numbering in _RANKED_NUMBERINGS and find_best_numbering([numbering, best, "full"]) != numbering

@@ -7,6 +7,7 @@ import threading
 from contextlib import suppress
 
 from ..client_sdk.connection.reviewer.data_survey import compare_again
+from ..client_sdk.diagnostics.example_trial import require_sound_records
 from ..client_sdk.storage.home import SiteHome
 from ..client_sdk.studies.cohorts import awaits_consent
 from ..client_sdk.studies.decisions import approve_study, decline_study
@@ -74,6 +75,7 @@ def _decide(home: SiteHome, study: Study) -> None:
     compare_again(home, study.id, study.task)
     epsilon = study.max_epsilon if study.needs_epsilon else None
     try:
+        require_sound_records(home, study)
         approve_study(home, study.id, study.sha256, epsilon, accept_exposure=True)
     except ConfigError as error:
         if find_study(list_studies(home), study.id).sha256 == study.sha256:  # a new version gets its own decision

@@ -33,6 +33,7 @@ from ..server.api.inputs import PlanSource, load_plan
 from ..server.rounds.pausing import was_paused
 from ..server.storage.records import RunState
 from .class_names import add_labels, agree_on_labels
+from .columns import compare_sites
 from .engines import (
     Runtime,
     choose_runtime,
@@ -52,7 +53,12 @@ from .partitions.partitioners import Indices
 from .progress import show_stage
 from .reporting import Reporter
 from .resolution import resolve_for_tasks, select_sites
-from .site_checks import report_doubts, report_equal_rows, report_mismatches, report_padding, require_private_tasks
+from .site_checks import (
+    report_doubts,
+    report_equal_rows,
+    require_private_tasks,
+    require_sound_tasks,
+)
 from .site_tasks import assign_tasks, require_sites
 from .virtual.fleet import INSTANT_FLEET, Fleet
 from .virtual.timed_run import count_bytes
@@ -75,6 +81,7 @@ def simulate(
     fleet: Fleet | None = None,
     vectorised: bool = False,
     model: Model | str | os.PathLike[str] | None = None,
+    accept_columns: bool = False,
     **keys: Any,
 ) -> History:
     """Simulate federated training on this machine.
@@ -112,6 +119,7 @@ def simulate(
             by rounding. Where unsupported, as on a virtual clock, sites are trained one by one.
         model: The initial model, or a checkpoint for ``foedus.import_model``. By default it is the plan's ``model``,
             or else the task builds one.
+        accept_columns: Run even if a site's columns differ grossly from the others', as ``--accept-columns`` does.
         keys: Other plan keys, such as ``cohort={"count": 5}`` or ``server_optimizer={"name": "fedadam"}``.
 
     Raises:
@@ -136,7 +144,7 @@ def simulate(
     initial = model if isinstance(model, Model) else import_model(model, first, seed=validated.seed) if model else None
     validated = adopt_best_metric(validated, describe_ported(first))
     with show_stage("simulating"):
-        return run(validated, tasks, fleet, vectorised=vectorised, initial=initial)
+        return run(validated, tasks, fleet, vectorised=vectorised, initial=initial, accept_columns=accept_columns)
 
 
 def _name_rule(aggregator: str | AggregatorPlan | Mapping[str, Any] | None) -> object:
@@ -153,11 +161,12 @@ def run(
     *,
     vectorised: bool = False,
     initial: Model | None = None,
+    accept_columns: bool = False,
 ) -> History:
     """Simulate a plan until its last round or its evaluation target.
 
     ``tasks`` maps site names to tasks. The run starts from ``initial``, or else from the first task's initial model.
-    See ``simulate`` for ``fleet`` and ``vectorised``.
+    See ``simulate`` for the other arguments.
 
     Raises:
         ConfigError: The plan cannot run among these sites, or with a fleet.
@@ -173,10 +182,14 @@ def run(
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
         labels, label_notices = agree_on_labels(admitted, initial.layout.labels)
-        row_notices = report_equal_rows(plan, admitted) + report_padding(admitted)
+        row_notices = report_equal_rows(plan, admitted)
         log_warnings(row_notices)
+        with use_labels(labels), use_form(initial.layout):
+            row_notices += compare_sites(admitted, initial, accept=accept_columns)
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
+    with use_labels(labels):
+        require_sound_tasks(plan, admitted)
     if runtime is not Runtime.LOCAL_FEDERATION:  # whose server makes the choice
         with use_labels(labels):
             spec, initial = settle_layers(spec, admitted, initial)
@@ -193,8 +206,7 @@ def run(
             history = _run_in_process(plan, admitted, plain, runtime, fleet, vectorised)
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
-    with use_parameters(plan.training.parameters), use_labels(labels), use_form(initial.layout):
-        notices = [*report_mismatches(admitted, history.model), *history.notices, *row_notices]
+    notices = [*history.notices, *row_notices]
     if runtime is not Runtime.LOCAL_FEDERATION:
         log_warnings(label_notices)
         notices += label_notices

@@ -9,17 +9,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from ..algorithms.scaling.comparison import warn_of_mismatch
+from ..client_sdk.diagnostics.example_trial import FindFaults, refuse_faults
 from ..client_sdk.rounds.isolation.call import NO_CONTROL
 from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
 from ..client_sdk.task import Task
-from ..client_sdk.tasks.column_check import compare_task, describe_padding
 from ..client_sdk.tasks.placement import find_torch_task
 from ..client_sdk.tasks.repeats import require_person
 from ..client_sdk.tasks.survey import find_equal_rows
 from ..core.notice import Notice
 from ..core.parameters import use_parameters
-from ..models.modelfile import Model
 from ..plan import Plan
 from ..planning.defences import describe_non_private, refuse_without_dp_sgd
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
@@ -37,6 +35,17 @@ def require_private_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
             raise refuse_without_dp_sgd(kind)
         with use_parameters(plan.training.parameters):
             require_person(task, training=trains, held_out=evaluates)
+
+
+def require_sound_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
+    """Raise the ConfigError with which a site's approval of the run would fail."""
+    search = FindFaults.for_plan(plan)
+    for number, (site, task) in enumerate(tasks.items()):
+        faults = replace(search, compares_batches=not number).perform(task, NO_CONTROL)
+        if "dp-sgd" in faults:  # a rehearsal that fails knows the cause better
+            ListDoubts(JobSettings.from_job(make_job(plan, 1, site))).perform(task, NO_CONTROL)
+        if faults:
+            raise refuse_faults(task.name, site, faults)
 
 
 def report_doubts(spec: RunSpec, tasks: Mapping[str, Task]) -> RunSpec:
@@ -83,22 +92,3 @@ def _find_undeclared(task: Task) -> tuple[int, bool]:
     with suppress(Exception):  # the site's first job reports the error
         return find_equal_rows(torch_task)
     return 0, False
-
-
-def report_padding(tasks: Mapping[str, Task]) -> list[Notice]:
-    """Return a warning for the first site whose series seem to be padded with zeros."""
-    for site, task in tasks.items():
-        with suppress(Exception):  # the site's first job reports the error
-            for question in describe_padding(task).questions:
-                return [Notice("zero_padding", f"At {site}: {question}")]
-    return []
-
-
-def report_mismatches(tasks: Mapping[str, Task], model: Model) -> list[Notice]:
-    """Return a warning for each site whose columns differ grossly from the scale of the run's model."""
-    notices = []
-    for site, task in tasks.items():
-        with suppress(Exception):  # a site that cannot be read has not taken part
-            if sentences := compare_task(task, model).sentences:
-                notices.append(warn_of_mismatch(site, list(sentences), " ".join(sentences.values())))
-    return notices

@@ -25,7 +25,9 @@ with explain_imports():
     )
 
 from ..client_sdk.data.people.columns import remove_person
-from ..client_sdk.task import EvaluationOutline, Measurement, evaluates_unpadded
+from ..client_sdk.task import EvaluationOutline, Measurement, compares_with_constant, evaluates_unpadded
+from ..client_sdk.tasks.pooled_metrics import PooledMetrics
+from ..client_sdk.tasks.torch_evaluation import Evaluator
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..client_sdk.training.datasets import Data, distinct_examples, visits_all
 from ..client_sdk.training.loading import Batches, Examples
@@ -33,6 +35,7 @@ from ..client_sdk.training.order import SeededShuffle
 from ..core.parameters import current_parameters, to_json
 from ..errors import ConfigError
 from ..models.modelfile import Model
+from ..privacy.evaluation_gain import ExampleLosses
 from .partitions import Holdings
 from .partitions.partitioners import Indices, iid
 
@@ -75,8 +78,8 @@ def split_task(
 ) -> dict[str, TorchTask]:
     """Create a task per site that trains on the examples at that site's indices.
 
-    Each model is evaluated once on the whole test set, and all sites report that result. Private evaluation splits the
-    test set instead, so that each example counts once, as in a real federation.
+    Each test example counts once, as in a real federation. Pooled metrics and private evaluation divide the test set
+    among the sites. Other metrics may need the whole set, so all sites report that result, each for its share.
     """
     data, evaluator = task.train_data(), _CachedEvaluator(task)
     batches = task.batches(data, 1, torch.device("cpu"))
@@ -194,7 +197,7 @@ def count_labels(tasks: Mapping[str, TorchTask]) -> Holdings | None:
 @dataclass(frozen=True, kw_only=True)
 class _SiteTask(TorchTask):
     evaluator: _CachedEvaluator
-    share: slice  # this site's part of the test set in private evaluation
+    share: slice  # this site's part of the test set
     shares_test_set = True
 
     def describe_repeats(self, *, held_out: bool) -> str:
@@ -215,9 +218,28 @@ class _SiteTask(TorchTask):
     def evaluate_people(self, model: Model, share: slice | None = None) -> Iterator[Sequence[Mapping[str, float]]]:
         return TorchTask.evaluate_people(self, model, share or self.share)
 
+    def _read_losses(self, model: Model, check: Callable[[], None], share: slice | None = None) -> ExampleLosses:
+        return TorchTask._read_losses(self, model, check, share or self.share)
+
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
         check()
-        return self.evaluator(model)
+        if isinstance(self.metrics, PooledMetrics):
+            return TorchTask.evaluate_interruptibly(self, model, check)
+        whole = self.evaluator(model)
+        return replace(whole, num_examples=len(range(whole.num_examples)[self.share]))
+
+    def measured(
+        self, model: Callable[..., Any], examples: Data, device: torch.device, check: Callable[[], None]
+    ) -> Measurement:
+        batches = self.test_batches(examples, device)
+        if isinstance(self.metrics, PooledMetrics):
+            whole = distinct_examples(batches)
+            batches = replace(
+                batches, examples=_select(whole, self.name, np.arange(len(whole))[self.share]), order=None
+            )
+            if not len(batches.examples):
+                return Measurement(num_examples=0, metrics={})
+        return Evaluator.for_task(self).evaluate(model, replace(batches, check=check))
 
     def open_records(self, *, held_out: bool) -> Examples | None:
         # The first site checks the whole task, once for all.
@@ -244,7 +266,7 @@ class _CachedEvaluator:
         self._repeats: dict[str, str] = {}
 
     def __call__(self, model: Model) -> Measurement:
-        settings = to_json([current_parameters(), evaluates_unpadded()])
+        settings = to_json([current_parameters(), evaluates_unpadded(), compares_with_constant()])
         last = self._last  # sites in threads share this object
         if last is None or last[2] != settings or not _is_same_model(last[0], model):
             self._last = last = model, self.task.evaluate(model), settings

@@ -134,10 +134,10 @@ def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool
 def read_data_notes(home: SiteHome, task: str) -> DataNotes:
     """Survey a task's data in a worker."""
     from ..connection.reviewer.data_survey import survey_again
-    from ..diagnostics.example_trial import TryExamples
+    from ..diagnostics.example_trial import FindFaults
 
     with divert_output():
-        return survey_again(home, task, TryExamples())
+        return survey_again(home, task, FindFaults())
 
 
 @contextmanager

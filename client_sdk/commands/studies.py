@@ -105,7 +105,7 @@ def approve(
     """Approve a study's plan, its code and a share of the budget.
 
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
-    Before a run spends a budget, this tries the task's loss on real examples again.
+    Before a run starts, this tries the task on the site's records, and fails if it finds a fault.
     """
 
     def announce(step: str) -> None:
@@ -114,20 +114,18 @@ def approve(
 
     announce("reading the study and computing its privacy cost")
     from ..connection.reviewer.data_survey import compare_again
+    from ..diagnostics.example_trial import require_sound_records
     from ..studies.decisions import approve_study, choose_epsilon
     from ..studies.display import format_decision, format_epsilon
 
     site_home, found = _find(home, study)
     with divert_output():
         compare_again(site_home, found.id, found.task)
-    if found.max_epsilon is not None and found.task:
-        known = found.questions
+    if found.task:
         announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
-        _try_examples(site_home, found.task)
+        with divert_output():
+            require_sound_records(site_home, found)
         found = _find(home, found.id)[1]
-        for question in found.questions:
-            if digest is not None and question not in known:
-                echo(f"warning: {escape(question)}", err=True)
     if digest is None:
         share = choose_epsilon(found, epsilon)
         limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
@@ -173,14 +171,6 @@ def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
     site_home, found = _find(home, study, prefer="running")
     decision = withdraw_study(site_home, found.id, reason)
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
-
-
-def _try_examples(home: SiteHome, task: str) -> None:
-    from ..connection.reviewer.data_survey import try_again
-    from ..diagnostics.example_trial import TryExamples
-
-    with divert_output():
-        try_again(home, task, TryExamples())
 
 
 def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:

@@ -9,6 +9,7 @@ import math
 import random
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 from torch import nn
 
 from ..dpsgd.checks.learnability import GUARD_MEANS
+from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.gradients.model_state import ModelState, frozen_statistics
 from ..dpsgd.paths.clipper import SingleExampleClipper
@@ -27,12 +29,16 @@ from ..training.datasets import distinct_examples
 from ..training.examples import read_example
 from ..training.loading import CPU, Batches, collate_copies
 from ..training.rng import isolated_randomness
+from ..training.standardize import list_layers, substitute_outputs
 from ..training.trainer import module_mode
+from .batch_effects import describe_batch_effect
 from .findings import Finding
 
 _SPREAD = 256  # examples that are tried first, from all over the dataset
 _MAX_NAMED = 5
-_NOTABLE_SHARE = 0.05  # of examples that count as zero
+_MAX_SHARE = 0.05  # of examples that count as zero
+_FEWEST, _MOST = 64, 1000  # examples in the trial before a run, if none counts as zero and if some do
+_SECONDS, _MOST_SECONDS = 5.0, 60.0  # the same
 _FIX = "repair or remove these examples: they fail a plain round, and DP-SGD counts them as zero"
 
 
@@ -59,19 +65,27 @@ class ExampleScan:
         """Whether every example was read but then raised, as in a task that cannot handle a batch of one."""
         return len(self.errors) == self.num_tried > 0 and not self.num_unreadable
 
+    @property
+    def num_dropped(self) -> int:
+        """The number of examples that raise or have no finite gradient."""
+        return len(self.errors) + sum(not math.isfinite(norm) for norm in self.norms.values())
+
     def describe_dropped(self) -> str:
         """Return the share that DP-SGD would count as zero, with causes and fixes, or "" if it is small."""
-        num_invalid = sum(not math.isfinite(norm) for norm in self.norms.values())
-        num_dropped = len(self.errors) + num_invalid
+        num_dropped, num_invalid = self.num_dropped, self.num_dropped - len(self.errors)
         causes = []
         if self.errors:
-            causes.append(f"{len(self.errors):,} raise an error, which 'foedus site doctor' shows")
+            causes.append(
+                f"{len(self.errors):,} raise an error, which 'foedus task check' shows: repair or remove them"
+            )
         if num_invalid:
-            causes.append(f"{num_invalid:,} have no finite gradient: impute missing values, and {GUARD_MEANS}")
+            causes.append(
+                f"{num_invalid:,} have no finite gradient: impute or remove missing values, and {GUARD_MEANS}"
+            )
         if num_dropped < self.num_tried and not any(0 < norm < math.inf for norm in self.norms.values()):
             causes.append("No example has a gradient alone: check the labels, and define the loss on one example")
             num_dropped = self.num_tried
-        if num_dropped <= _NOTABLE_SHARE * self.num_tried:
+        if num_dropped <= _MAX_SHARE * self.num_tried:
             return ""
         share = f"{num_dropped / self.num_tried:.0%} of the {self.num_tried:,} training examples that were tried"
         return f"DP-SGD would count {share} as zero. {'. '.join(causes)}."
@@ -86,6 +100,32 @@ class ExampleScan:
         return Finding(
             name, False, f"{len(indices):,} of {tried} raise, at index {named}: {self.errors[indices[0]]}", _FIX
         )
+
+
+def describe_training_fault(task: TorchTask, *, compares_batches: bool) -> str:
+    """Return why DP-SGD would learn a wrong model from the training set, and the fix, or ""."""
+    module, device = task.fresh(), task.checked_device
+    with ExitStack() as stack:
+        for layer in list_layers(module):  # the model function may return the same module every time
+            stack.callback(setattr, layer, "_forward_hooks", layer._forward_hooks.copy())
+        substitute_outputs(module)
+        scan = scan_training_set(task, module, _SECONDS, _FEWEST)
+        if scan is not None and (scan.num_dropped or scan.describe_dropped()):
+            scan = scan_training_set(task, module, _MOST_SECONDS, _MOST)
+        if scan is None or not scan.num_tried:
+            return ""
+        if (
+            (dropped := scan.describe_dropped())
+            or not compares_batches
+            or 1 in (task.examples_at_once, task.micro_batch_size)
+        ):
+            return dropped
+        data = task.batches(task.train_data(), 1, device)
+        runner, examples = AutocastRunner(module, task.precision, device), distinct_examples(data)
+        with trial_mode(runner, data):
+            usable = [index for index, norm in scan.norms.items() if math.isfinite(norm)][:_FEWEST]
+            sample = [read_example(examples, index) for index in usable]
+            return describe_batch_effect(open_passes(runner, task.private_losses, data), sample, _SECONDS)
 
 
 def scan_training_set(

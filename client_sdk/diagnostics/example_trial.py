@@ -1,28 +1,121 @@
-"""The trial of a task's loss on real examples, when an administrator approves its code or a study."""
+"""The search for faults in a task's real records, which rule a run out before its first charge.
+
+It runs in a simulation, and when an administrator approves code or a study. A server must not even see its duration.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from typing import Any, Self
 
+from ...core.parameters import use_parameters, watch_parameters
+from ...errors import ConfigError
+from ...plan import Plan
+from ..connection.reviewer.data_survey import try_again
+from ..data.held_out.overlap import SplitHistory, check_overlap
+from ..data.people.copies import choose_row_rule
+from ..policy.code_approval import load_policy
 from ..rounds.isolation.call import Call, Control
-from ..task import Task
+from ..storage.home import SiteHome
+from ..studies.overview import Study
+from ..studies.surveys import Scope, list_scopes
+from ..task import Task, get_privacy_unit
+from ..tasks.column_check import describe_padding
 from ..tasks.placement import find_torch_task
 
 
 @dataclass(frozen=True, slots=True)
-class TryExamples(Call[str]):
-    """Return a warning if DP-SGD would count many real examples as zero. A server must not even see the duration."""
+class FindFaults(Call[dict[Scope, str]]):
+    """Return a fault and its fix for each of the ``scopes`` that has one.
 
-    limit: int = 200
-    seconds: float = 5.0
+    Attributes:
+        compares_batches: Whether to run the checks that depend more on the task's code than on its records.
+    """
 
-    def perform(self, task: Task, _control: Control) -> str:
+    scopes: tuple[Scope, ...] = ("evaluation", "training", "dp-sgd")
+    parameters: dict[str, Any] = field(default_factory=dict)
+    compares_batches: bool = True
+
+    @classmethod
+    def for_plan(cls, plan: Plan, split: str = "check") -> Self:
+        """Return the search that a plan needs on a dataset with this ``split``."""
+        return cls(list_scopes(plan, split), plan.training.parameters)
+
+    def perform(self, task: Task, control: Control) -> dict[Scope, str]:
+        searches = {
+            "parameters": self._describe_misspelling,
+            "evaluation": _describe_overlap,
+            "training": _describe_padding,
+            "dp-sgd": self._describe_training,
+        }
+        faults = {}
+        with use_parameters(self.parameters):
+            for scope in self.scopes:
+                control.check()
+                with suppress(Exception):  # the review or the first job reports a crash before any charge
+                    faults[scope] = searches[scope](task, control)
+        return {scope: fault for scope, fault in faults.items() if fault}
+
+    def _describe_misspelling(self, task: Task, _control: Control) -> str:
+        """Name a parameter that the model, data and loss do not read, if they look for a similar one in vain."""
+        torch_task = find_torch_task(task)
+        if torch_task is None or hasattr(task, "ranks"):
+            return ""
+        with watch_parameters() as requested, suppress(Exception):  # zeros may not suit the loss
+            torch_task.test_data()
+            torch_task.run_on_zeros(torch_task.fresh().eval())
+        missing = {name.casefold(): name for name in requested - self.parameters.keys()}
+        for name in sorted(self.parameters.keys() - requested):
+            for meant in get_close_matches(name.casefold(), missing, 1, 0.75):
+                found = f"The plan's parameter {name!r} seems misspelt, because the task uses its default for"
+                return f"{found} {missing[meant]!r}. Correct the name in training.parameters, or state both."
+        return ""
+
+    def _describe_training(self, task: Task, _control: Control) -> str:
         torch_task = find_torch_task(task)
         if torch_task is None or torch_task.train_function is not None:
             return ""
         if hasattr(task, "ranks"):  # a cluster's model may not fit in this process
             return ""
-        from .example_scan import scan_training_set  # imports torch
+        from .example_scan import describe_training_fault  # imports torch
 
-        scan = scan_training_set(torch_task, torch_task.fresh(), self.seconds, self.limit)
-        return scan.describe_dropped() if scan else ""
+        return describe_training_fault(torch_task, compares_batches=self.compares_batches)
+
+
+def _describe_padding(task: Task, _control: Control) -> str:
+    return "" if hasattr(task, "ranks") else describe_padding(task)
+
+
+def _describe_overlap(task: Task, control: Control) -> str:
+    if (torch_task := find_torch_task(task)) is not None:
+        torch_task.layout()  # first, because the model function may draw a split and cache it
+    has_copies = torch_task is not None and choose_row_rule(torch_task.equal_rows) in ("copies", "assumed")
+    if not check_overlap(torch_task or task, SplitHistory(), control.check, has_copies=has_copies):
+        return ""
+    found, key = "records are also in the training set", ""
+    if get_privacy_unit(task) == "person":
+        found, key = "people also have training examples", " and the person's ID as its key"
+    return (
+        f"Some held-out {found}, so the metrics would be too optimistic. Split the data with foedus.split_records"
+        f"{key}, before any oversampling or augmentation."
+    )
+
+
+def refuse_faults(task: str, site: str, faults: dict[Scope, str]) -> ConfigError:
+    """Return the error for the result of ``FindFaults``."""
+    hint = 'if the sets overlap on purpose, a site declares split = "shared" for its dataset in policy.toml'
+    message = f"task {task!r} cannot start this run at {site}. {' '.join(faults.values())}"
+    return ConfigError(message, hint=hint if "evaluation" in faults else "")
+
+
+def require_sound_records(home: SiteHome, study: Study) -> None:
+    """Raise ConfigError if a run that is about to be approved has a fault. One that has spent budget may go on."""
+    plan = study.basis.terms.plan
+    if plan is None or study.spent_epsilon:
+        return
+    policy = load_policy(home, keep_copies=False)
+    search = FindFaults.for_plan(plan, policy.limits_of(policy.dataset_of(plan.task)).split)
+    if search.scopes and (faults := try_again(home, plan.task, search)):
+        raise refuse_faults(plan.task, "this site", faults)

@@ -29,6 +29,7 @@ from ...planning.layers import choose_layers, describe_head_only
 from ...planning.outline import count_sites_needed, outline_round
 from ...protos.messages import LayerReport
 from ..rounds.evaluation import evaluate_task
+from ..rounds.isolation.call import NO_CONTROL
 from ..rounds.validation import validate_result
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
 from ..tasks.duration import estimate_seconds
@@ -38,13 +39,12 @@ from ..tasks.repeats import require_person
 from ..tasks.survey import survey_task
 from ..training.algorithm.runner import dp_sgd_parameters, train_model
 from ..training.algorithm.shared_noise import compute_clipped_sum
+from .example_trial import FindFaults
 from .findings import Finding, fail_check
 from .preview import resolve_plan
 
 if TYPE_CHECKING:
     from ..tasks.torch_task import TorchTask
-
-_NOTABLE_SHARE = 0.05  # of examples whose gradient is not finite
 
 
 @dataclass(slots=True)
@@ -196,6 +196,9 @@ def _check_run(
                 _check_examples(report, torch_task, initial, job, seconds)
                 _check_augmentation(report, torch_task, job)
     if job.privacy is None or report.dp_sgd is not None:
+        with use_labels(initial.layout.labels):
+            for fault in FindFaults.for_plan(plan).perform(task, NO_CONTROL).values():
+                report.add("approval", fault, ok=False)
         with report.attempt("training"):
             report.findings.append(_check_training(task, plan, initial, job))
     if plan.evaluation.every:
@@ -337,11 +340,7 @@ def _check_gradients(norms: list[float]) -> Finding:
     if not usable:
         hint = "DP-SGD would train on noise alone: use a loss that has a gradient on one example, and check the labels"
         return Finding("gradients", False, detail, hint)
-    detail += f"; median norm {statistics.median(usable):.3g}"
-    if num_invalid > _NOTABLE_SHARE * len(norms):
-        hint = "DP-SGD counts them as zero: impute missing values, and avoid means over no elements"
-        return Finding("gradients", True, f"warning: {detail}", hint)
-    return Finding("gradients", True, detail)
+    return Finding("gradients", True, f"{detail}; median norm {statistics.median(usable):.3g}")
 
 
 class _Warnings(logging.Handler):

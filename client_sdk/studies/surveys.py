@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Literal
 
 from pydantic import TypeAdapter
 
 from ...core.class_names import Names
 from ...core.files import private_folder, write_private
 from ...errors import ConfigError
+from ...plan import Plan
 from ..config.data_rules import DataNotes, DataRules, use_data_rules
 from ..policy import Policy
 from ..policy.current import open_policy
@@ -20,7 +21,21 @@ from ..policy.schema import ANY_CODE
 from ..storage.home import SiteHome
 from ..tasks.survey import DataSurvey
 
+Scope = Literal["parameters", "evaluation", "training", "dp-sgd"]  # the part of a plan that a fault rules out
+
 _SURVEY = TypeAdapter(tuple[str, DataSurvey])
+_FAULTS = TypeAdapter(dict[str, dict[Scope, str]])
+
+
+def list_scopes(plan: Plan | None, split: str) -> tuple[Scope, ...]:
+    """Return the kinds of faults that rule out a plan, or some plan, on a dataset with this ``split``."""
+    applies: dict[Scope, bool] = {
+        "parameters": plan is not None and bool(plan.training.parameters),
+        "evaluation": split == "check" and (plan is None or bool(plan.evaluation.every)),
+        "training": plan is None or plan.trains,
+        "dp-sgd": plan is None or (plan.trains and plan.example_privacy is not None),
+    }
+    return tuple(scope for scope in applies if applies[scope])
 
 
 def needs_survey(policy: Policy, task: str) -> bool:
@@ -53,9 +68,17 @@ class SurveyStore:
         """Replace a task's survey."""
         self._write(self._locate(task), _SURVEY.dump_json((code_sha256, survey)))
 
-    def save_warning(self, task: str, code_sha256: str, warning: str) -> None:
-        """Replace the result of ``TryExamples``. It has its own file, which no review reads or replaces."""
-        self._write(self._locate(task, "examples"), json.dumps({code_sha256: warning}).encode())
+    def save_faults(self, task: str, code_sha256: str, faults: dict[Scope, str]) -> None:
+        """Replace the result of ``FindFaults``. It has its own file, which no review replaces."""
+        self._write(self._locate(task, "faults"), _FAULTS.dump_json({code_sha256: faults}))
+
+    def read_faults(self, policy: Policy, task: str, code_sha256: str, plan: Plan | None = None) -> list[str]:
+        """Return the faults of this version of a task that rule out a plan, or some plan."""
+        scopes = list_scopes(plan, policy.limits_of(policy.dataset_of(task)).split)
+        with suppress(OSError, ValueError):  # the search can be repeated
+            faults = _FAULTS.validate_json(self._locate(task, "faults").read_bytes()).get(code_sha256, {})
+            return [faults[scope] for scope in scopes if scope in faults]
+        return []
 
     def read_rules(self, policy: Policy, task: str) -> DataRules:
         """Return the rules under which a task's code runs."""
@@ -77,11 +100,8 @@ class SurveyStore:
         arguments = shlex.join([task, "--home", str(self.home.path)])
         with use_data_rules(self.read_rules(policy, task)):
             notes = survey.describe(arguments, labels)
-        with suppress(OSError, ValueError, AttributeError):
-            if warning := json.loads(self._locate(task, "examples").read_bytes()).get(code_sha256):
-                question = f"{warning} Is that intended? If not, fix it and run 'foedus site approve {arguments}'."
-                notes += DataNotes(questions=(question,))
-        return notes
+        fix = f"The site refuses such a run. After a correction, run 'foedus site approve {arguments}'."
+        return notes + DataNotes(questions=tuple(f"{one} {fix}" for one in self.read_faults(policy, task, code_sha256)))
 
     def _locate(self, task: str, kind: str = "task") -> Path:
         return self.home.surveys / f"{kind}-{task}.json"

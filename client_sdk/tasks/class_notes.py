@@ -51,7 +51,8 @@ def describe_numbering(labels: Names, classes: TaskClasses | None) -> DataNotes:
 def explain_objection(labels: Names, classes: TaskClasses | None) -> str:
     """Return the cause of a site's objection to a run's class names, and the fix."""
     questions = describe_numbering(labels, classes).questions
-    return " ".join(questions) or f"A dataset does not name every output. To fix this, {_NAME_ALL}; {_KEEP}."
+    fix = f"To fix this, {_NAME_ALL}; {_KEEP}. If all sites number their classes alike, labels=() skips the comparison."
+    return " ".join(questions) or f"A dataset does not name every output, so its class numbers may be shifted. {fix}"
 
 
 def _explain_conflict(labels: Names, classes: TaskClasses) -> str:

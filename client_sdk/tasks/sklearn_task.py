@@ -119,6 +119,8 @@ def sklearn_task(
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
         pooled_metrics=linear.build_pooled_metrics(estimator),
     )
+    if test_data is not None:
+        task.open_records = lambda *, held_out: linear.list_rows(test_data() if held_out else data())
     if is_unsettled:
         task.describe_repeats = describe_repeats
     if classes is not None and all(isinstance(label, str) and label for label in classes):
@@ -129,6 +131,7 @@ def sklearn_task(
 class _EstimatorTask(ArrayTask):
     labels: tuple[str, ...] = ()
     describe_repeats: Callable[..., str]  # see ``find_repeats``
+    open_records: Callable[..., Any]  # see ``RecordsTask``
     _can_run_examples_alone = True  # see ``find_own_code_obstacle``
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:  # noqa: ARG002  (it has no batches)
@@ -280,11 +283,15 @@ class _LinearAdapter:
             except ValueError:  # NaN or an unknown label; a failed evaluation would reveal the row
                 yield {}
 
+    def list_rows(self, table: Table) -> list[tuple[Any, Any]]:
+        """Return the features and the target of each row."""
+        return list(zip(*self.to_arrays(self.drop_ids(table)), strict=True))
+
     def fingerprint(self, training: Table, held_out: Table, check: Callable[[], None]) -> str:
         """Return the SHA-256 of the held-out rows, or "" if one of them, or its person, is also trained on."""
 
         def hash_rows(table: Table) -> Iterator[bytes]:
-            for features, target in zip(*self.to_arrays(self.drop_ids(table)), strict=True):
+            for features, target in self.list_rows(table):
                 check()
                 label = target if self.classes is None else (*self.classes, target).index(target)
                 yield hashlib.sha256(np.append(features, label).astype(np.float32).tobytes()).digest()

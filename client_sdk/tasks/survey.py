@@ -18,7 +18,7 @@ from ..data.people.repeats import PERSON_FIX
 from ..task import Task, no_check, outline_evaluation
 from ..training.class_numbering import TaskClasses, choose_labels, read_classes
 from .class_notes import describe_numbering
-from .column_check import describe_padding, list_column_names
+from .column_check import list_column_names
 from .layer_report import survey_layers
 from .layer_sizes import LayerSizes
 from .placement import find_torch_task
@@ -90,12 +90,11 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     unnamed = _describe_repeats(repeats)
     if torch_task is None:
         return DataSurvey(classes=classes, notes=unnamed)
-    columns, padding = _survey_columns(task)
     if not is_private:
-        return DataSurvey(classes=classes, notes=padding)
+        return DataSurvey(classes=classes)
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
-    notes = unnamed + padding
+    notes = unnamed
     if hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         from ..dpsgd.checks.weighting import describe_declaration
 
@@ -122,7 +121,7 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
         are_copies,
         *_count_records(torch_task, opened, check),
         layers=survey_layers(task),
-        columns=columns,
+        columns=_survey_columns(task),
         repeats=repeats[0],
     )
 
@@ -133,13 +132,11 @@ def _describe_repeats(repeats: list[str]) -> DataNotes:
     return DataNotes()
 
 
-def _survey_columns(task: Task) -> tuple[tuple[str, ...], DataNotes]:
-    names: tuple[str, ...] = ()
+def _survey_columns(task: Task) -> tuple[str, ...]:
     if not hasattr(task, "ranks"):  # a cluster's model may not fit in this process
         with suppress(Exception):  # the review reports the task's errors
-            names = list_column_names(task)
-            return names, describe_padding(task)
-    return names, DataNotes()
+            return list_column_names(task)
+    return ()
 
 
 def describe_metrics(task: Task) -> DataNotes:

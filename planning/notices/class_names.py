@@ -26,8 +26,6 @@ def check_numbering(numberings: Mapping[str, str], *, has_names: bool) -> Iterat
             )
     elif len(numberings) > 1 and any(numberings.values()):
         text = "The initial model has no class labels, so the sites' numbering of their classes cannot be compared."
-        if partial := [site for site, numbering in numberings.items() if numbering in ("partial", "unknown")]:
-            text += f" The data at {_list(partial)} does not name every output, so its numbers may be shifted."
         yield Notice("labels_unverified", f"{text} {_FIX}")
 
 

@@ -60,10 +60,9 @@ def test_without_names_a_site_with_fewer_classes_is_left_out():
 
 
 @pytest.mark.slow
-def test_sites_that_all_leave_an_output_unused_train_with_a_warning():
+def test_sites_that_all_leave_an_output_unused_are_refused():
     with foedus.local_federation(
         build_tasks(dict.fromkeys(SITES, "atypical,benign")), policy=OPEN_POLICY
     ) as federation:
-        run, _ = finish(federation, task_for("atypical,benign"))
-    assert run.rounds[-1].evaluation_metrics["accuracy"] == 1
-    assert ["anna, bert, carl" in text for text in list_warnings(run)] == [True]
+        with pytest.raises(foedus.FoedusError, match="may be numbered differently"):
+            finish(federation, task_for("atypical,benign"))

@@ -27,6 +27,7 @@ def make_tasks(broken=()):
         features = torch.randn(2 * size, 4, generator=generator)
         labels = (features[:, 0] + 2 * torch.randn(2 * size, generator=generator) > 0).long()
         weights = torch.full((2 * size,), float(site not in broken))  # a broken site has no loss and no gradient
+        weights[0] = 1  # without any, the run would not start
         records = list(zip(features, labels, weights, strict=True))
         return TorchTask(
             name="toy",

@@ -159,10 +159,14 @@ def test_the_statement_has_the_epsilon_of_the_rounds_that_ran(fleet):
     assert "evaluation_exact" not in list_codes(history.spec)  # real sites add noise
 
 
-def test_evaluating_on_training_records_voids_the_guarantee():
+def test_evaluating_on_one_training_record_voids_the_guarantee():
     task = make_task()
     overlapping = foedus.TorchTask(
-        name=task.name, model=task.model, loss=task.loss, train_data=task.train_data, test_data=task.train_data
+        name=task.name,
+        model=task.model,
+        loss=task.loss,
+        train_data=task.train_data,
+        test_data=lambda: [task.train_data()[0], *task.test_data()],
     )
     history = foedus.simulate(overlapping, combine("dp-sgd"), sites=2)
     assert history.privacy.startswith("training records: not protected")

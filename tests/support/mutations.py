@@ -1560,7 +1560,7 @@ MUTATIONS = {
         "not outer",
     ),
     "site-with-fewer-classes-accepted": Mutation(
-        "objections.is_outranked", "test_without_names_a_site_objects_only_if_another_has_more_classes"
+        "objections.is_outranked", "test_without_names_a_site_objects_unless_it_names_every_output"
     ),
     "open-question-ignored": Mutation(
         "class_numbering.compare_classes",

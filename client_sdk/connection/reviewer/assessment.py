@@ -106,7 +106,7 @@ class Assessor:
         request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
         objections += review_initial_model(self.budgets.home, message.model_sha256, message.id)
-        objections += self._check_repeats(task, plan)
+        objections += self._check_repeats(task, plan) + self._check_faults(task, policy, request)
         if message.queries_json:
             objections += extensions.analytics.review_statistics(self.budgets, policy, message)
         traits = self._read_traits(task, policy, plan, control)
@@ -128,7 +128,7 @@ class Assessor:
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
         objections += review_initial_model(self.budgets.home, message.model_sha256, run)
-        objections += self._check_repeats(task, plan)
+        objections += self._check_repeats(task, plan) + self._check_faults(task, policy, request)
         traits = self._read_traits(task, policy, plan, control)
         if traits.unit is not None:
             save_unit(self.budgets.home, run, traits.unit, task.code_sha256)
@@ -406,6 +406,17 @@ class Assessor:
             return []
         fix = f"after a change to the code or the data, the site runs 'foedus site approve {plan.task}'"
         return [Objection("task/person", str(refuse_repeats(plan.task)), fix=fix, code=ConfigError.__name__)]
+
+    def _check_faults(self, task: SiteTask, policy: Policy, request: RunRequest) -> list[Objection]:
+        """Object for what the approval of the code has found. Where studies need one, their approval fails instead."""
+        plan = request.plan
+        if policy.approve_studies or request.rounds_trained or plan.training.parameters:
+            return []
+        if not SurveyStore(self.budgets.home).read_faults(policy, plan.task, task.code_sha256, plan):
+            return []
+        fix = f"the site runs 'foedus site approve {plan.task}', which names the fault, and again after a correction"
+        reason = "the task has a fault on the site's records"
+        return [Objection("task/records", reason, fix=fix, code=ConfigError.__name__)]
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         self.budgets.studies.request_consent(run)

@@ -29,7 +29,7 @@ from ...rounds.isolation.task_spec import LoadTask, SiteFile, SurveyData
 from ...rounds.task_calls import FingerprintSplit
 from ...storage.columns import ColumnStore
 from ...storage.home import SiteHome
-from ...studies.surveys import SurveyStore, needs_survey
+from ...studies.surveys import Scope, SurveyStore, needs_survey
 from ...tasks.entry import code_sha256
 
 log = logging.getLogger(__name__)
@@ -44,8 +44,8 @@ def survey_now(
     _survey(home, policy, task, control, training)
 
 
-def survey_again(home: SiteHome, name: str, trial: Call[str]) -> DataNotes:
-    """Store a task's survey and the warning of ``trial``, for a command of the administrator, and return the notes."""
+def survey_again(home: SiteHome, name: str, trial: Call[dict[Scope, str]]) -> DataNotes:
+    """Store a task's survey and the faults that ``trial`` finds, for the administrator, and return the notes."""
     policy = load_policy(home)
     with open_task(home, policy, name) as task:
         if task is None:
@@ -56,19 +56,20 @@ def survey_again(home: SiteHome, name: str, trial: Call[str]) -> DataNotes:
     return SurveyStore(home).describe(policy, name, task.code_sha256)
 
 
-def try_again(home: SiteHome, name: str, trial: Call[str]) -> None:
-    """Replace only the warning of ``trial``, if the site's own code for a task may run."""
+def try_again(home: SiteHome, name: str, trial: Call[dict[Scope, str]]) -> dict[Scope, str]:
+    """Store and return the faults that ``trial`` finds, if the site's own code for a task may run."""
     policy = load_policy(home)
     with suppress(ConfigError), open_task(home, policy, name) as task:
         if task is not None:
-            _try_examples(home, policy, task, trial)
+            return _try_examples(home, policy, task, trial)
+    return {}
 
 
 def compare_again(home: SiteHome, run: str, name: str) -> None:
     """Compare the columns with a run's scale, if the site knows one, before the administrator approves the run."""
     store = ColumnStore(home, run)
     if store.read().scale:
-        with suppress(ConfigError), open_task(home, load_policy(home), name) as task:
+        with suppress(ConfigError), open_task(home, load_policy(home), name, always=True) as task:
             if task is not None:
                 compare_exactly(store, task, NO_CONTROL)
 
@@ -83,8 +84,11 @@ def read_keys(home: SiteHome, policy: Policy, task: SiteTask, control: Control =
 
 
 @contextmanager
-def open_task(home: SiteHome, policy: Policy, name: str) -> Iterator[SiteTask | None]:
-    """Yield a task of ``site.toml`` with a worker of its own, or None if it needs no survey or must not run."""
+def open_task(home: SiteHome, policy: Policy, name: str, *, always: bool = False) -> Iterator[SiteTask | None]:
+    """Yield a task of ``site.toml`` with a worker of its own, or None if it must not run.
+
+    Unless ``always`` is set, a task that needs no survey also gives None.
+    """
     file = SiteFile(home.path.absolute(), read_text(home.config))
     config = file.parse()
     if name not in config.tasks:
@@ -92,7 +96,7 @@ def open_task(home: SiteHome, policy: Policy, name: str) -> Iterator[SiteTask | 
     entry = config.tasks[name].entry
     pool = WorkerPool(name, 0, config.hang_seconds)
     task = IsolatedTask(LoadTask(file, name, code_sha256(entry, home.path)), entry, pool)
-    if config.split_worker or not _may_survey(policy, task):
+    if config.split_worker or not _may_survey(policy, task, always=always):
         yield None
         return
     try:
@@ -102,26 +106,27 @@ def open_task(home: SiteHome, policy: Policy, name: str) -> Iterator[SiteTask | 
         pool.join()
 
 
-def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[str]) -> None:
+def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[dict[Scope, str]]) -> dict[Scope, str]:
     store = SurveyStore(home)
     name = get_name(task)
     try:
-        warning = call_task(replace(task, rules=store.read_rules(policy, name)), trial, NO_CONTROL)
+        faults = call_task(replace(task, rules=store.read_rules(policy, name)), trial, NO_CONTROL)
     except Exception as error:  # noqa: BLE001  (the task need not support DP-SGD)
         log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
-        return
-    store.save_warning(name, task.code_sha256, warning)
+        return {}
+    store.save_faults(name, task.code_sha256, faults)
+    return faults
 
 
 def _open_ledger(home: SiteHome) -> Ledger:
     return open_ledger(home, load(SiteConfig, home.config).ledger)
 
 
-def _may_survey(policy: Policy, task: SiteTask) -> bool:
+def _may_survey(policy: Policy, task: SiteTask, *, always: bool = False) -> bool:
     name = get_name(task)
     if name == TABULAR_TASK and policy.data.tables:  # the built-in task has no data of its own
         return False
-    return needs_survey(policy, name) and not check_code(policy, name, task.code_sha256)
+    return (always or needs_survey(policy, name)) and not check_code(policy, name, task.code_sha256)
 
 
 def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, training: LocalTraining | None) -> bool:

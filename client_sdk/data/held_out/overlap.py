@@ -1,6 +1,7 @@
 """Detect held-out records that a site trains on, or has trained on earlier in a run.
 
-The check reads a bounded sample of each set, so it is a diagnostic. Privacy accounting has its own, complete one.
+The check reads a bounded sample of each set, and allows for rows that are equal by chance. For people and for known
+copies, it uses the complete comparison of privacy accounting.
 """
 
 from __future__ import annotations
@@ -43,6 +44,10 @@ class RecordsTask(Protocol):
         """Return the held-out or the training records as a sequence, or None if there are none."""
         ...
 
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return a digest of the held-out set, or "" if it shares a record or a person with the training set."""
+        ...
+
 
 @dataclass(slots=True)
 class SplitHistory:
@@ -83,10 +88,11 @@ def keep_history(path: Path | None) -> Iterator[SplitHistory | None]:
             mark_newest(path, kept)
 
 
-def check_overlap(task: object, history: SplitHistory, check: Callable[[], None]) -> bool:
+def check_overlap(task: object, history: SplitHistory, check: Callable[[], None], *, has_copies: bool = False) -> bool:
     """Update ``history`` if the held-out set has changed, and return whether the run has evaluated trained records.
 
     ``check`` is called before each record, and raises to cancel. An error of the task's code only skips the comparison.
+    ``has_copies`` says that equal rows are one record.
     """
     already_found = history.overlaps
     if already_found or not isinstance(task, RecordsTask):
@@ -102,7 +108,7 @@ def check_overlap(task: object, history: SplitHistory, check: Callable[[], None]
 
     try:
         with split_seed():
-            _compare(task, history, check_and_note)
+            _compare(task, history, check_and_note, has_copies)
     except Exception as error:
         if cancelled:
             raise
@@ -133,12 +139,15 @@ def digest_set(records: Any, check: Callable[[], None] = lambda: None) -> str:
     return "" if records is None else "/".join([str(len(records)), *islice(_sample(records, check), _NUM_PROBES)])
 
 
-def _compare(task: RecordsTask, history: SplitHistory, check: Callable[[], None]) -> None:
+def _compare(task: RecordsTask, history: SplitHistory, check: Callable[[], None], has_copies: bool) -> None:
     held_out = task.open_records(held_out=True)
     if held_out is None or not len(held_out) or (digest := digest_set(held_out, check)) == history.held_out:
         return
     history.held_out, training = digest, task.open_records(held_out=False)
-    _compare_sets(training, held_out, history, check)
+    if training is not None and (has_copies or getattr(task, "privacy_unit", "") == "person"):
+        history.overlaps = not task.fingerprint_split(check)
+    if not history.overlaps:
+        _compare_sets(training, held_out, history, check)
 
 
 def _compare_sets(training: Any, held_out: Any, history: SplitHistory, check: Callable[[], None]) -> None:

@@ -22,12 +22,12 @@ from ....web.guard import Guard
 from ....web.serving import serve_app
 from ...adaptation.report import read_comparison
 from ...connection.reviewer.data_survey import compare_again
-from ...storage.columns import ColumnStore
 from ...storage.home import SiteHome
 from ...studies.decisions import approve_study, decline_study, withdraw_study
 from ...studies.display import format_decision
 from ...studies.entries import Decision
 from ...studies.overview import find_study, list_studies
+from ..example_trial import require_sound_records
 from .rendering import load_templates
 from .snapshot import Snapshot, read_revision, read_snapshot
 
@@ -50,8 +50,9 @@ class DecisionForm(Settings):
     def record(self, home: SiteHome) -> Decision:
         """Write the decision to the site's record."""
         if self.action == "approve":
-            if ColumnStore(home, self.study).read().scale:
-                compare_again(home, self.study, find_study(list_studies(home), self.study).task)
+            study = find_study(list_studies(home), self.study)
+            compare_again(home, self.study, study.task)
+            require_sound_records(home, study)
             exposure, columns = bool(self.accept_exposure), bool(self.accept_columns)
             return approve_study(
                 home, self.study, self.sha256, self.epsilon, accept_exposure=exposure, accept_columns=columns

@@ -34,7 +34,7 @@ from .value_reads import ValueReads, trace_value_reads
 SEE_TRACEBACK = "the traceback is in the site's log, and in the output of 'foedus task check'"
 
 NUM_READ, _MAX_SCHEMAS = 16, 4
-_SKETCH_SIZE = 251  # a prime, so that rows which sum to zero do not cancel
+SKETCH_SIZE = 251  # a prime, so that rows which sum to zero do not cancel
 _RANK_SHIFT = 97
 _UNCLIPPED = ClipBound(1e30)
 
@@ -115,7 +115,9 @@ class Passes:
         self.reached: set[str] = set()
         self._names = trainable_parameters(runner.model).keys()
 
-    def run(self, load: Callable[[], Any], size: int = 1, *, exact: bool = False, trace: bool = False) -> Pass:
+    def run(
+        self, load: Callable[[], Any], size: int = 1, *, exact: bool = False, trace: bool = False, seed: int = 0
+    ) -> Pass:
         """Differentiate the mean loss of the batch that ``load`` returns.
 
         Args:
@@ -123,9 +125,10 @@ class Passes:
             size: Its number of examples.
             exact: Disable autocast and dropout, so that gradients can be compared. A lack of memory does not raise.
             trace: Record how the forward pass uses values.
+            seed: The seed of ``load`` and of the forward pass.
         """
         self.data.check()
-        seed_everything(0, CPU)
+        seed_everything(seed, CPU)
         outcome, batch = Pass(), None
         try:
             batch = load()
@@ -134,7 +137,7 @@ class Passes:
         if self.runner.any(outcome.error is not None):
             return outcome
         try:
-            with self.runner.context(0, self.data.device), torch.enable_grad(), ExitStack() as stack:
+            with self.runner.context(seed, self.data.device), torch.enable_grad(), ExitStack() as stack:
                 stack.enter_context(warnings.catch_warnings(action="ignore"))
                 if exact:
                     stack.enter_context(Noiseless())
@@ -209,4 +212,4 @@ def open_passes(runner: Runner, losses: Losses, data: Batches) -> Passes:
 def _sketch(gradient: Tensor) -> Tensor:
     """Fold a gradient into a short vector, so that many gradients can be compared."""
     values = gradient.flatten().float()
-    return functional.pad(values, (0, -len(values) % _SKETCH_SIZE)).view(-1, _SKETCH_SIZE).sum(0)
+    return functional.pad(values, (0, -len(values) % SKETCH_SIZE)).view(-1, SKETCH_SIZE).sum(0)

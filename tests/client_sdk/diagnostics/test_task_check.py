@@ -130,7 +130,7 @@ def test_a_loss_over_the_batch_fails_only_with_dp_sgd():
 
 
 def test_labels_that_are_all_ignored_show_on_the_real_records():
-    assert set(report("--with", "fault=ignored")[1]) - {"evaluation"} == {"gradients"}
+    assert set(report("--with", "fault=ignored")[1]) - {"evaluation"} == {"gradients", "approval"}
 
 
 def test_examples_that_raise_are_counted_and_named():

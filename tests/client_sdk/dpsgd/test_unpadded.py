@@ -58,7 +58,8 @@ def evaluate(task):
 
 @pytest.mark.parametrize("privacy", [{"privacy": {"unit": "example", "noise_multiplier": 1.0}}, {}])
 def test_only_a_run_with_dp_sgd_is_evaluated_without_padding(privacy):
-    history = foedus.simulate({"a": TASK}, rounds=1, training={"steps": 1}, **privacy)
+    task = replace(TASK, train_data=lambda: [(series[:2] + 1, target) for series, target in SERIES])
+    history = foedus.simulate({"a": task}, rounds=1, training={"steps": 1}, **privacy)
     assert history.rounds[-1].metrics == pytest.approx(by_hand(history.model, padded=not privacy), rel=1e-5)
 
 

@@ -266,7 +266,7 @@ def test_a_weighted_main_loss_with_another_term_keeps_its_weights_and_asks(load)
 
 def test_the_traceback_of_a_simulation_shows_the_fix(load):
     with pytest.raises(foedus.FoedusError) as caught:
-        foedus.simulate(load("counted"), sites=2, rounds=3, privacy={"target_epsilon": 8})
+        foedus.simulate(load("counted"), sites=2, rounds=3, privacy={"target_epsilon": 8}, evaluation={"every": 0})
     assert "public_class_weights=True" in "".join(traceback.format_exception_only(caught.value))
 
 

@@ -178,11 +178,12 @@ def test_a_simulation_takes_the_names_from_any_site(options, tmp_path):
     ) == list(NAMES)
 
 
-def test_a_simulation_warns_if_no_site_names_every_output():
-    history = foedus.simulate(
-        {"a": task_for("atypical,benign"), "b": task_for("atypical,benign", 1)}, rounds=1, training={"epochs": 1}
-    )
-    assert "at a, b" in next(notice.text for notice in history.notices if notice.code == "labels_unverified")
+def test_a_simulation_is_refused_if_no_site_names_every_output():
+    tasks = {"a": task_for("atypical,benign"), "b": task_for("atypical,benign", 1)}
+    with pytest.raises(ConfigError, match=r"at a, b .* does not name every output.* labels=\(\)"):
+        foedus.simulate(tasks, rounds=1, training={"epochs": 1})
+    for labels in ((), NAMES):
+        foedus.simulate({site: replace(tasks[site], labels=labels) for site in tasks}, rounds=1, training={"epochs": 1})
 
 
 def test_an_operator_without_data_names_the_classes_on_the_command_line(tmp_path):

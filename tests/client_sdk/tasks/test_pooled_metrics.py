@@ -247,7 +247,7 @@ def test_a_torch_task_needs_one_argument(algorithm, private):
             name="fixed",
             model=lambda: torch.nn.Linear(3, 3),
             loss=lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1]),
-            train_data=lambda data=data: data,
+            train_data=lambda data=data: TensorDataset(data.tensors[0] + 0.01, data.tensors[1]),
             test_data=lambda data=data: data,
             metrics=PooledMetrics("multiclass", 3, extra=lambda _model, _batches: {"one": 1.0}),
             mean_metrics=["one"],
@@ -276,7 +276,7 @@ def test_sklearn_classifiers_pool_by_default(loss):
             estimator=SGDClassifier(loss=loss),
             num_features=2,
             classes=["well", "ill"],
-            data=lambda: (features, names),
+            data=lambda: (features + 0.01, names),
             test_data=lambda rows=labels == i: (features[rows], names[rows]),
         )
         for i in range(2)

@@ -66,7 +66,9 @@ def test_a_program_that_numbers_its_classes_itself_trains_as_without_names(kind,
     def train(labels):
         tasks = {f"s{i}": build_task(lambda own=own: kind(own), labels=labels) for i, own in enumerate(classes)}
         tasks = {site: replace(task, renumber_targets=False) for site, task in tasks.items()}
-        return foedus.simulate(tasks, rounds=1, training={"epochs": 1, "learning_rate": 0.5}).model
+        return foedus.simulate(
+            tasks, rounds=1, training={"epochs": 1, "learning_rate": 0.5}, evaluation={"every": 0}
+        ).model
 
     model = train(labels)
     np.testing.assert_array_equal(model.trainable_D, train(()).trainable_D)
@@ -132,7 +134,8 @@ def test_a_column_that_was_mapped_to_the_models_numbers_keeps_them(own):
 
 def test_a_simulation_warns_about_class_weights_if_it_reorders_a_full_list():
     tasks = {"a": build_task(lambda: ImageFolder(NAMES)), "b": build_task(lambda: ImageFolder(NAMES[::-1]))}
-    notices = {notice.code: notice.text for notice in foedus.simulate(tasks, rounds=1, training={"epochs": 1}).notices}
+    history = foedus.simulate(tasks, rounds=1, training={"epochs": 1}, evaluation={"every": 0})
+    notices = {notice.code: notice.text for notice in history.notices}
     assert "at b lists" in notices["labels_reordered"]
 
 

@@ -274,7 +274,7 @@ def test_evaluation_uses_a_loaders_batch_size_and_sampler_and_drops_nothing():
 def test_simulate_splits_loaders_and_streams(data):
     def run(data):
         return foedus.simulate(
-            make_task(train_data=data, test_data=data), sites=3, rounds=1, training={"epochs": 1}
+            make_task(train_data=data, test_data=lambda: None), sites=3, rounds=1, training={"epochs": 1}
         ).model.trainable_D
 
     np.testing.assert_allclose(run(data), run(Records), atol=1e-6)

@@ -228,7 +228,7 @@ def test_simulation_writes_the_base_at_most_when_it_starts(pretrained, settings)
             return int(file.read().split("wchar:")[1].split()[0])
 
     pretrained.write_bytes(safetensors.torch.save({"weight": torch.ones(250_000, 16)}))
-    task = make_task(pretrained)
+    task = replace(make_task(pretrained), test_data=lambda: list(torch.arange(8, 16)))
     (_, first), (history, longer) = simulate(1), simulate(3)
     assert longer - first < 250_000 * 16 * 4 / 4
     assert history.model.frozen == task.initial(0).frozen

@@ -1,4 +1,4 @@
-"""Strict sites report examples that may count as zero before any charge."""
+"""An approval fails if many examples would count as zero, and the server does not learn their share."""
 
 import json
 import time
@@ -40,7 +40,12 @@ def test_the_administrator_sees_the_share_and_the_researcher_only_the_doubt(tmp_
         federation.sign_roster()
         run = federation.client.submit(README_PLAN, load_task(entry, {}, tmp_path))
         assert list(find_study(homes["anna"], run.id).questions) == [question]
-        approve(homes["anna"], run.id)
+        study = find_study(homes["anna"], run.id)
+        words = ["site", "studies", "approve", run.id, "--digest", study.sha256, "--home", str(homes["anna"].path)]
+        result = CliRunner().invoke(root, words)
+        assert "DP-SGD would count 25% of the 100" in str(result.exception)
+        assert find_study(homes["anna"], run.id).needs_decision
+        approve(homes["anna"], run.id)  # skips the command's check
         while not (warnings := [one.text for one in run.notices if one.code == "training_changed"]):
             assert run.state in ("queued", "running"), run.reason
             time.sleep(0.2)

@@ -131,8 +131,10 @@ def test_a_second_study_starts_from_the_first_model_with_new_patients(study):
     study.approve(*OTHERS)
     find_study(study.homes["north"], study.run)
     with study.break_resource("data"):
-        page = study.command("site", "studies", "approve", study.run, "--home", study.folder / "north").output
-        assert "DP-SGD would count 100%" in page
+        result = study.command("site", "studies", "approve", study.run, "--home", study.folder / "north")
+        assert "DP-SGD would count 100%" in str(result.exception)
+        assert find_study(study.homes["north"], study.run).needs_decision
+        study.approve("north")  # as if the data had vanished just after the command's check
         study.until(lambda: "examples cannot be read" in study.reason)
         assert not study.list_charged("south", "training")
     study.assert_whole()

@@ -37,7 +37,7 @@ from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.liaison import StudyLiaison
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.review_notes import remove_notes
-from foedus.client_sdk.studies.surveys import read_site_rules
+from foedus.client_sdk.studies.surveys import SurveyStore, read_site_rules
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks import torch_layers, torch_timing
 from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
@@ -1035,3 +1035,20 @@ def test_a_retired_run_keeps_its_charges_and_loses_its_reservation(site, setting
         assert "no longer supports" in dict(list_facts(study))["refused"]
         with pytest.raises(ConfigError, match="no longer supports"):
             approve_study(site.home, "r1", study.sha256, accept_exposure=True)
+
+
+@pytest.mark.parametrize(
+    ("scope", "settings", "expected"),
+    [
+        ("dp-sgd", {}, ["task/records"]),
+        ("evaluation", {}, ["task/records"]),
+        ("evaluation", {"max_epsilon": 30.0, "split": "shared"}, []),
+        ("dp-sgd", {"approves": True}, ["study/approval"]),
+    ],
+)
+def test_only_a_site_without_approvals_tells_the_server_of_a_fault(site, scope, settings, expected):
+    site.configure(**settings)
+    SurveyStore(site.home).save_faults("risk", CODE, {scope: "17 examples"})
+    review = site.review(make_plan())
+    assert rules(review) == expected
+    assert "17 examples" not in repr(review)

@@ -82,12 +82,11 @@ def test_a_model_file_cannot_replace_the_reviewed_names():
 @pytest.mark.parametrize(
     ("best", "rounds_trained", "expected"),
     [
-        ("", 0, ("partial", [])),
-        ("partial", 0, ("partial", [])),
+        ("", 0, ("", ["labels/unverified"])),
         ("full", 0, ("", ["labels/unverified"])),
         ("full", 1, ("unknown", [])),
     ],
 )
-def test_without_names_a_site_objects_only_if_another_has_more_classes(tmp_path, best, rounds_trained, expected):
+def test_without_names_a_site_objects_unless_it_names_every_output(tmp_path, best, rounds_trained, expected):
     answer = review(tmp_path, "atypical,malignant", (), best=best, rounds_trained=rounds_trained)
     assert (answer[0], rules(answer)) == expected

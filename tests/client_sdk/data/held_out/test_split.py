@@ -2,7 +2,6 @@
 
 import itertools
 import random
-import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -110,10 +109,9 @@ def split_by_own_generator():
 
 
 @pytest.mark.parametrize("settings", [{}, {"evaluation": {"metric": "loss", "every": 3}}])
-def test_a_split_that_no_seed_reaches_gives_a_notice_without_figures(settings):
-    _, _, (text,) = run(lambda: split_by_own_generator()[0], lambda: split_by_own_generator()[1], **settings)
-    assert "anna" in text
-    assert not re.search(r"\d", text)
+def test_a_split_that_no_seed_reaches_is_refused(settings):
+    with pytest.raises(foedus.FoedusError, match=r"at anna\. Some held-out records are also in the training set"):
+        run(lambda: split_by_own_generator()[0], lambda: split_by_own_generator()[1], **settings)
 
 
 def test_duplicates_in_a_table_with_few_values_are_no_overlap():

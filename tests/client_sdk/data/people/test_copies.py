@@ -254,7 +254,7 @@ def test_private_evaluation_reads_a_record_once():
 def test_a_simulation_counts_equal_rows_as_patients_and_says_so(answer, num_units):
     task = make_task(TensorDataset(X[DRAWN]), equal_rows=answer, examples_at_once=256)
     privacy = {"unit": "example", "noise_multiplier": 1.0}
-    history = simulate({"a": task}, PLAIN | {"rounds": 1, "training": {"steps": 1}, "privacy": privacy})
+    history = simulate({"a": task}, PLAIN, rounds=1, training={"steps": 1}, privacy=privacy, evaluation={"every": 0})
     assert ("equal_rows" in [one.code for one in history.notices]) == (answer is None)
     assert len(list(task.evaluate_examples(history.model))) == num_units
 

@@ -3,7 +3,7 @@
 import foedus
 import pytest
 import torch
-from foedus.client_sdk.diagnostics.example_trial import TryExamples
+from foedus.client_sdk.diagnostics.example_trial import FindFaults
 from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from torch.utils.data import TensorDataset
 
@@ -38,10 +38,11 @@ def list_warnings(task):
         (lambda m, b: log_count(m, [b[0], b[1] - 9]), "no synthetic values suit"),
     ],
 )
-def test_a_simulation_reports_the_same_doubt_whatever_the_records(loss, text, caplog):
+def test_a_simulation_reports_the_same_doubt_whatever_the_records(loss, text, caplog, monkeypatch):
     (warning,) = list_warnings(make(loss, COUNTS + 10))
     assert text in warning
     assert caplog.messages.count(warning) == 1
+    monkeypatch.setattr("foedus.simulations.simulation.require_sound_tasks", lambda *_: None)  # it reads the records
     assert list_warnings(make(loss)) == [warning]
 
 
@@ -67,10 +68,10 @@ def test_an_invalid_synthetic_value_is_no_doubt():
     ],
 )
 def test_real_examples_that_count_as_zero_are_reported(loss, share, cause):
-    warning = TryExamples(seconds=600).perform(make(loss), NO_CONTROL)
+    warning = FindFaults().perform(make(loss), NO_CONTROL)["dp-sgd"]
     assert f"{share} of the 20" in warning
     assert cause in warning
 
 
 def test_examples_without_a_label_are_not_reported():
-    assert not TryExamples(seconds=600).perform(make(lambda m, b: m(b[0])[b[1] > 1].mean()), NO_CONTROL)
+    assert not FindFaults().perform(make(lambda m, b: m(b[0])[b[1] > 1].mean()), NO_CONTROL)

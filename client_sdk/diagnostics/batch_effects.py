@@ -1,0 +1,147 @@
+"""Find tasks that treat an example differently in a batch than alone, which is how DP-SGD sees it.
+
+The checks run real examples, so their results stay at the site. They pass over tasks that raise or draw random numbers.
+Shape suffixes: P pairs of examples, T trainable tensors, K values in the sketch of a gradient.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from itertools import product
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ..dpsgd.checks.passes import SKETCH_SIZE, Passes
+from ..dpsgd.checks.probe import Noiseless
+from ..dpsgd.checks.synthetic import describe_schema
+from ..training.batch_types import batch_leaves, to_device
+from ..training.loading import collate_copies
+from ..training.rng import seed_everything
+from ..training.trainer import module_mode
+
+COMPARES_EXAMPLES = (
+    "The loss or the model compares the examples of a batch, but DP-SGD sees each example alone, so that part would "
+    "learn nothing. Remove it, or define it on one example: use a discrete-time hazard or Weibull likelihood instead "
+    "of Cox's, and examples that hold their own negatives instead of in-batch ones."
+)
+READS_PADDING = (
+    "The model's output depends on the padding of a batch. DP-SGD trains without that padding, so predictions in "
+    "batches would be wrong. Mask the padding, read a recurrent layer at each sequence's own last step, or pad to a "
+    "fixed length in the dataset."
+)
+
+_MAX_UNEXPLAINED = 0.5  # of a tensor's gradient
+_MAX_SHIFT = 0.25  # of the distance between the outputs of two examples
+_NEGLIGIBLE = 1e-3  # of the whole gradient; a smaller tensor may hold only rounding errors
+_MAX_PADDED = 16
+
+
+def describe_batch_effect(passes: Passes, examples: Sequence[Any], seconds: float) -> str:
+    """Return how a batch changes what the task does with these examples, and the fix, or ""."""
+    collate = partial(collate_copies, passes.data.collate)
+    groups: dict[Hashable, list[Any]] = {}
+    for example in examples:
+        groups.setdefault(describe_schema(collate([example])), []).append(example)
+    pairs = [pair for group in groups.values() for pair in zip(group[::2], group[1::2], strict=False)]
+    if measure_unexplained(passes, _until(seconds, pairs)) > _MAX_UNEXPLAINED:
+        return COMPARES_EXAMPLES
+    longest = max(groups.values(), key=lambda group: _count_values(collate(group[:1])))
+    shorter = [example for group in groups.values() if group is not longest for example in group]
+    shorter = shorter[:: len(shorter) // _MAX_PADDED + 1]
+    return READS_PADDING if measure_shift(passes, _until(seconds, shorter), longest[0]) > _MAX_SHIFT else ""
+
+
+def measure_unexplained(passes: Passes, pairs: Iterator[Sequence[Any]]) -> float:
+    """Return the largest share of a tensor's gradient on pairs that is no weighted sum of the examples' own gradients.
+
+    Any weights from 0 to 1 are allowed, because a correct loss may be a sum, or a mean over tokens or known labels.
+    """
+
+    def differentiate(examples: Sequence[Any], seed: int = 0) -> Tensor | None:
+        load = partial(collate_copies, passes.data.collate, examples)
+        sketch = passes.run(load, len(examples), exact=True, seed=seed).sketch
+        return None if sketch is None else sketch.double().view(-1, SKETCH_SIZE)
+
+    found: list[list[Any]] = []
+    for pair in pairs:
+        sketches: list[Any] = [*map(differentiate, (pair, pair[:1], pair[1:])), differentiate(pair, len(found) + 1)]
+        if all(one is not None and one.shape == sketches[0].shape for one in sketches):
+            found.append(sketches)
+    if not found:
+        return 0.0
+    both_PTK, first_PTK, second_PTK, again_PTK = map(torch.stack, zip(*found, strict=True))
+    if (both_PTK - again_PTK).norm() > _NEGLIGIBLE * both_PTK.norm():
+        return 0.0
+
+    def project(target_PTK: Tensor, own_PTK: Tensor) -> Tensor:
+        weights_PT = ((target_PTK * own_PTK).sum(-1) / own_PTK.square().sum(-1)).nan_to_num().clamp(0, 1)
+        return weights_PT[..., None] * own_PTK
+
+    from_second_PTK = second_PTK / 2
+    for _ in range(20):  # coordinate descent
+        from_first_PTK = project(both_PTK - from_second_PTK, first_PTK)
+        from_second_PTK = project(both_PTK - from_first_PTK, second_PTK)
+    unexplained_T = (both_PTK - from_first_PTK - from_second_PTK).norm(dim=(0, 2))
+    return float((unexplained_T / (both_PTK.norm(dim=(0, 2)) + _NEGLIGIBLE * both_PTK.norm())).nan_to_num().max())
+
+
+def measure_shift(passes: Passes, examples: Iterator[Any], longest: Any) -> float:
+    """Return how far padding to the ``longest`` example moves the outputs, relative to their distance from its own."""
+    predict: Callable[..., list[Tensor]] = partial(_predict, passes)
+    shift, spread, others = 0.0, 0.0, None
+    for number, example in enumerate(examples):
+        others = others or predict([longest])
+        alone, padded, again = predict([example]), predict([example, longest]), predict([example, longest], number + 1)
+        for own, both, repeated, other in zip(alone, padded, again, others, strict=False):
+            if (1, 2) not in zip(own.shape, both.shape, strict=False) or not own.isfinite().all():
+                continue  # it has no row for each example
+            with suppress(RuntimeError, ValueError):  # the shapes cannot be aligned
+                if torch.allclose(both, repeated, rtol=_NEGLIGIBLE, atol=1e-6, equal_nan=True):
+                    spread, shift = spread + _measure_gap(own, other), shift + _measure_gap(own, both)
+            break
+    return (shift / spread) ** 0.5 if spread else 0.0
+
+
+def _predict(passes: Passes, examples: Sequence[Any], seed: int = 0) -> list[Tensor]:
+    """Return the output of the last module that the loss calls, in evaluation mode and without scalars."""
+    model, device, outputs = passes.runner.model, passes.data.device, list[Tensor]()
+
+    def record(_module: nn.Module, _args: Any, output: Any) -> None:
+        tensors = [leaf for leaf in batch_leaves(output) if isinstance(leaf, Tensor) and leaf.is_floating_point()]
+        outputs[:] = [one.detach() for one in tensors if one.ndim] or outputs
+
+    with ExitStack() as stack, module_mode(model, training=False), torch.no_grad(), Noiseless():
+        stack.callback(passes.state.restore)
+        for module in model.modules():
+            with suppress(RuntimeError):  # TorchScript
+                stack.enter_context(module.register_forward_hook(record))
+        try:
+            seed_everything(seed, device)
+            batch = to_device(collate_copies(passes.data.collate, examples), device)
+            passes.runner.forward(passes.losses, batch, len(examples))
+        except Exception:  # noqa: BLE001  (a task's own code may raise anything)
+            return []
+    return outputs
+
+
+def _measure_gap(small: Tensor, large: Tensor) -> float:
+    """Return the squared distance to the closest corner of ``large``. Rows may be sorted, and padded on either side."""
+    sizes = zip(small.shape, large.shape, strict=True)
+    cuts = ([slice(None)] if own == other else [slice(own), slice(-own, None)] for own, other in sizes)
+    gaps = torch.stack([(large[corner].float() - small.float()).square().sum() for corner in product(*cuts)])
+    return float(gaps.nan_to_num(torch.inf).min())
+
+
+def _count_values(batch: Any) -> int:
+    return sum(leaf.numel() for leaf in batch_leaves(batch) if isinstance(leaf, Tensor))
+
+
+def _until(seconds: float, items: Sequence[Any]) -> Iterator[Any]:
+    """Yield two items, and more while time remains."""
+    deadline = time.monotonic() + seconds
+    return (item for number, item in enumerate(items) if number < 2 or time.monotonic() < deadline)

@@ -1,0 +1,243 @@
+"""Faults in a task's records or in its treatment of batches stop a run, and the correct programs beside them do not."""
+
+from contextlib import nullcontext
+from dataclasses import replace
+
+import foedus
+import numpy as np
+import pytest
+import torch
+from foedus.client_sdk.diagnostics.example_trial import FindFaults
+from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.errors import ConfigError
+from torch import nn
+from torch.nn import functional
+from torch.nn.utils.rnn import pack_padded_sequence, pad_sequence
+from torch.utils.data import Subset, TensorDataset
+
+PRIVATE = {"rounds": 2, "privacy": {"target_epsilon": 8.0}}
+
+
+def draw(count, seed=0, width=6):
+    """Return features, a label, a survival time, and whether the event was observed."""
+    generator = torch.Generator().manual_seed(seed)
+    features = torch.randn(count, width, generator=generator)
+    labels = (torch.rand(count, generator=generator) < features[:, 0].sigmoid()).long()
+    times = (-features[:, 0]).exp() * torch.empty(count).exponential_(generator=generator)
+    return TensorDataset(features, labels, times, (torch.rand(count, generator=generator) < 0.2).float())
+
+
+def classify(model, batch):
+    return functional.cross_entropy(model(batch[0]), batch[1])
+
+
+def make_task(**fields):
+    defaults = {"model": lambda: nn.Linear(6, 2), "loss": classify, "train_data": lambda: draw(300)}
+    return foedus.TorchTask(name="t", **defaults | fields)
+
+
+def find_fault(task):
+    return " ".join(FindFaults().perform(task, NO_CONTROL).values())
+
+
+def list_visits(patients):
+    return [(*draw(1, 10 * patient + visit)[0][:2], patient) for patient in patients for visit in range(3)]
+
+
+def test_a_simulation_refuses_records_in_both_sets():
+    data = draw(120)
+    task = make_task(train_data=lambda: Subset(data, range(80)), test_data=lambda: Subset(data, range(79, 120)))
+    for tasks, sites in (({"north": task}, None), (task, 3)):
+        with pytest.raises(ConfigError, match="held-out records are also in the training set"):
+            foedus.simulate(tasks, sites=sites, rounds=1, training={"epochs": 1})
+    foedus.simulate({"north": task}, rounds=1, training={"epochs": 1}, evaluation={"every": 0})
+
+
+@pytest.mark.parametrize(("first", "is_refused"), [(19, True), (20, False)])
+def test_one_person_in_both_sets_is_a_fault(first, is_refused):
+    sets = {"train_data": lambda: list_visits(range(20)), "test_data": lambda: list_visits(range(first, 30))[1:]}
+    assert ("held-out people" in find_fault(make_task(person=2, **sets))) == is_refused
+
+
+def test_copies_made_before_the_split_are_a_fault():
+    rows = [draw(40)[index % 40] for index in range(200)]
+    task = make_task(train_data=lambda: rows[:150], test_data=lambda: rows[150:], equal_rows="copies")
+    assert "before any oversampling" in find_fault(task)
+
+
+def test_rows_that_are_equal_by_chance_are_no_fault():
+    features, labels = (tensor.gt(0) for tensor in draw(400).tensors[:2])
+    rows = list(zip(features.float(), labels.long(), strict=True))
+    assert not find_fault(make_task(train_data=lambda: rows[:300], test_data=lambda: rows[300:]))
+
+
+@pytest.mark.parametrize(("first", "is_refused"), [(50, True), (100, False)])
+def test_an_estimator_is_checked_too(first, is_refused):
+    from sklearn.linear_model import SGDClassifier
+
+    x, y = (tensor.numpy() for tensor in draw(150).tensors[:2])
+    sets = {"data": lambda: (x[:100], y[:100]), "test_data": lambda: (x[first:], y[first:])}
+    task = foedus.sklearn_task(name="t", estimator=SGDClassifier(), num_features=6, classes=[0, 1], **sets)
+    assert bool(find_fault(task)) == is_refused
+
+
+@pytest.mark.parametrize("num_sites", [7, 120])
+@pytest.mark.parametrize("metrics", [None, foedus.PooledMetrics("multiclass", 2)])
+def test_a_shared_test_set_counts_once(metrics, num_sites):
+    from foedus.simulations.site_tasks import assign_tasks
+
+    test = TensorDataset(*draw(100, 1).tensors[:2])
+    task = make_task(test_data=lambda: test, metrics=metrics)
+    model = task.initial(0)
+    results = [site.evaluate(model) for site in assign_tasks(task, num_sites, 0).values()]
+    assert sum(one.num_examples for one in results) == 100
+    total = sum(one.num_examples * one.metrics["loss"] for one in results if one.num_examples)
+    assert total / 100 == pytest.approx(classify(task.load_module(model), test.tensors).item())
+
+
+def with_gaps(count):
+    data = draw(400)
+    data.tensors[0][:count, 2] = torch.nan
+    return data
+
+
+def test_a_simulation_refuses_a_site_with_over_five_percent_of_unreadable_examples():
+    tasks = {"north": make_task(train_data=lambda: with_gaps(20)), "south": make_task(train_data=lambda: with_gaps(40))}
+    with pytest.raises(
+        ConfigError, match=r"at south\. DP-SGD would count 10% of the 400 .* 40 have no finite gradient"
+    ):
+        foedus.simulate(tasks, **PRIVATE)
+
+
+def test_gaps_are_no_fault_with_an_imputer_which_stays_as_it_was():
+    module = nn.Sequential(foedus.Standardize(6), nn.Linear(6, 2))
+    before = module(torch.ones(1, 6))
+    assert not find_fault(make_task(model=lambda: module, train_data=lambda: with_gaps(200)))
+    assert torch.equal(module(torch.ones(1, 6)), before)
+
+
+class TwoHeads(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.body = nn.Sequential(foedus.Standardize(6), nn.Linear(6, 16), nn.ReLU(), nn.Dropout(0.3))
+        self.label, self.risk = nn.Linear(16, 2), nn.Linear(16, 1)
+
+    def forward(self, features):
+        hidden = self.body(100 + 20 * features)
+        return self.label(hidden), self.risk(hidden)[:, 0]
+
+
+def cox(risks, times, events):
+    order = times.argsort(descending=True)
+    return ((risks[order].logcumsumexp(0) - risks[order]) * events[order]).sum() / events.sum().clamp(min=1)
+
+
+def masked_mean(errors, mask):
+    return (errors * mask).sum() / mask.sum().clamp(min=1)
+
+
+def mix_up(model, batch):
+    share, order = np.random.beta(1, 1), torch.randperm(len(batch[0]))
+    logits = model(share * batch[0] + (1 - share) * batch[0][order])[0]
+    return share * entropy(logits, batch[1]) + (1 - share) * entropy(logits, batch[1][order])
+
+
+def on_outputs(loss):
+    return lambda model, batch: loss(*model(batch[0]), *batch[1:])
+
+
+entropy = functional.cross_entropy
+COMPARING = {
+    "Cox with a penalty": on_outputs(lambda _, risks, _y, t, e: cox(risks, t, e) + 0.01 * risks.square().mean()),
+    "Cox beside a classifier": on_outputs(lambda logits, risks, y, t, e: cox(risks, t, e) + entropy(logits, y)),
+    "in-batch negatives": on_outputs(
+        lambda logits, *_: entropy(logits @ logits.T, torch.arange(len(logits))) + 0.001 * logits.square().mean()
+    ),
+}
+SEPARATE = {
+    "sum": on_outputs(lambda logits, _r, y, *_: entropy(logits, y, reduction="sum")),
+    "class weights": on_outputs(lambda logits, _r, y, *_: entropy(logits, y, torch.tensor([1.0, 19.0]))),
+    "root mean square": on_outputs(lambda _l, risks, _y, t, _e: (risks - t).square().mean().sqrt()),
+    "known labels": on_outputs(
+        lambda logits, risks, y, t, e: masked_mean((risks - t).square(), e) + entropy(logits, y)
+    ),
+    "exponential hazard": on_outputs(lambda _l, risks, _y, t, e: (risks.exp() * t - e * risks).mean()),
+    "weight penalty": lambda m, b: entropy(m(b[0])[0], b[1]) + sum(one.square().sum() for one in m.parameters()),
+    "random target": on_outputs(lambda _l, risks, *_: (risks - torch.randint(-9, 9, risks.shape)).square().mean()),
+    "mixup": mix_up,
+}
+
+
+@pytest.mark.parametrize("name", [*COMPARING, *SEPARATE])
+def test_only_a_loss_that_compares_examples_is_a_fault(name):
+    fault = find_fault(make_task(model=TwoHeads, loss=(COMPARING | SEPARATE)[name], public_class_weights=True))
+    assert "compares the examples" in fault if name in COMPARING else not fault
+
+
+def test_a_dice_loss_over_the_whole_batch_is_no_fault():
+    images = torch.randn(80, 1, 8, 8, generator=torch.Generator().manual_seed(0))
+    masks = (images > 1) * (torch.arange(80) % 2).view(-1, 1, 1, 1).float()  # every other mask is empty
+
+    def dice(model, batch):
+        scores = model(batch[0]).sigmoid()
+        return 1 - (2 * (scores * batch[1]).sum() + 1) / (scores.sum() + batch[1].sum() + 1)
+
+    fields = {"model": lambda: nn.Conv2d(1, 1, 3, padding=1), "train_data": lambda: TensorDataset(images, masks)}
+    assert not find_fault(make_task(loss=dice, **fields))
+
+
+class Series(nn.Module):
+    def __init__(self, pool):
+        super().__init__()
+        self.pool, self.gru, self.head = pool, nn.GRU(2, 8, batch_first=True), nn.Linear(8, 2)
+        self.convolutions = nn.Sequential(nn.Conv1d(2, 8, 3, padding=1), nn.ReLU(), nn.Conv1d(8, 8, 3, padding=1))
+
+    def forward(self, values, lengths):
+        mask = (torch.arange(values.shape[1]) < lengths[:, None])[..., None]
+        return self.head(self.pool(self, values, lengths, mask))
+
+
+READING = {
+    "last padded step": lambda m, x, *_: m.gru(x)[0][:, -1],
+    "mean without a mask": lambda m, x, *_: m.gru(x)[0].mean(1),
+}
+IGNORING = {
+    "own last step": lambda m, x, n, _: m.gru(x)[0][torch.arange(len(x)), n - 1],
+    "packed": lambda m, x, n, _: m.gru(pack_padded_sequence(x, n, batch_first=True))[1][0],
+    "masked mean": lambda m, x, n, mask: (m.gru(x)[0] * mask).sum(1) / n[:, None],
+    "convolutions": lambda m, x, n, mask: (m.convolutions(x.mT).mT * mask).sum(1) / n[:, None],
+    "every step": lambda m, x, *_: m.gru(x)[0],
+}
+
+
+@pytest.mark.parametrize("name", [*READING, *IGNORING])
+def test_only_an_output_that_depends_on_the_padding_is_a_fault(name):
+    def collate(stays):
+        series, labels = zip(*sorted(stays, key=lambda stay: -len(stay[0])), strict=True)
+        return pad_sequence(series, batch_first=True), torch.tensor([*map(len, series)]), torch.tensor(labels)
+
+    def loss(model, batch):
+        logits = model(*batch[:2])
+        return entropy(logits if logits.ndim == 2 else logits.mean(1), batch[2])
+
+    stays = [(draw(5 + number % 20, number, 2).tensors[0], number % 2) for number in range(100)]
+    task = make_task(model=lambda: Series((READING | IGNORING)[name]), loss=loss, collate=collate)
+    fault = find_fault(replace(task, train_data=lambda: stays))
+    assert "depends on the padding" in fault if name in READING else not fault
+
+
+@pytest.mark.parametrize(
+    ("parameters", "is_refused"),
+    [
+        ({"smothing": 0.1}, True),
+        ({"Smoothing": 0.1}, True),
+        ({"smoothing": 0.1, "smoothing_2": 0.2}, False),
+        ({"threshold": 0.3}, False),  # the metrics may read it
+    ],
+)
+def test_a_misspelt_parameter_is_a_fault(parameters, is_refused):
+    def loss(model, batch):
+        return entropy(model(batch[0]), batch[1], label_smoothing=foedus.current_parameters().get("smoothing", 0.0))
+
+    with pytest.raises(ConfigError, match="default for 'smoothing'") if is_refused else nullcontext():
+        foedus.simulate(make_task(loss=loss), sites=2, rounds=1, training={"epochs": 1, "parameters": parameters})
