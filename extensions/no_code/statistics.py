@@ -344,8 +344,8 @@ def _check_misfits(counts: Mapping[str, _Counts]) -> list[str]:
     if serious:
         raise ConfigError(
             f"{'; '.join(serious)}; training has not started, and only the first statistics were charged",
-            hint=f"a site may use another unit or other codes; {CHECK_HINT}; then correct the dictionary, or set "
-            "reuse_statistics = false if a site corrects its table",
+            hint=f"a site may use another unit or other codes; {CHECK_HINT}; then correct the dictionary, or the "
+            "site corrects its table and registers it again",
         )
     return [f"{text}, which count as missing; {CHECK_HINT}" for text in found.values()]
 
@@ -395,7 +395,7 @@ def _count_target(
         message = f"the target {name} is not {wanted} in about {other:.0f} of {other + max(usable, 0):.0f} rows"
         if other > 0.1 * (other + usable) or misspelt:
             fix = ', with model = "logistic"' if tabular.model == "linear" else ""
-            again = "if a site corrects its table, set reuse_statistics = false"
+            again = "a site that corrects its table registers it again"
             raise ConfigError(message, hint=f"list its labels as classes in [tabular]{fix}; {again}")
         respell = "; a site that names a class differently needs --replace in 'site data add', or the model is biased"
         warnings.append(f"{message}, which are not used{respell if tabular.labels else ''}")

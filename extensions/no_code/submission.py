@@ -90,7 +90,7 @@ async def submit_tabular(
         RoundFailed, TooFewSites: Sites are missing.
     """
     sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
-    reusable = await _list_reusable(stub, plan)
+    reusable = await _list_reusable(stub, plan, sites)
     if review and await find_same_query(stub, next(gather_statistics(plan, sites)), reusable) is None:
         await review(stub, plan, sites)
     conventions, check_ids = await _compare_sites(stub, plan, sites, reusable, note)
@@ -129,7 +129,7 @@ async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float,
 
 async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[Query]:
     """Return what a submission would ask the sites, as far as that is known without asking them."""
-    earlier = [one for one in await _list_reusable(stub, plan) if one.state == "answered"]
+    earlier = [one for one in await _list_reusable(stub, plan, sites) if one.state == "answered"]
     if await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is None:
         return await asyncio.to_thread(draft_queries, plan, sites)
     conventions, _ = await _compare_sites(stub, plan, sites, earlier, log.info)  # it only reads earlier answers
@@ -143,9 +143,20 @@ async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) 
     return [query]
 
 
-async def _list_reusable(stub: Stub, plan: TabularPlan) -> list[operations_pb2.Query]:
+async def _list_reusable(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[operations_pb2.Query]:
+    """Return the queries since a site last replaced a table, and those by which an unfinished run is recognised."""
+    if not plan.tabular.reuse_statistics:
+        return []
+    members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+    since = max((one.tables_replaced_unix_seconds for one in members if one.name in sites), default=0.0)
+    plans = [read_stored_plan(run.plan_json) for run in await _list_unfinished(stub, plan.name)]
+    used = {id for one in plans if one.privacy for id in one.training.parameters.get(STATISTICS, ())}
     listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
-    return [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
+    return [
+        one
+        for one in reversed(listed)
+        if one.state != "failed" and (one.created_unix_seconds > since or one.id in used)
+    ]
 
 
 def _read_names(plan: TabularPlan) -> Cohort:
@@ -262,12 +273,13 @@ def _dump(plan: TabularPlan) -> str:
 
 async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
     """Return a run that was submitted with this plan and has neither finished nor been stopped, if any."""
-    for run in reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs):
-        if run.state not in ("finished", "stopped") and run.name == plan.name:
-            shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run.id))
-            if _has_plan(shown, plan):
-                return shown
-    return None
+    return next((run for run in await _list_unfinished(stub, plan.name) if _has_plan(run, plan)), None)
+
+
+async def _list_unfinished(stub: Stub, name: str) -> list[operations_pb2.Run]:
+    runs = reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs)
+    ids = [run.id for run in runs if run.state not in ("finished", "stopped") and run.name == name]
+    return [await stub.ShowRun(operations_pb2.RunRequest(run=id)) for id in ids]
 
 
 def _has_plan(run: operations_pb2.Run, plan: Plan) -> bool:
