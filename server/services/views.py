@@ -11,6 +11,7 @@ from ...core.notice import Notice
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
+from ...protos.features import find_tables_replaced
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ...protos.versions import describe_mismatch
@@ -167,6 +168,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         message.is_split_worker = SPLIT_WORKER in session.hello.features
         message.version = session.hello.version
         message.device = session.hello.device
+        message.tables_replaced_unix_seconds = find_tables_replaced(session.hello, session.since)
         message.copy_origin = session.find_copy(fed.clock.now())
         message.clock_skew_seconds = session.hello.unix_seconds - session.since
         message.working_on = str(session.working_on) if session.working_on else ""

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from contextlib import asynccontextmanager, suppress
 from functools import reduce
 from importlib.util import find_spec
@@ -20,6 +21,7 @@ from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError, FoedusError, PolicyRefused, TooFewSites
 from foedus.extensions.analytics.query import Query
+from foedus.extensions.no_code.model import TabularModel
 from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.recipe import build_run
 from foedus.extensions.no_code.review import require_acceptance, review_tabular
@@ -363,6 +365,36 @@ async def test_sites_without_a_budget_repeat_a_private_plan(tmp_path, rule):
             run = await trial.submit(make_plan(epsilon=8, rounds=1, aggregator=rule))
             shown = await trial.local.ended(run.id)
             assert (shown.state, shown.reason) == ("finished", "")
+
+
+async def test_statistics_are_gathered_anew_after_a_correction_unless_the_run_is_unfinished(tmp_path):
+    async def correct(factor):
+        started = time.time()
+        for index, home in enumerate(trial.homes):
+            file = tmp_path / f"site-{index}.csv"
+            pd.read_csv(file).eval(f"income = income * {factor}").to_csv(file, index=False)
+            words = ["site", "data", "add", str(file), "--columns", ",".join([*FEATURES, "cost"])]
+            assert CliRunner().invoke(root, [*words, "--home", str(home.path)]).exit_code == 0
+        while True:  # the sites announce it when they next read their policies
+            members = (await trial.local.operator().ListSites(operations_pb2.ListSitesRequest())).sites
+            if sum(one.tables_replaced_unix_seconds > started for one in members) == len(trial.homes):
+                return
+            await asyncio.sleep(0.1)
+
+    async def read_scale(run):
+        shown = await trial.local.ended(run.id)
+        assert (shown.state, shown.reason) == ("finished", "")
+        features = TabularModel.from_model(trial.local.model(shown.last_sha256)).preprocessing.features
+        return features[FEATURES.index("income")].scale
+
+    plan, scale = make_plan(epsilon=4, rounds=8), make_patients(3000).income.std()
+    async with federation(tmp_path) as trial:
+        run = await trial.submit(plan)
+        await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action="pause"))
+        await correct(0.001)
+        assert (await trial.submit(plan)).id == run.id
+        assert 0.1 < await read_scale(run) / scale < 10
+        assert 0.1 < 1000 * await read_scale(await trial.submit(plan)) / scale < 10
 
 
 async def test_a_paused_run_passes_the_review_and_continues(tmp_path):
