@@ -93,22 +93,34 @@ def test_study_waits_until_the_unit_is_corrected(tmp_path):
     assert float(risks.mean()) == pytest.approx(labels.mean(), abs=0.1)
 
 
-def test_runs_without_approvals_name_the_site_and_a_later_approval_is_refused(tmp_path):
+def test_site_without_approvals_waits_too_and_a_later_approval_is_refused(tmp_path):
     plan = {"name": "risk", "task": "risk", "rounds": 3, "privacy": None, "training": {"steps": 10}}
     with LocalFederation(tmp_path) as federation:
         homes, model = start(federation, strict=False), tmp_path / "model.safetensors"
-        client = federation.client
-        for initial in (build(*draw(100, 0)), model):  # the second study keeps the scale
-            run = client.wait(client.submit(plan, initial))
-            (notice,) = (notice for notice in run.notices if notice.code.startswith("columns_"))
-            assert (run.state, notice.code, notice.level) == ("finished", "columns_differ_west", "warning")
-            assert "creatinine" in notice.text
-            assert "±" not in notice.text
-            client.fetch(run, "last", model)
+        client, west = federation.client, homes["west"]
+
+        def submit_until_west_waits(initial, **keys):
+            run = client.submit(plan | keys, initial).id
+            reason = until(lambda: "differ grossly" in (text := client.status(run).reason) and text)
+            assert "west (" in reason
+            assert "±" not in reason
+            assert "--accept-columns" in approve(west, run).exception.hint
+            return run
+
+        first = submit_until_west_waits(build(*draw(100, 0)), aggregator="median", protection="none")
+        assert approve(west, first, "--accept-columns").exit_code == 0
+        (notice,) = (notice for notice in client.wait(first).notices if notice.code.startswith("columns_"))
+        assert (notice.code, "creatinine" in notice.text, "±" in notice.text) == ("columns_accepted_west", True, False)
         assert "columns_differ" in federation.log("west")
+        client.fetch(first, "last", model)
         assert ModelFile.open(model).read_scale()[2] < 2  # west has not shifted the centre of creatinine
 
-        west = homes["west"]
+        second = submit_until_west_waits(model)  # it keeps the scale
+        export(tmp_path / "west.npz", "west")
+        assert approve(west, second).exit_code == 0
+        assert not [notice for notice in client.wait(second).notices if notice.code.startswith("columns_")]
+
+        export(tmp_path / "west.npz", "west", to_micromoles)
         set_policy(west, {"approve_studies": True})
         third = client.submit(plan, model).id
         wait_for_proposal(west, third)
