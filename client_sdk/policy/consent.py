@@ -31,7 +31,7 @@ from .datasets import TABLES_DATASET, pop_stored_keys
 from .ledger.settings import NO_LIMIT, SITE_DATASET, DatasetSettings
 from .profiles import apply_profile, find_profile
 from .schema import DECLARES_SPLIT
-from .tables.registered import TableEntry
+from .tables.registered import TableEntry, record_replacement
 
 NO_CODE = "0" * 64  # pins the tabular task of a site that declares a dataset for its tables, but allows no training
 _LOOSEN = "add --loosen if that is intended"
@@ -99,7 +99,10 @@ def register_table(
         tables[name] = entry.model_dump(mode="json", exclude_defaults=True)
 
     MountRecord(home.path, entry.path).add(home.path / entry.path)
-    return _edit_policy(home, edit), replaced
+    policy = _edit_policy(home, edit)
+    if replaced:
+        record_replacement(home)
+    return policy, replaced
 
 
 def select_profile(home: SiteHome, profile: str, *, loosen: bool = False) -> Policy:
@@ -243,6 +246,7 @@ def unregister_table(home: SiteHome, name: str) -> Policy:
     def edit(document: Document, policy: Policy) -> None:
         get_entry(policy, name)
         del document["data"]["tables"][name]
+        record_replacement(home)
 
     return _edit_policy(home, edit)
 
@@ -351,10 +355,6 @@ def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
         _rewrite_stored_keys(document, policy)
         for name in policy.find_tables(dataset) or [dataset]:
             _get_table(document, "datasets", name)["max_epsilon"] = _format_budget(wanted)
-    modes = task.protections if (task := policy.tasks.get(TABULAR_TASK)) else None
-    is_lifted = wanted == math.inf and policy.has_budget("")
-    if is_lifted and modes in (("masks", "committee"), ("masks", "committee", "homomorphic")):  # see ``_set_training``
-        document["tasks"][TABULAR_TASK]["protections"] = [mode for mode in modes if mode != "committee"]
 
 
 def _require_no_raise(policy: Policy, dataset: str, max_epsilon: float) -> None:
@@ -427,9 +427,7 @@ def _set_training(document: Document, policy: Policy, consent: Consent) -> None:
         del document["tasks"][TABULAR_TASK]
     elif training or (training is None and "data" not in policy.model_fields_set):
         task = _get_table(document, "tasks", TABULAR_TASK)
-        # Two committee candidates can read an update, which is acceptable only if it has DP-SGD noise.
-        has_budget = policy.has_budget("") if consent.max_epsilon is None else math.isfinite(consent.max_epsilon)
-        modes = ["masks", "committee"] if has_budget else ["masks"]
+        modes = ["masks", "committee"]
         if "homomorphic" in policy.protections:  # the owner has opted in
             modes.append("homomorphic")
         if listed is None or listed.code_sha256 == NO_CODE:

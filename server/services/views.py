@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict
+from functools import cache
 
 from ...core import extensions
 from ...core.notice import Notice
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
+from ...protos.features import find_tables_replaced
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ...protos.versions import describe_mismatch
+from ..api.messages import append_round, read_run
 from ..api.verdict import has_model_metrics
 from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
@@ -98,6 +101,24 @@ def _select_compared(record: Run, rounds: Iterable[Round]) -> list[Round]:
     return [round for round in evaluated if round.number in numbers]
 
 
+def bind_verdicts(fed: Federation) -> Callable[[str], bool]:
+    """Return ``Federation.prefers_best``. Every site that connects asks about the recent runs, so it has a cache."""
+
+    @cache
+    def judge(id: str, _last: tuple[int, str]) -> bool:  # an extension changes the last model
+        record = fed.runs.find(id)
+        run = run_to_pb(fed, record)
+        for message in rounds_to_pb(fed, record, compared_only=True):
+            append_round(run, message)
+        return read_run(run).judged_model == "best"
+
+    def prefers_best(id: str) -> bool:
+        record, last = fed.runs.find(id), fed.rounds.last_model(id)
+        return last is not None and record.best_sha256 not in (None, last[1]) and judge(id, last)
+
+    return prefers_best
+
+
 def find_common_model(models: Collection[str]) -> str:
     """Return the model digest that all sites of a gossip run share, or "" if their models differ."""
     return next(iter(models)) if len(models) == 1 else ""
@@ -147,6 +168,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         message.is_split_worker = SPLIT_WORKER in session.hello.features
         message.version = session.hello.version
         message.device = session.hello.device
+        message.tables_replaced_unix_seconds = find_tables_replaced(session.hello, session.since)
         message.copy_origin = session.find_copy(fed.clock.now())
         message.clock_skew_seconds = session.hello.unix_seconds - session.since
         message.working_on = str(session.working_on) if session.working_on else ""

@@ -27,6 +27,7 @@ def make_tasks(broken=()):
         features = torch.randn(2 * size, 4, generator=generator)
         labels = (features[:, 0] + 2 * torch.randn(2 * size, generator=generator) > 0).long()
         weights = torch.full((2 * size,), float(site not in broken))  # a broken site has no loss and no gradient
+        weights[0] = 1  # without any, the run would not start
         records = list(zip(features, labels, weights, strict=True))
         return TorchTask(
             name="toy",
@@ -60,7 +61,7 @@ def test_pure_noise_pauses_a_run_until_it_is_resumed(tmp_path):
         assert all(one.training_epsilon < 3 for one in paused.privacy_by_site.values())
         client.resume(run)
         assert client.wait(run, 120).round == 4
-        weights_D = ModelFile.open(client.fetch(run, path=tmp_path / "last").path).read().trainable_D
+        weights_D = ModelFile.open(client.fetch(run, "last", tmp_path / "last").path).read().trainable_D
     assert np.abs(weights_D).max() < 10  # the settings are the prior's, not those of a peak of the noise
 
 
