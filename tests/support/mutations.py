@@ -229,7 +229,7 @@ MUTATIONS = {
     ),
     "truncated-transport-file": Mutation("StatisticalFile._check_end", "test_a_truncated_file_is_refused"),
     "report-overwrites-foreign-file": Mutation(
-        "folder._claim", "test_a_report_does_not_overwrite_a_foreign_file", "name not in earlier", "False"
+        "overwrite.draft_folder", "test_a_report_does_not_overwrite_a_foreign_file", "name in listed", "True"
     ),
     "regression-shows-rare-terms": Mutation(
         "design.choose_design", "test_estimates_from_very_few_records_are_withheld", "frozenset(rare)", "frozenset()"
