@@ -164,7 +164,7 @@ class TorchNetwork:
 
     def _compute_loss(self, batch: Any, outputs_NO: Floats) -> tuple[float, Floats]:
         """Return the task's loss of a batch with these outputs, and its gradient."""
-        outputs = torch.tensor(outputs_NO, dtype=self._head.weight.dtype, requires_grad=True)
+        outputs = torch.tensor(outputs_NO, dtype=next(self._head.parameters()).dtype, requires_grad=True)
         # A distribution rejects an infinite parameter, and a loss may return a constant for a batch without labels.
         with isolated_randomness(0, self._data(False).device), torch.enable_grad(), suppress(ValueError, RuntimeError):
             loss = compute_loss_at(self._task.loss, self._module, copy_batch(batch), self._head, outputs)

@@ -87,7 +87,7 @@ class PersonSums:
             return _Queue(passes=[(positions, shared_BP)])
         form = type(gradient), *((factor.shape[1:], factor.dtype) for factor in factors)
         template = replace_factors(gradient, iter(factors))
-        rows = zip(positions.tolist(), zip(*(factor.split(1) for factor in factors), strict=True), strict=True)
+        rows = zip(positions.tolist(), zip(*(torch.split(factor, 1) for factor in factors), strict=True), strict=True)
         return _Queue(examples=[_Example(position, template, own, form) for position, own in rows])
 
     def _add_passes(self, name: str, queue: _Queue, end: int) -> None:

@@ -18,6 +18,7 @@ from ...core.protections import MODES
 from ...errors import BaseUnavailable, DiskFull, FoedusError, PolicyRefused, TaskFailed
 from ...models.modelfile import Model, ModelFile, write_round_model
 from ...plan import Evaluation, Protection
+from ...privacy.events import NoiselessRelease
 from ...protos.messages import ActivityKind
 from ..policy.ledger.entries import Use
 from ..storage.columns import ColumnStore

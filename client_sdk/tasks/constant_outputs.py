@@ -44,7 +44,7 @@ class ModelCall:
     def compute_loss(self, loss: Loss, module: nn.Module, outputs_NO: Tensor) -> Tensor:
         """Return the mean loss if the model returned ``outputs_NO``. Its forward pass does not run."""
         sizes = [leaf.numel() // self.size for leaf in _list_tensors(self.outputs)]
-        parts = iter(outputs_NO.expand(self.size, -1).split(sizes, 1))
+        parts = iter(torch.split(outputs_NO.expand(self.size, -1), sizes, 1))
 
         def substitute(own: Any) -> Any:
             return _normalise_like(next(parts).reshape(own.shape).to(own), own) if _list_tensors(own) else own
@@ -107,7 +107,7 @@ class OutputRecorder:
         tensors = _list_tensors(outputs)
         if len(outputs) != 1 or not tensors or any(one.numel() == 1 and one.item() == value != 0 for one in tensors):
             return value  # a model may also return its own loss
-        size = size or len(torch.atleast_1d(tensors[0]))
+        size = size or (len(tensors[0]) if tensors[0].dim() else 1)
         if size and all(one.numel() % size == 0 for one in tensors):
             self.calls[number] = ModelCall(to_device(batch, CPU), to_device(outputs[0], CPU), size)
             if number and len(self.calls) * count_bytes([batch, tensors]) > MAX_BYTES:
@@ -130,7 +130,7 @@ class OutputRecorder:
         """Return the sum of the examples' losses, and its gradient."""
         total, gradients = 0.0, []
         with isolated_randomness(SEED, device), torch.enable_grad():
-            for call, part in zip(calls, outputs_NO.split([call.size for call in calls]), strict=True):
+            for call, part in zip(calls, torch.split(outputs_NO, [call.size for call in calls]), strict=True):
                 placed, leaf = to_device(call, device), part.detach().requires_grad_()
                 value = call.size * placed.compute_loss(loss, self._module, leaf)
                 total += value.item()

@@ -203,14 +203,14 @@ def list_factors(gradient: Any) -> list[Tensor]:
     """Return the tensors in which a ``PerSampleGradient`` is stored. Each has one row per example."""
     if isinstance(gradient, Tensor):
         return [gradient]
-    return [factor for name in _list_parts(type(gradient)) for factor in list_factors(getattr(gradient, name))]
+    return [factor for name in _list_parts(gradient.__class__) for factor in list_factors(getattr(gradient, name))]
 
 
 def replace_factors(gradient: Any, factors: Iterator[Tensor]) -> Any:
     """Return a gradient of the same kind with the next of ``factors``, in the order of ``list_factors``."""
     if isinstance(gradient, Tensor):
         return next(factors)
-    parts = {name: replace_factors(getattr(gradient, name), factors) for name in _list_parts(type(gradient))}
+    parts = {name: replace_factors(getattr(gradient, name), factors) for name in _list_parts(gradient.__class__)}
     return replace(gradient, **parts)
 
 

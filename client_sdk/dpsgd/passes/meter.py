@@ -52,7 +52,7 @@ class MemoryMeter(TorchDispatchMode):
         return {storage for storage in storages if storage.device.type == self._device.type}
 
 
-class CostMeter(MemoryMeter):
+class CostMeter(MemoryMeter):  # type: ignore[no-untyped-call]
     """Also estimates the time of a pass, in nanoseconds.
 
     Attributes:
