@@ -229,7 +229,10 @@ MUTATIONS = {
     ),
     "truncated-transport-file": Mutation("StatisticalFile._check_end", "test_a_truncated_file_is_refused"),
     "report-overwrites-foreign-file": Mutation(
-        "overwrite.draft_folder", "test_a_report_does_not_overwrite_a_foreign_file", "or name in listed", "or True"
+        "overwrite.draft_folder",
+        "test_a_report_does_not_overwrite_a_foreign_file",
+        "overwrite or name in listed",
+        "True",
     ),
     "regression-shows-rare-terms": Mutation(
         "design.choose_design", "test_estimates_from_very_few_records_are_withheld", "frozenset(rare)", "frozenset()"
