@@ -88,6 +88,7 @@ def model(
 @force_option
 @click.option("--personal", is_flag=True, help="Use the site's latest personal model instead of --model.")
 @click.option("--person", help="The column with the person ID, to combine each person's rows as in training.")
+@click.option("--accept-columns", is_flag=True, help="Accept columns that seem to have other units or categories.")
 @read_options
 @home_option
 @json_option
@@ -98,6 +99,7 @@ def predict(
     overwrite: bool,
     personal: bool,
     person: str | None,
+    accept_columns: bool,
     options: ReadOptions,
     home: Path,
     as_json: bool,
@@ -125,7 +127,9 @@ def predict(
                 print_warning(warning)
             echo(f"using the personal model of run {fetched.run}, round {fetched.personal_round}", err=True)
         site = home if "home" in given or home.exists() else None
-        predictions = extensions.no_code.predict(model, file, options, home=site, warn=print_warning, person=person)
+        predictions = extensions.no_code.predict(
+            model, file, options, home=site, warn=print_warning, person=person, accept_columns=accept_columns
+        )
     predictions.to_csv(out, overwrite=overwrite)
     data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings, "filled": predictions.filled}
     if predictions.filled:

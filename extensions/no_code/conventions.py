@@ -91,7 +91,7 @@ def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answe
         raise ConfigError(
             "; ".join([*problems, _UNSPENT]),
             hint="define each such column in [dictionary], with its unit or all its valid codes; a site maps other "
-            "codes with --replace COLUMN:OLD=NEW. If the column is a count, give it an entry in tabular.ranges",
+            'codes with --replace COLUMN:OLD=NEW. If the column is a count, define it with type = "number"',
         )
     table, num_sites = marks[plan.tabular.target], answered[0][1].num_sites
     num_unchecked = num_sites - table.get(_HAS_LAYOUT, 0)
@@ -137,10 +137,14 @@ def _describe_shift(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> s
 
 
 def _may_be_intended(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> bool:
-    """Return whether the plan gives a column a range, as for a count, or a definition that allows all its codes."""
+    """Return whether the plan declares a column as a count, or as a category that allows all its codes."""
+    codes = _list_codes(sites)
     if name not in plan.dictionary:
-        return name in plan.tabular.ranges
+        if name not in plan.tabular.ranges or sum(high - low == 1 for low, high in codes) > 1:  # 0/1 beside 1/2
+            return False
+        least, most = plan.tabular.ranges[name]
+        return all(least <= low and high <= most for low, high in codes)
     variable = plan.dictionary[name]
     if variable.categories:
-        return bool((find_categories(np.unique(_list_codes(sites)), list(variable.index_spellings())) >= 0).all())
+        return bool((find_categories(np.unique(codes), list(variable.index_spellings())) >= 0).all())
     return variable.type == "number"

@@ -99,6 +99,7 @@ def predict(
     home: str | os.PathLike[str] | None = None,
     warn: Callable[[str], None] = log.warning,
     person: str | None = None,
+    accept_columns: bool = False,
 ) -> Predictions:
     """Score every record of a CSV, Excel, Parquet, SPSS, Stata or SAS file with a model of the tabular task.
 
@@ -113,6 +114,7 @@ def predict(
             their meaning, such as ``missing`` and ``replace``, also apply.
         warn: Receives each of ``Predictions.warnings``.
         person: A column of person IDs. Each person then gets one prediction, from their rows as training combined them.
+        accept_columns: Score the file even if a column seems to have another unit or other categories.
 
     Raises:
         ConfigError: The model is not tabular, a feature is missing or does not fit the dictionary, a numeric feature
@@ -136,7 +138,8 @@ def predict(
     table = _apply_dictionary(table, dictionary)
     columns = {feature.column: _read_feature(table, feature) for feature in features}
     unusual = [
-        describe_unusual(one, columns[one.column], table.rows, is_defined=one.column in dictionary) for one in features
+        describe_unusual(one, columns[one.column], table.rows, is_accepted=accept_columns or one.column in dictionary)
+        for one in features
     ]
     filled = _list_filled(table, features)
     warnings = tuple(filter(None, (*changes, *doubts, *unusual)))

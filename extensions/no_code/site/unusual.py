@@ -17,18 +17,20 @@ MIN_CLIPPED = 3  # one or two patients may have extreme values
 MIN_KNOWN = 10  # the expected number of values in frequent categories
 MIN_DISTINCT = 10  # fewer values may be a grid, or a narrow band of patients
 MIN_DEVIATIONS = 2.5  # a plan's ``ranges`` span two scales on either side, wherever the values lie in them
+MIN_RATIO = 8  # of the model's centre to a file's large values; glucose in mmol/L instead of mg/dL gives about 10
+_ACCEPT = "If the values are right, add --accept-columns (accept_columns=True in Python)"
 
 
 def describe_unusual(
-    feature: Numeric | Categorical, values_R: npt.NDArray[Any], rows_R: npt.NDArray[Any], *, is_defined: bool
+    feature: Numeric | Categorical, values_R: npt.NDArray[Any], rows_R: npt.NDArray[Any], *, is_accepted: bool
 ) -> str:
     """Return a warning about a feature's unusual values, or "".
 
     Raises:
-        ConfigError: The column as a whole differs from the training data, and no dictionary ``is_defined`` for it.
+        ConfigError: The column as a whole differs from the training data, unless it ``is_accepted``.
     """
     found = np.flatnonzero(feature.find_unusual(values_R))
-    if not is_defined:
+    if not is_accepted:
         present_R = values_R[find_present(values_R)]
         if isinstance(feature, Numeric):
             _require_unit(feature, present_R, len(found))
@@ -50,13 +52,21 @@ def _require_unit(feature: Numeric, values_R: npt.NDArray[Any], num_clipped: int
     if len(np.unique(values_R)) >= MIN_DISTINCT:  # a smaller unit is not clipped
         is_far = abs(np.median(values_R) - feature.centre) > MIN_DEVIATIONS * feature.scale
         differs |= is_far and bool(compare_columns(encode_rows(values_R[:, None]), [feature.centre, feature.scale]))
-    if differs:
+    if differs or _is_near_zero(feature, values_R):
         name, expected = feature.column, f"{feature.centre:.4g} ± {feature.scale:.4g}"
         raise ConfigError(
             f"{name!r} has the median {np.median(values_R):.4g}, but the model expects {expected}",
             hint=f"convert it to the unit of the training data, as with --rename raw={name} --derive "
-            f"'{name}=raw/1000', or read a code as missing with --missing {name}:CODE",
+            f"'{name}=raw/1000', or read a code as missing with --missing {name}:CODE. {_ACCEPT}",
         )
+
+
+def _is_near_zero(feature: Numeric, values_R: npt.NDArray[Any]) -> bool:
+    """Find a smaller unit in a wide column, whose centre is only a few scales from zero."""
+    if feature.centre == 2 * feature.scale:  # a plan's range from zero says nothing about the usual size
+        return False
+    sizes_R = np.abs(values_R[values_R != 0])  # zeros are the same in every unit
+    return len(sizes_R) >= MIN_DISTINCT and bool(MIN_RATIO * np.quantile(sizes_R, 0.95) < feature.centre)
 
 
 def _require_categories(feature: Categorical, values_R: npt.NDArray[Any], num_unknown: int) -> None:
@@ -70,5 +80,5 @@ def _require_categories(feature: Categorical, values_R: npt.NDArray[Any], num_un
             f"{num_unknown} of {len(values_R)} values of {name!r}, such as {first!r}, are categories that were rare or "
             "absent in training",
             hint=f"spell them as in the training data with --replace {name}:OLD=NEW, or read a new category as "
-            f"missing with --missing {name}:NEW",
+            f"missing with --missing {name}:NEW. {_ACCEPT}",
         )

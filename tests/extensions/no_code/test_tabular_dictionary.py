@@ -4,6 +4,8 @@ import foedus
 import numpy as np
 import pandas as pd
 import pytest
+from click.testing import CliRunner
+from foedus.cli import root
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.studies.terms import Terms, is_part_of, outline_tabular
 from foedus.core.parameters import use_parameters
@@ -13,6 +15,7 @@ from foedus.extensions.no_code.plan import TabularPlan
 from foedus.extensions.no_code.site.rows import read_file
 from foedus.extensions.no_code.site.task import TabularTask
 from foedus.extensions.no_code.statistics import gather_statistics
+from foedus.models.modelfile import write_model
 from sklearn.linear_model import LogisticRegression
 
 TABULAR = {"target": "event", "features": ["weight", "sex"], "model": "logistic"}
@@ -213,6 +216,17 @@ def test_shifted_numbers_stop_the_plan_unless_they_have_a_range(tmp_path, target
     foedus.simulate_tabular(plan | {"tabular": tabular | {"ranges": {"illnesses": [0, 5]}}}, files)
 
 
+@pytest.mark.parametrize(("num_codes", "limits"), [(2, [0, 1]), (2, [0, 2]), (4, [0, 3]), (4, [1, 4])])
+def test_a_range_does_not_excuse_shifted_codes(tmp_path, num_codes, limits):
+    frames = [one.assign(stage=one.id % num_codes + (number == 3)) for number, one in enumerate(SITES)]
+    tabular = TABULAR | {"features": ["weight", "stage"], "ranges": {"stage": limits}}
+    plan, files = {"name": "t", "rounds": 1, "privacy": None, "tabular": tabular}, save(tmp_path, *frames)
+    with pytest.raises(ConfigError, match=f"'stage' has the codes 0 to {num_codes - 1} at some sites") as caught:
+        foedus.simulate_tabular(plan, files)
+    assert 'type = "number"' in caught.value.hint
+    foedus.simulate_tabular(plan | {"dictionary": {"stage": {"type": "number"}}}, files)
+
+
 def test_a_count_whose_frequent_values_start_higher_at_one_site_is_not_a_code(tmp_path):
     counts = [[150, 150, 100, 60, 32, 8]] * 3 + [[8, 100, 150, 130, 80, 32]]
     frames = [one.assign(illnesses=np.repeat(range(6), own)) for one, own in zip(SITES, counts, strict=True)]
@@ -266,6 +280,36 @@ def test_predict_refuses_another_unit_or_spelling_until_it_is_converted(bare_mod
 )
 def test_predict_scores_unusual_patients(bare_model, tmp_path, frame):
     assert len(foedus.predict(bare_model, *save(tmp_path, frame))) == len(frame)
+
+
+@pytest.mark.parametrize(("mean", "deviation", "factor"), [(90, 40, 88.4), (120, 50, 18)])
+def test_predict_refuses_a_smaller_unit_of_a_wide_column(tmp_path, mean, deviation, factor):
+    def measure(frame, seed):
+        values = np.random.default_rng(seed).gamma((mean / deviation) ** 2, deviation**2 / mean, len(frame))
+        return frame.assign(level=values, dose=np.where(frame.id % 25, 0, 100 * values))
+
+    plan = {"name": "t", "rounds": 1, "privacy": None, "tabular": TABULAR | {"features": ["level", "dose"]}}
+    model = foedus.simulate_tabular(plan, save(tmp_path, *map(measure, SITES, range(4)))).model
+    new = measure(make_site(9), 9)
+    plain, smaller = save(tmp_path, new, new.assign(level=(new.level / factor).round(1)))
+    assert len(foedus.predict(model, plain)) == 500  # although 96% of the doses are zero
+    with pytest.raises(ConfigError, match="'level' has the median"):
+        foedus.predict(model, smaller)
+
+
+@pytest.mark.parametrize("change", [{"weight": np.linspace(2, 5, 100)}, {"sex": "X"}], ids=["newborns", "own category"])
+def test_predict_scores_a_refused_file_once_it_is_accepted(bare_model, tmp_path, monkeypatch, change):
+    monkeypatch.chdir(tmp_path)
+    file, first = save(tmp_path, NEW.assign(**change), NEW.assign(**change)[:1])
+    with pytest.raises(ConfigError) as caught:
+        foedus.predict(bare_model, file)
+    assert "--accept-columns (accept_columns=True" in caught.value.hint
+    found = foedus.predict(bare_model, file, accept_columns=True).columns["probability_1"]
+    assert found[0] == pytest.approx(foedus.predict(bare_model, first).columns["probability_1"][0], abs=1e-6)
+    model = write_model(tmp_path / "model", bare_model).path
+    words = ["site", "predict", str(file), "--model", str(model), "--accept-columns"]
+    assert CliRunner().invoke(root, words, catch_exceptions=False).exit_code == 0
+    np.testing.assert_allclose(pd.read_csv("predictions.csv").probability_1, found, atol=1e-6)
 
 
 def test_shifted_codes_of_a_declared_category_stop_the_plan(tmp_path):
