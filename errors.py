@@ -50,6 +50,10 @@ class Objection:
         return "; ".join(filter(None, (self.reason, self.fix)))
 
 
+# Part of the reason of a failed run that cannot be resumed.
+RESTART_HINT = "start a new run from a different model, since reusing this one could reveal an update"
+
+
 class FoedusError(Exception):
     """Base class of all foedus errors.
 

@@ -16,7 +16,7 @@ from ...core.configuration import validate
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import STATISTICS
 from ...core.site_names import require_known_sites
-from ...errors import ConfigError, TooFewSites
+from ...errors import RESTART_HINT, ConfigError, TooFewSites
 from ...models.modelfile import write_model
 from ...plan import MIN_MASKED_SITES, Cohort, Plan
 from ...planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
@@ -85,7 +85,8 @@ async def submit_tabular(
         review: Checks the plan among its sites before the first statistics are charged.
 
     Raises:
-        ConfigError: The plan is invalid or does not suit the sites' columns.
+        ConfigError: The plan is invalid or does not suit the sites' columns, or an unfinished private run has its
+            name and statistics but another plan.
         PolicyRefused: A site refuses a column, or its budget does not cover the whole plan. Nothing was spent.
         RoundFailed, TooFewSites: Sites are missing.
     """
@@ -109,6 +110,7 @@ async def submit_tabular(
             if earlier.state in ("failed", "paused"):
                 earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
             return earlier
+        await _require_no_other_run(stub, plan, query_ids[0])
         if reused:  # no query has asked whether the sites' budgets still cover the training
             check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
             operator.read_answers(check)
@@ -235,6 +237,8 @@ async def _gather(
         query = next(survey)
         while True:
             earlier_id = await find_same_query(stub, query, earlier)
+            if ids and not earlier_id and plan.privacy is not None:  # refuse before this query is charged
+                await _require_no_other_run(stub, plan, ids[0])
             shown = await _ask(stub, plan, query, earlier_id, note)
             answers = operator.read_answers(shown)
             reused = " (reused at no cost)" if earlier_id else ""
@@ -274,6 +278,20 @@ def _dump(plan: TabularPlan) -> str:
 async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
     """Return a run that was submitted with this plan and has neither finished nor been stopped, if any."""
     return next((run for run in await _list_unfinished(stub, plan.name) if _has_plan(run, plan)), None)
+
+
+async def _require_no_other_run(stub: Stub, plan: TabularPlan, query_id: str) -> None:
+    """Raise ConfigError if a run with the plan's name uses this query and can continue."""
+    for run in await _list_unfinished(stub, plan.name):
+        if run.state == "failed" and RESTART_HINT in run.reason:
+            continue
+        if query_id in read_stored_plan(run.plan_json).training.parameters.get(STATISTICS, ()):
+            raise ConfigError(
+                f"run {run.id} is {run.state}, and has the same name and statistics but other settings; "
+                "a second run would spend the privacy budget again",
+                hint=f"let that run finish, after 'foedus run resume {run.id}' if it is paused or failed, or end it "
+                f"with 'foedus run stop {run.id}' and submit again. To train both, give this plan another name",
+            )
 
 
 async def _list_unfinished(stub: Stub, name: str) -> list[operations_pb2.Run]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ....errors import ConfigError, SecureSumFailed
+from ....errors import RESTART_HINT, ConfigError, SecureSumFailed
 from ....plan import Cohort
 from ...federation import Federation
 from ...rounds.protection import Attempt
 from ...storage.records import Run
 from ..roster import list_roster_sites
-from .recovery import RESTART_HINT, Exclusions, find_exclusions, reduce_plan
+from .recovery import Exclusions, find_exclusions, reduce_plan
 
 
 def list_eligible(fed: Federation, run: Run, number: int) -> list[str]:

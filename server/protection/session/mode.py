@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from ....errors import FoedusError, RunStateError, SecureSumFailed
+from ....errors import RESTART_HINT, FoedusError, RunStateError, SecureSumFailed
 from ....plan import DEFAULT_MIN_SITES, Cohort, Plan
 from ....planning.sampling import SampledCohort
 from ....privacy.secagg.abort import AbortCode
@@ -21,7 +21,7 @@ from .collection import abort_after_unmasking, collect_masked_updates
 from .dropouts import leave_session
 from .eligibility import filter_eligible, list_eligible, reduce_cohort
 from .evaluation import close_session, pool_metrics
-from .recovery import RESTART_HINT, find_exclusions, require_next_round
+from .recovery import find_exclusions, require_next_round
 from .site_limits import map_announced_sizes
 from .step import aggregate_session
 from .uploads import MaskedUpload

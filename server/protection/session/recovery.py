@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ....algorithms.compression.uploads import shrink_layout
-from ....errors import SecureSumFailed
+from ....errors import RESTART_HINT, SecureSumFailed
 from ....plan import Plan
 from ....planning.validation import validate_plan
 from ....privacy.secagg.abort import AbortCode
@@ -19,8 +19,6 @@ from ....privacy.secagg.planning.validation import validate_secagg_model
 from ....protos.messages import Phase, Work
 from ...federation import Federation
 from ...storage.records import Participation, Round, RoundState, Run, Verdict
-
-RESTART_HINT = "start a new run from a different model, since reusing this one could reveal an update"
 
 
 @dataclass(frozen=True, slots=True)

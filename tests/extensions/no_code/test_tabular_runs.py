@@ -19,7 +19,7 @@ from foedus.client_sdk.connection.results import export_site_model
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
-from foedus.errors import ConfigError, FoedusError, PolicyRefused, TooFewSites
+from foedus.errors import RESTART_HINT, ConfigError, FoedusError, PolicyRefused, TooFewSites
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.no_code.model import TabularModel
 from foedus.extensions.no_code.plan import TabularPlan
@@ -32,6 +32,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import ask_query, extend, run_query
 from foedus.server.dashboard.pages.budgets import list_spending
+from foedus.server.storage.records import RunState
 from loopback import loopback, typed
 from opt_outs import set_policy
 from real_sites import enrolled, make_adder, serving, sign_roster
@@ -405,3 +406,33 @@ async def test_a_paused_run_passes_the_review_and_continues(tmp_path):
         review = await review_tabular(trial.local.operator(), TabularPlan(**plan), wait_seconds=0, warn=print)
         assert review.state == "accepted"
         assert (await trial.submit(plan)).id == run.id
+
+
+async def test_another_plan_on_the_statistics_of_an_unfinished_run_is_refused(tmp_path):
+    async def change(run, action):
+        await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action=action))
+
+    async def list_runs():
+        return (await trial.local.operator().ListRuns(operations_pb2.ListRunsRequest())).runs
+
+    def list_queries():
+        return [use for use in list_uses(trial.homes[0]) if use["purpose"] not in ("training", "evaluation")]
+
+    plan = make_plan(epsilon=2, rounds=40)
+    async with federation(tmp_path) as trial:
+        first = await trial.submit(plan)
+        await change(first, "pause")
+        asked = list_queries()
+        categorical = make_plan(epsilon=2, rounds=40, tabular={"categorical": ["year"]})  # needs another query
+        for other in (plan | {"rounds": 41}, categorical):
+            with pytest.raises(ConfigError, match="same name and statistics") as caught:
+                await trial.submit(other)
+            assert all(f"foedus run {action} {first.id}" in caught.value.hint for action in ("resume", "stop"))
+        assert (len(await list_runs()), list_queries()) == (1, asked)
+
+        await change(first, "stop")
+        second = await trial.submit(plan | {"rounds": 41})
+        await change(second, "pause")
+        trial.local.fed.runs.move(second.id, RunState.FAILED, allowed=(RunState.PAUSED,), reason=RESTART_HINT)
+        await trial.submit(plan | {"seed": 1})
+        assert len(await list_runs()) == 3
