@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from html import escape
 from itertools import product
 from pathlib import Path
@@ -105,6 +106,7 @@ def simulate_gain(
     metric: str = "",
     plot: str | Path | None = None,
     overwrite: bool = False,
+    accept_columns: bool = False,
 ) -> Gain:
     """Simulate a study at several values of ε, and print how its models compare with training alone and pooled.
 
@@ -119,6 +121,7 @@ def simulate_gain(
         metric: "accuracy", "mean_recall", "auc", "dice" or "loss". By default, the first that the task has.
         plot: The HTML file to write, if any.
         overwrite: Replace that file even if it is not a report of foedus.
+        accept_columns: Run even if a site's columns differ grossly from the others', as in ``simulate``.
 
     Raises:
         ConfigError: The arguments conflict, or a site has too few records or lacks the metric.
@@ -153,18 +156,18 @@ def simulate_gain(
             metric = metric or next(iter(known), "loss")
             if metric not in known:
                 raise ConfigError(f"site {name!r} has no held-out {metric}", hint=f"choose one of {', '.join(known)}")
-        federated = {}
+        federated, run = {}, partial(simulate, accept_columns=accept_columns)
         for number, epsilon in enumerate(sorted(epsilons), 1):
             keys = privacy | {"target_epsilon": epsilon}
             with show_stage(f"ε = {epsilon:g} ({number} of {len(epsilons)})"):
-                federated[epsilon] = simulate(sites, settings, model=initial, privacy=keys).model
+                federated[epsilon] = run(sites, settings, model=initial, privacy=keys).model
         gain = compare_models(sites, pooled, initial, federated, metric)
         linear = {name: made for name, site in sites.items() if (made := make_linear(site, initial))}
         for epsilon in federated if len(linear) == len(sites) else ():
             # A plan that names layers of the network is refused.
             with suppress(FoedusError), show_stage(f"a linear model at ε = {epsilon:g}"):
                 start = next(iter(linear.values())).initial(settings.seed)
-                model = simulate(linear, settings, model=start, privacy=privacy | {"target_epsilon": epsilon}).model
+                model = run(linear, settings, model=start, privacy=privacy | {"target_epsilon": epsilon}).model
                 results = {name: adapt(one, model, dp_sgd=True).comparison for name, one in linear.items()}
                 gain.linear[epsilon] = {
                     name: one.candidates[one.chosen].metrics[metric].value for name, one in results.items()

@@ -70,7 +70,8 @@ def run_case(scenario: Scenario, name: str, engine: Engine = "inproc") -> CaseRe
 
 def _run(case: Case, sites: CaseSites, engine: Engine) -> History:
     if engine in ("inproc", "vectorised"):
-        return run(case.plan, sites.tasks, case.fleet, vectorised=engine == "vectorised")
+        # A scenario makes its sites differ on purpose.
+        return run(case.plan, sites.tasks, case.fleet, vectorised=engine == "vectorised", accept_columns=True)
     try:
         from .flower_engine import run_in_flower
     except ModuleNotFoundError as error:

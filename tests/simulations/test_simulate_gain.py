@@ -4,6 +4,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import foedus
+import laboratory_task
 import numpy as np
 import pytest
 import torch
@@ -128,3 +129,13 @@ def test_a_network_that_noise_drowns_is_compared_with_a_linear_study(monkeypatch
     best = log_loss(labels, reference.predict_proba(inputs))
     assert all(best - 0.02 < loss < best + 0.1 for loss in gain.linear[8].values())
     assert "a linear model was the better study" in str(gain)
+
+
+@pytest.mark.slow
+def test_columns_that_differ_can_be_accepted():
+    sites = laboratory_task.make_sites()
+    plan = {"name": "risk", "task": "risk", "rounds": 2}
+    with pytest.raises(ConfigError, match="At west, the values of creatinine differ"):
+        foedus.simulate_gain(sites, plan, epsilons=[8])
+    gain = foedus.simulate_gain(sites, plan, epsilons=[8], accept_columns=True)
+    assert gain.scores[8]["adapted"].keys() == gain.linear[8].keys() == sites.keys()

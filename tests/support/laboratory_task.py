@@ -43,3 +43,9 @@ def build(features, labels):
 
 def make(path):
     return build(**np.load(path))
+
+
+def make_sites():
+    """Return a task for each site. West measures creatinine in µmol/L."""
+    drawn = {site: draw(200, index) for index, site in enumerate(SITES)}
+    return {site: build(to_micromoles(x) if site == "west" else x, y) for site, (x, y) in drawn.items()}

@@ -53,3 +53,10 @@ def test_every_coordinator_learns_on_one_fleet_and_says_what_that_took(tmp_path:
         assert last.metrics["accuracy"] > 0.7, name
         assert 0 < first.seconds < last.seconds, name
         assert 0 < first.num_bytes < last.num_bytes, name
+
+
+def test_a_scenario_runs_although_a_site_has_another_unit(tmp_path):
+    plan = "plan = { rounds = 2 }"
+    (tmp_path / "units.toml").write_text(f'title = "Units"\ntask = "laboratory_task:make_sites"\n[cases.one]\n{plan}\n')
+    result = run_case(read_scenario(str(tmp_path / "units.toml")), "one")
+    assert [one.code for one in result.notices if "creatinine" in one.text] == ["columns_accepted_west"]
