@@ -56,8 +56,11 @@ def json_option(command: Callable[..., None]) -> Callable[..., None]:
     @force_option
     @wraps(command)
     def with_check(overwrite: bool, **arguments: Any) -> None:
+        keep = arguments["keep"]
         for path in filter(None, (arguments["json_file"], arguments.get("report"))):
-            check_output(path, overwrite=overwrite)
+            is_created = keep and keep.resolve().is_relative_to(path.parent.resolve())  # by the demo, for --keep
+            if path.parent.exists() or not is_created:
+                check_output(path, overwrite=overwrite)
         command(**arguments)
 
     return with_check

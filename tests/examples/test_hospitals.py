@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.examples import hospitals
+from foedus.examples.display import open_demo_folder
 from foedus.examples.heart.baseline import Quality
 from foedus.examples.hospitals.comparison import Row
 from scipy.stats import binomtest
@@ -33,3 +34,17 @@ def test_an_unwritable_output_is_refused_before_training(tmp_path, monkeypatch, 
     refused = CliRunner().invoke(root, ["demo", "hospitals", option, "missing/file"])
     assert isinstance(refused.exception, ConfigError)
     assert "missing/file" in str(refused.exception)
+
+
+@pytest.mark.parametrize("option", ["--report", "--json-file"])
+def test_an_output_may_go_to_the_folder_that_keep_creates(tmp_path, monkeypatch, option):
+    def run(*, keep, report, json_file, dashboard):
+        with open_demo_folder(keep, ""):
+            (json_file or report).write_text("result")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("foedus.examples.hospitals.demo.run", run)
+    words = ["demo", "hospitals", "--keep", "out", option]
+    assert isinstance(CliRunner().invoke(root, [*words, "out/missing/file"]).exception, ConfigError)
+    assert CliRunner().invoke(root, [*words, "out/file"], catch_exceptions=False).exit_code == 0
+    assert Path("out/file").read_text() == "result"
