@@ -258,7 +258,7 @@ class Client:
             metrics = client.wait(client.evaluate(trained, sites=["new-hospital"])).metrics
 
         Args:
-            model: A model file, a checkpoint or a ``Model``. Or a run, whose best model, or else its last, is evaluated
+            model: A model file, a checkpoint or a ``Model``. For a run, the model that its verdict judged is evaluated
                 with that run's task, parameters and evaluation settings.
             task: The name of the task at the sites. Optional for a run.
             sites: The names of the sites that evaluate. By default, all sites with the task do.
@@ -276,7 +276,7 @@ class Client:
             if isinstance(model, RunSummary) or names_run(model):
                 earlier = self.status(model if isinstance(model, RunSummary) else str(model))
                 settings = inherit_settings(earlier, task)
-                fetched = self.fetch(earlier, "best" if earlier.best_sha256 else "last", Path(scratch, "model"))
+                fetched = self.fetch(earlier, "auto", Path(scratch, "model"))
                 for notice in fetched.notices:
                     if notice.level == "warning":
                         warn(notice.text)

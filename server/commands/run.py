@@ -137,7 +137,7 @@ def evaluate(
 ) -> None:
     """Evaluate a model on the sites' held-out data, without training.
 
-    MODEL_OR_RUN is a model file, a checkpoint or a run's name or id. A run's best model, or else its last, is
+    MODEL_OR_RUN is a model file, a checkpoint or a run's name or id. The model that a run's verdict judged is
     evaluated with that run's parameters and evaluation settings. For other settings, submit a plan with rounds = 0.
     """
     _require_run_to_watch(dry_run, watching)

@@ -86,7 +86,8 @@ async def test_a_new_site_validates_the_model_of_a_masked_run(tmp_path):
         warnings = []
         run = await sites.finish(await sites.call("evaluate", trained.id[:6], sites=["dora"], warn=warnings.append))
         check_metrics(run.metrics, ["dora"])
-        assert (run.initial_sha256, run.plan["evaluation"]["metric"]) == (trained.best_sha256, "auc")
+        fetched = await sites.call("fetch", trained, path=tmp_path / "judged")
+        assert (run.initial_sha256, run.plan["evaluation"]["metric"]) == (fetched.sha256, "auc")
         assert len(warnings) == 1
         assert "not masked" in warnings[0]
         assert "dora" not in TRAINED

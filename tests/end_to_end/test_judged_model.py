@@ -94,8 +94,11 @@ def test_everybody_gets_the_judged_model_and_keeps_earlier_files(tmp_path, monke
         adapted = foedus.adapt_site_model(home, max_trainings=1)
         assert adapted.candidates["federated"].metrics["loss"].value == pytest.approx(0, abs=1e-4)
 
+        for run, loss in ((short, 1), (long, 0)):
+            assert client.wait(client.evaluate(run)).metrics["loss"] == pytest.approx(loss, abs=1e-4)
+
     assert foedus.evaluate_site_model(home, "short").metrics["loss"].value == pytest.approx(1)
     with pytest.raises(NotFound, match="judged an earlier model") as caught:
-        foedus.evaluate_site_model(home)
+        foedus.evaluate_site_model(home, long.id)
     assert "--last" in caught.value.hint
-    assert foedus.evaluate_site_model(home, last=True).metrics["loss"].value == pytest.approx(5)
+    assert foedus.evaluate_site_model(home, long.id, last=True).metrics["loss"].value == pytest.approx(5)
