@@ -268,8 +268,8 @@ class Requirements:
         """Return whether updates from one model may enter any number of aggregates.
 
         The budget, or else a small total ``epsilon`` of the run, covers a DP-SGD update even if the server isolates it.
-        Unless the site ``consents_to_repeats``, the model's earlier updates must have had noise too: see
-        ``planning.review.check_earlier_noise``.
+        Unless the site ``consents_to_repeats``, the model's earlier updates must have had enough noise too: see
+        ``check_earlier_noise`` and ``check_total_epsilon`` in ``planning.review``.
         """
         if self.consents_to_repeats(dp_sgd=dp_sgd):
             return True

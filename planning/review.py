@@ -8,10 +8,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import chain
 
+from ..core.rounding import round_up
 from ..errors import ConfigError, Objection, SiteVeto
 from ..plan import Plan
+from ..privacy.accounting.accountant import compute_privacy_loss
+from ..privacy.accounting.calibration import find_noise_multiplier
 from ..privacy.committee.upload_limits import RoundShape
+from ..privacy.events import Gaussian
 from ..privacy.mechanisms.central_dp import sampling_probability
 from ..privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort, object_to_reuse
 from ..privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
@@ -119,6 +125,37 @@ def check_earlier_noise(site: Requirements, earlier_uses: Sequence[ModelUse]) ->
         yield object_to_reuse(reason, site.strict_key)
 
 
+def check_total_epsilon(site: Requirements, run: str, compute_total: Callable[[], float]) -> Iterator[Objection]:
+    """Yield an objection to DP-SGD from a model that ``run`` has used, unless a budget or a small ε covers its runs.
+
+    The server can average repeats and subtract them from an earlier sum. The total would show the site's size, so the
+    objection does not state it.
+    """
+    if site.allows_repeats(dp_sgd=True) or not site.allows_repeats(dp_sgd=True, epsilon=0.0):
+        return
+    if not site.trusts_own_noise(compute_total()):
+        limit = min(site.sum_epsilon, site.committee_epsilon)
+        reason = f"model-reused: this model was used in run {run}, and its runs would exceed ε = {limit:g} together"
+        fix = (
+            "lower privacy.target_epsilon, or start from another model (in a tabular plan, choose other features); "
+            "otherwise the site sets a max_epsilon that covers all of its runs"
+        )
+        yield replace(object_to_reuse(reason, site.strict_key), fix=fix)
+
+
+def _estimate_total(earlier: Sequence[ModelUse], epsilon: float, delta: float) -> float:
+    """Compose the earlier runs and the planned one as two Gaussian mechanisms. Each round checks the exact total.
+
+    The earlier ε is rounded, because a server could otherwise search for it with drafts.
+    """
+    runs = {use.run: use.events for use in earlier}
+    spent = round_up(compute_privacy_loss(chain.from_iterable(runs.values()), delta).epsilon)
+    if not 0 < min(spent, epsilon) <= max(spent, epsilon) < math.inf:
+        return max(spent, epsilon)
+    events = [Gaussian(noise_multiplier=find_noise_multiplier(one, delta, 1.0, 1)) for one in (spent, epsilon)]
+    return max(spent, compute_privacy_loss(events, delta).epsilon)
+
+
 def _review_round(
     site: Requirements,
     outline: RoundOutline,
@@ -185,7 +222,8 @@ def _check_reuse(
         epsilon: The run's total ε, or None without DP-SGD.
     """
     if site.allows_repeats(dp_sgd=epsilon is not None, epsilon=epsilon or 0.0):
-        yield from check_earlier_noise(site, earlier)
+        estimate = partial(_estimate_total, earlier, epsilon or 0.0, site.delta)
+        yield from list(check_earlier_noise(site, earlier)) or check_total_epsilon(site, earlier[-1].run, estimate)
         return
     limits = site.secure
     if session is not None and all(use.summed is not None for use in earlier):

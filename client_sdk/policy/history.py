@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from contextlib import closing
 from dataclasses import replace
 
@@ -12,9 +13,11 @@ from ...protos.messages import Phase, Work
 from ..config import LedgerSettings, SiteConfig
 from ..storage.home import SiteHome
 from ..storage.secagg_store import SecAggStore
+from .ledger.balance import list_events
 from .ledger.chain import Chain
-from .ledger.entries import Charge
+from .ledger.entries import Charge, Entry, Use
 from .ledger.split_change import list_secret_runs
+from .ledger.units import convert_uses, find_unit
 from .site_ledger import open_ledger
 
 
@@ -28,11 +31,20 @@ def read_model_uses(home: SiteHome, model_sha256: str, run: str) -> tuple[ModelU
         found = [use for use in store.trainings(model_sha256, Work(run, 0, Phase.TRAIN)) if use.run != run]
     if not found:
         return ()
-    entries = _open_chain(home).entries()
-    charged = [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.purpose != "evaluation"]
-    noised = {use.run for use in charged if use.events}
-    noised -= {use.run for use in charged if NoiselessRelease() in use.events}
-    return tuple(replace(use, noised=use.run in noised) for use in found)
+    charged = list_training_uses(_open_chain(home).entries(), {use.run for use in found})
+    charged = convert_uses(charged, find_unit(charged, "example"))
+    events = {use.run: list_events(one for one in charged if one.run == use.run) for use in found}
+    return tuple(
+        replace(use, noised=NoiselessRelease() not in events[use.run], events=events[use.run]) for use in found
+    )
+
+
+def list_training_uses(entries: Iterable[Entry], runs: Collection[str]) -> list[Use]:
+    """Return what the training of some runs has cost. A run without any event counts as a release without noise."""
+    uses = [entry.use for entry in entries if isinstance(entry, Charge)]
+    uses = [use for use in uses if use.run in runs and use.purpose != "evaluation" and use.events]
+    exact = Use(dataset="", purpose="training", federation="", run="", round=0, events=(NoiselessRelease(),))
+    return uses + [replace(exact, run=run) for run in set(runs) - {use.run for use in uses}]
 
 
 def read_secret_runs(home: SiteHome) -> tuple[str, ...]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from ...algorithms.personalised import find_personal
 from ...algorithms.private_training.selection import RunSettings, select_private_training
@@ -16,17 +17,20 @@ from ...core.protections import MODES
 from ...core.rounding import round_up
 from ...errors import BudgetExhausted, ConfigError, SiteVeto, StoreError, TaskFailed
 from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
+from ...planning.review import check_total_epsilon
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, NoiselessRelease, PoissonSampledGaussian, event_from_json
 from ...privacy.guarantee import DELTA, Coverage, Unit
 from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
+from ...privacy.secagg.client.model_reuse import ModelUse
 from ...privacy.secagg.client.state import SiteState
 from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from ...protos.messages import Assignment, Phase, UploadHeader, Work
 from ..data.people.disjoint import NO_RECORDS
 from ..policy import Policy
+from ..policy.history import list_training_uses
 from ..policy.ledger.balance import (
     RunStatement,
     Share,
@@ -333,11 +337,13 @@ class PrivacyBudgets:
         rounds: int,
         planned: Use | None = None,
         privacy: RunSettings | ExamplePrivacy | None = None,
+        other_runs: Collection[str] = (),
     ) -> float:
         """Return the ε of a run's training: the forecast for ``rounds`` rounds, or more if already charged.
 
         ``privacy`` is the run's plan or assignment, since its schedule affects the forecast.
         ``planned`` is a training that is not charged yet. The result is infinite if there is no training at all.
+        The charged training of ``other_runs`` is composed with it.
         """
         policy = self.policy
         dataset, this_run = policy.dataset_of(task), ("training", self.federation, run)
@@ -347,10 +353,27 @@ class PrivacyBudgets:
             uses.append(planned)
         if not uses or not all(use.events for use in uses):
             return math.inf
-        uses = convert_uses(uses, find_unit(uses, "example"))
+        others = list_training_uses(entries, other_runs)
+        unit = find_unit([*others, *uses], "example")
+        uses, before = convert_uses(uses, unit), list_events(convert_uses(others, unit))
         forecast = select_private_training(privacy, rounds).forecast_events(uses[-1].events)
         delta = policy.limits_of(dataset).delta
-        return max(compute_privacy_loss(events, delta).epsilon for events in (forecast, list_events(uses)))
+        return max(compute_privacy_loss((*before, *own), delta).epsilon for own in (forecast, list_events(uses)))
+
+    def require_private_repeat(
+        self, assignment: Assignment, earlier: Sequence[ModelUse], planned: Use | None = None
+    ) -> None:
+        """Raise SiteVeto if a DP-SGD run fails ``check_total_epsilon`` with the ``earlier`` uses of its model.
+
+        Runs can overlap, so call this again under the lock that records the update.
+        """
+        task, run = assignment.task, assignment.work.run
+        others = [use.run for use in earlier if use.run != run]
+        if assignment.privacy is None or not others:
+            return
+        forecast = partial(self.forecast_run_epsilon, task, run, assignment.rounds, planned, assignment, others)
+        for objection in check_total_epsilon(self.policy.derive_requirements(task), others[-1], forecast):
+            raise SiteVeto(str(objection), objections=[objection])
 
     def plan_secagg_use(self, task: str, session: SessionDescriptor) -> Use:
         """Return the example-level use for securely aggregating an update that was trained without DP-SGD."""

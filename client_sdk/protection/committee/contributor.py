@@ -114,7 +114,7 @@ class Contributor:
         """
         if job.work.phase is Phase.TRAIN:
             offer = await asyncio.to_thread(self._verify, job.assignment, layout, None, planned)
-            await asyncio.to_thread(self._check_history, offer)
+            await asyncio.to_thread(self._check_history, offer, planned)
 
     async def deliver(self, job: Job) -> None:
         """Answer a job's latest offer with its stored update, retrying after transient failures.
@@ -230,11 +230,12 @@ class Contributor:
             raise SiteVeto(f"this site rejects the server's committee: {error}") from None
         return descriptor, roster
 
-    def _check_history(self, offer: VerifiedOffer) -> tuple[int, ...]:
+    def _check_history(self, offer: VerifiedOffer, planned: Use | None = None) -> tuple[int, ...]:
         """Check the offer against earlier rounds and attempts, and return the indices of the allowed candidates."""
         store, work = self.secagg.store, offer.assignment.work
+        earlier = store.trainings(offer.base_sha256, work, committee=True)
+        self.budgets.require_private_repeat(offer.assignment, earlier, planned)
         if not offer.allows_repeats:
-            earlier = store.trainings(offer.base_sha256, work, committee=True)
             try:  # any site on the roster may contribute
                 require_safe_reuse(offer.roster.by_id, earlier, offer.policy.for_sums())
             except SecureSumFailed as error:

@@ -92,6 +92,11 @@ class SessionProtection(SiteProtection):
         local = build_local_context(
             assignment, num_sent, prepared, layout.num_sent_buffers, num_extras, list_tensor_sizes(sent)
         )
+        if assignment.privacy is not None and update is None:  # before the charge
+            earlier = await asyncio.to_thread(self._secagg.store.trainings, assignment.model_sha256, job.work)
+            if any(use.run != job.work.run for use in earlier):
+                planned = await self._plan_use(job)
+                await asyncio.to_thread(self._budgets.require_private_repeat, assignment, earlier, planned)
         await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, policy, update))
 
     async def _forecast_epsilon(self, job: Job, policy: Policy, update: UploadPayload | None) -> float:
@@ -119,6 +124,8 @@ class SessionProtection(SiteProtection):
                     "this site's update was trained from another model than it declared for secure aggregation"
                 )
             repeated = joined.sent
+            earlier = self._secagg.store.trainings(payload.header.model_sha256, job.work)
+            self._budgets.require_private_repeat(job.assignment, earlier)
             if job.assignment.shares_noise:
                 clipped = self._sums.take(payload.header, joined)
                 self._budgets.record_shared_noise(job.assignment.task, session)

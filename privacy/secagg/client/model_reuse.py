@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from ....errors import Objection
+from ...events import Event
 from ..parameters.descriptor import SessionDescriptor
 from .policy import describe_cause
 
@@ -28,6 +29,7 @@ class ModelUse:
         colluders: the number of participants that may collude with the server.
         summed: the sites in the only sum that can have been unmasked; None if this site does not know them.
         noised: whether the ledger is known to bound the ε of the update.
+        events: what the ledger has charged for the training of the whole run, if it has been read.
     """
 
     run: str
@@ -35,6 +37,7 @@ class ModelUse:
     colluders: int
     summed: Cohort | None
     noised: bool = False
+    events: tuple[Event, ...] = ()
 
     @property
     def work(self) -> tuple[str, int]:

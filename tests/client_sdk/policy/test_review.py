@@ -6,6 +6,7 @@ from datetime import time
 
 import numpy as np
 import pytest
+from dp_accounting import get_sigma_gaussian
 from foedus.client_sdk.policy import Policy, WorkRequest, check, review_plan
 from foedus.client_sdk.policy.profiles import find_profile
 from foedus.client_sdk.protection.session.dry_run import dry_run_plan
@@ -16,6 +17,7 @@ from foedus.planning.consents import CONSENTS
 from foedus.planning.outline import NOMINAL_LAYOUT, outline_cohort, outline_session
 from foedus.planning.resolver import fit_plan
 from foedus.privacy.evaluation import calibrate
+from foedus.privacy.events import Gaussian
 from foedus.privacy.secagg.abort import to_rejection
 from foedus.privacy.secagg.client.model_reuse import ModelUse
 from opt_outs import OPEN_POLICY
@@ -246,6 +248,20 @@ def test_tables_without_a_budget_need_noise_or_consent_for_the_committee(consent
     )
     objections = review(STRICT | tables, COMMITTEE | privacy | {"task": "tabular"}, 9)
     assert ["on its tables" in each.reason for each in objections] == ([] if accepts else [True])
+
+
+@pytest.mark.parametrize("mode", [MASKS, COMMITTEE])
+@pytest.mark.parametrize("noises", [[0.001], [0.6], [0.9], [0.9, 0.9], [2.0, 2.0]])
+def test_without_a_budget_all_runs_of_a_model_share_one_limit(mode, noises):
+    earlier = [  # each run has two attempts
+        ModelUse(f"run{run}", 1, 1, None, True, (Gaussian(noise_multiplier=noise),))
+        for run, noise in 2 * list(enumerate(noises))
+    ]
+    noise = sum(one**-2 for one in (*noises, get_sigma_gaussian(6.0, 1e-5))) ** -0.5
+    objections = review(STRICT, mode | DP_SGD, 5, earlier_uses=earlier)
+    fits = noise > get_sigma_gaussian(10.0, 1e-5)
+    assert ["lower privacy.target_epsilon" in each.fix for each in objections] == ([] if fits else [True])
+    assert not review(STRICT | BUDGET, mode | DP_SGD, 5, earlier_uses=earlier)
 
 
 def test_same_participants_may_repeat_a_start():

@@ -247,6 +247,13 @@ async def test_without_a_budget_only_a_small_epsilon_repeats_a_start(tmp_path):
         assert "model-reused" in await site.refuses(site.offer(site.assignment("run3", privacy=dp_sgd(0.2))))
 
 
+async def test_without_a_budget_a_start_with_little_noise_is_not_repeated(tmp_path):
+    async with CommitteeSite(tmp_path, STRICT).running() as site:
+        await site.accepts(site.offer(site.assignment("run1", privacy=dp_sgd(0.001))))
+        refusal = await site.refuses(site.offer(site.assignment("run2", privacy=dp_sgd(20.0))))
+        assert "model-reused: this model was used in run run1, and its runs would exceed ε = 10" in refusal
+
+
 async def test_masks_and_committee_cannot_share_a_model_even_within_a_round(tmp_path):
     async with CommitteeSite(tmp_path, STRICT).running() as site:
         offer = site.offer()
