@@ -14,11 +14,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Subset
 
+from ...core.counts.gain import Gain
 from ...core.logs import log_event
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ..config.cluster import Precision
 from ..config.data_rules import get_data_rules
+from ..data.people.identifiers import People
 from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.gradients.model_state import ModelState
@@ -65,6 +67,9 @@ class EvaluatedTask(Protocol):
     def precision(self) -> Precision: ...
     @property
     def public_class_weights(self) -> bool: ...
+    @property
+    def person(self) -> Any: ...
+    def find_units(self, examples: Any, check: Callable[[], None]) -> People | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +81,7 @@ class Evaluator:
         loss: The loss of a held-out batch, or None to report only the metrics.
         loss_is_optional: Whether the metrics are reported alone if the loss raises.
         public_class_weights: Whether private evaluation may use the task's own class weights.
+        find_units: Groups held-out examples by person, or by record if some are copies.
     """
 
     name: str
@@ -84,6 +90,7 @@ class Evaluator:
     precision: Precision
     loss_is_optional: bool
     public_class_weights: bool
+    find_units: Callable[[Batches], People | None]
 
     @staticmethod
     def for_task(task: EvaluatedTask) -> Evaluator:
@@ -91,7 +98,15 @@ class Evaluator:
         own = task.evaluation_loss
         is_optional = own is None and task.metrics is not None
         loss = task.loss if own is None else own
-        return Evaluator(task.name, loss, task.metrics, task.precision, is_optional, task.public_class_weights)
+
+        def find_units(batches: Batches) -> People | None:
+            if batches.is_stream and task.person is None:  # it need not fit in memory
+                return None
+            return task.find_units(distinct_examples(batches), batches.check)
+
+        return Evaluator(
+            task.name, loss, task.metrics, task.precision, is_optional, task.public_class_weights, find_units
+        )
 
     def evaluate(self, model: Callable[..., Any], batches: Batches, replicas: Replicas | None = None) -> Measurement:
         """Evaluate a module in evaluation mode, or an equivalent callable, on batches that ``replicas`` divide."""
@@ -100,7 +115,19 @@ class Evaluator:
             measure = partial(evaluator._measure, model, replicas=replicas or Replicas())
             return evaluate_unpadded(batches, measure) if evaluates_unpadded() else measure(batches)
 
-        return self._drop_failing_loss(run, _warn_of_loss)
+        measured = self._drop_failing_loss(run, _warn_of_loss)
+        gain = Gain.from_text(measured.counts)
+        return measured if gain is None else replace(measured, counts=self._widen_error(gain, batches))
+
+    def _widen_error(self, gain: Gain, batches: Batches) -> str:
+        """Encode the gain with the standard error that holds if each unit's examples are perfectly correlated."""
+        try:
+            units = self.find_units(batches)
+        except ConfigError:  # without valid IDs, the error is unknown
+            return ""
+        sizes = [len(one) for one in units.examples] if units else [1]
+        factor = math.sqrt(sum(size * size for size in sizes) / sum(sizes))
+        return replace(gain, deviation=factor * gain.deviation).to_text()
 
     def evaluate_separately(
         self,

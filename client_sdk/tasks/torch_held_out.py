@@ -99,12 +99,9 @@ class TaskEvaluation:
         require_separate_records(self.task.recipe)
         self.task.rehearse_evaluation()
         module = self.task.load_module(model)
-        open_units = partial(self.task.open_held_out_units, self.task.checked_device, share, by_person=by_person)
         outage = OutageWait()
         with use_labels(model.layout.labels):
-            data, units = open_units()
-            if outage.wait(data.examples):  # unreadable copies of a record were not grouped
-                data, units = open_units()
+            data, units = self._await_units(outage, share, by_person=by_person)
             cache = self._open_cache(module, model)
         plans = self.task.private_losses.plans
         return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage, plans), units)
@@ -112,10 +109,16 @@ class TaskEvaluation:
     def read_losses(self, model: Model, share: slice, check: Callable[[], None]) -> ExampleLosses:
         module = self.task.load_module(model)
         with use_labels(model.layout.labels):
-            data, units = self.task.open_held_out_units(self.task.checked_device, share)
+            data, units = self._await_units(OutageWait(), share, by_person=True)
             cache = self._open_cache(module, model)
         separate = SeparateEvaluation(Evaluator.for_task(self.task), module, data, log_first_errors(), cache)
         return read_losses(separate, module, units, check)
+
+    def _await_units(self, outage: OutageWait, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
+        """Open the privacy units, and again after an outage, because unreadable copies of a record are not grouped."""
+        open_units = partial(self.task.open_held_out_units, self.task.checked_device, share, by_person=by_person)
+        data, units = open_units()
+        return open_units() if outage.wait(data.examples) else (data, units)
 
     def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
         held_out = self.task.test_data()

@@ -11,6 +11,7 @@ from foedus import PooledMetrics, TorchTask, simulate
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.tasks import constant_outputs
+from foedus.client_sdk.tasks.torch_held_out import TaskEvaluation
 from foedus.core.counts.gain import Gain
 from foedus.plan import Evaluation
 from foedus.privacy.evaluation_gain import ExampleLosses, release_gain
@@ -208,3 +209,24 @@ def test_simulated_sites_count_a_shared_test_set_once(keys):
 @pytest.mark.parametrize("text", ["gain 1:", "gain 1:1", "gain 1:nan 1", "gain 1:1 1e300", "1 2"])
 def test_a_malformed_gain_is_ignored(text):
     assert Gain.from_text(text) is None
+
+
+@pytest.mark.parametrize("options", [{"person": lambda example: repr(example[0].item())}, {"equal_rows": "copies"}])
+def test_repeating_each_example_does_not_shrink_the_standard_error(options):
+    outputs, targets = SIGNAL[:30], NOISE[:30]
+    measured = measure(make_task(F.mse_loss, outputs.repeat(20), targets.repeat(20), **options))
+    error = Gain.from_text(measured.counts).deviation / math.sqrt(measured.num_examples)
+    assert error == pytest.approx(stats.sem((targets - targets.mean()) ** 2 - (targets - outputs) ** 2), rel=0.03)
+
+
+def test_a_loss_with_partial_labels_is_compared_on_its_other_terms():
+    def loss(outputs, targets):
+        first, bce = targets[:, 1] > 0, F.binary_cross_entropy_with_logits
+        return bce(outputs[first, 0], targets[first, 0]) + bce(outputs[~first, 1], targets[~first, 0])
+
+    outputs, labels, first = np.column_stack([SIGNAL, -SIGNAL])[:20], SIGNAL[:20] > 0, NOISE[:20] > 0
+    task = make_task(loss, outputs, np.column_stack([labels, first]))
+    losses = TaskEvaluation(task).read_losses(task.initial(0), slice(None), lambda: None)
+    constants, column, sign = np.array([[0.0, 0.0], [1.0, -2.0], [256.0, 256.0]]), 1 - first, 1 - 2 * labels
+    expected = np.logaddexp(0, sign * constants[:, column]) - np.logaddexp(0, sign * outputs[range(20), column])
+    assert losses.compute_gains(constants) == pytest.approx(expected.T, abs=1e-4)

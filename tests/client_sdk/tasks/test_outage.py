@@ -5,6 +5,7 @@ import pytest
 import torch
 from foedus.client_sdk.rounds.evaluation import evaluate_units
 from foedus.client_sdk.tasks import outage
+from foedus.client_sdk.tasks.torch_held_out import TaskEvaluation
 
 FEATURES = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 
@@ -31,9 +32,9 @@ class Files(torch.utils.data.Dataset):
         return FEATURES[index // 2], int(FEATURES[index // 2].sum() > 0)
 
 
-def evaluate(monkeypatch, files, **changes):
+def make_task(monkeypatch, files, **changes):
     monkeypatch.setattr(outage, "time", files)
-    task = foedus.TorchTask(
+    return foedus.TorchTask(
         name="risk",
         model=lambda: torch.nn.Linear(4, 2),
         loss=lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1]),
@@ -42,6 +43,10 @@ def evaluate(monkeypatch, files, **changes):
         test_data=lambda: files,
         **changes,
     )
+
+
+def evaluate(monkeypatch, files, **changes):
+    task = make_task(monkeypatch, files, **changes)
     return [example.get("loss") for (example,) in evaluate_units(task, task.initial(0))]
 
 
@@ -53,6 +58,14 @@ def test_an_outage_leaves_each_record_counted_once(monkeypatch, vanishes_at, equ
     files = Files(vanishes_at)
     assert evaluate(monkeypatch, files, equal_rows=equal_rows) == pytest.approx(wanted, abs=1e-5)
     assert files.slept == 2
+
+
+def test_the_comparison_with_a_constant_groups_copies_after_an_outage(monkeypatch):
+    files = Files(0)
+    task = make_task(monkeypatch, files, equal_rows="copies")
+    losses = TaskEvaluation(task).read_losses(task.initial(0), slice(None), lambda: None)
+    assert [len(one) for one in losses.outputs] == [2] * len(FEATURES)
+    assert losses.weights_N.sum() == len(FEATURES)
 
 
 def test_a_corrupt_record_causes_no_delay(monkeypatch):
