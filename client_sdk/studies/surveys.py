@@ -72,9 +72,9 @@ class SurveyStore:
         """Replace the result of ``FindFaults``. It has its own file, which no review replaces."""
         self._write(self._locate(task, "faults"), _FAULTS.dump_json({code_sha256: faults}))
 
-    def read_faults(self, policy: Policy, task: str, code_sha256: str, plan: Plan | None = None) -> list[str]:
-        """Return the faults of this version of a task that rule out a plan, or some plan."""
-        scopes = list_scopes(plan, policy.limits_of(policy.dataset_of(task)).split)
+    def read_faults(self, policy: Policy, task: str, code_sha256: str) -> list[str]:
+        """Return the faults of this version of a task that rule out some plan."""
+        scopes = list_scopes(None, policy.limits_of(policy.dataset_of(task)).split)
         with suppress(OSError, ValueError):  # the search can be repeated
             faults = _FAULTS.validate_json(self._locate(task, "faults").read_bytes()).get(code_sha256, {})
             return [faults[scope] for scope in scopes if scope in faults]

@@ -408,13 +408,21 @@ class Assessor:
         return [Objection("task/person", str(refuse_repeats(plan.task)), fix=fix, code=ConfigError.__name__)]
 
     def _check_faults(self, task: SiteTask, policy: Policy, request: RunRequest) -> list[Objection]:
-        """Object for what the approval of the code has found. Where studies need one, their approval fails instead."""
+        """Object for what the approval of the code has found. Where studies need one, their approval fails instead.
+
+        Any fault rules out every plan, since a server could otherwise ask for each kind of fault.
+        """
         plan = request.plan
-        if policy.approve_studies or request.rounds_trained or plan.training.parameters:
+        if policy.approve_studies or not needs_survey(policy, plan.task):
             return []
-        if not SurveyStore(self.budgets.home).read_faults(policy, plan.task, task.code_sha256, plan):
+        if request.rounds_trained or plan.training.parameters:
             return []
-        fix = f"the site runs 'foedus site approve {plan.task}', which names the fault, and again after a correction"
+        if not SurveyStore(self.budgets.home).read_faults(policy, plan.task, task.code_sha256):
+            return []
+        fix = (
+            f"the site runs 'foedus site approve {plan.task}', which names the fault, and again after a correction; "
+            "if the fault does not apply to this plan, the site sets approve_studies = true in its policy.toml"
+        )
         reason = "the task has a fault on the site's records"
         return [Objection("task/records", reason, fix=fix, code=ConfigError.__name__)]
 

@@ -1058,3 +1058,14 @@ def test_only_a_site_without_approvals_tells_the_server_of_a_fault(site, scope, 
     review = site.review(make_plan())
     assert rules(review) == expected
     assert "17 examples" not in repr(review)
+
+
+@pytest.mark.parametrize("scope", ["evaluation", "training", "dp-sgd"])
+def test_a_plan_cannot_ask_for_one_kind_of_fault(site, scope):
+    site.configure()
+    SurveyStore(site.home).save_faults("risk", CODE, {scope: "17 examples"})
+    plan = make_plan()
+    without_metrics = plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"every": 0})})
+    for one in (plan, without_metrics, plan.model_copy(update={"privacy": None})):
+        (objection,) = [each for each in site.review(one).objections if each.rule == "task/records"]
+        assert "approve_studies = true" in objection.fix
