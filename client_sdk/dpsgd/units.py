@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 
 import numpy as np
@@ -138,14 +139,18 @@ class UnitClipper:
 
         ``gradients`` are those of a pass that has been replayed.
         """
-        size = part.num_slots
+        size, slots = part.num_slots, part.slots
+        capture: Callable[[], Mapping[str, PerSampleGradient]] = partial(self._clipper.capture, losses, size)
+        if gradients is not None:
+            capture = partial(dict, gradients)
         if self._sums is None:
-            if part.slots is None:
+            if slots is None:
                 return self._clipper(losses, size, bound)
-            return self._clip(gradients or self._clipper.capture(losses, size), size, part.slots, bound)
-        gradients = gradients or self._clipper.capture(losses, size)
+            return self._clip(capture(), size, slots, bound)
+        gradients = capture()
+        if slots is None:
+            slots = np.zeros(1, np.int64)
         if part.size:
-            slots = np.zeros(1, np.int64) if part.slots is None else part.slots
             with torch.no_grad(), full_precision(self._device):
                 self._sums.hold(gradients, slots, np.array([self._positions[member] for member in part.members]))
         return ClippedSums({}, torch.empty(0))

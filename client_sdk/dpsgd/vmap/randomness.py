@@ -92,7 +92,9 @@ class ExampleRandomness(TorchFunctionMode):
 
     def _get_keys(self, device: torch.device) -> Tensor:
         if device not in self._keys:
-            keys_B1 = self._seeds if isinstance(self._seeds, Tensor) else encode_seeds(self._seeds)
+            keys_B1 = self._seeds
+            if not isinstance(keys_B1, Tensor):
+                keys_B1 = encode_seeds(keys_B1)
             self._keys[device] = keys_B1.to(device, non_blocking=True)
         return self._keys[device]
 
