@@ -1,7 +1,7 @@
-"""Shrinking a linear model's random initial weights, which PyTorch chooses for inputs of about unit size.
+"""The changes that the server makes to the initial head. Only public values are read here.
 
-On larger inputs, they give confident random predictions. The measured loss then says nothing about the task, and the
-steps that follow from it are far too long. Only public values are read here.
+PyTorch chooses random weights for inputs of about unit size. On larger inputs, a linear model gives confident random
+predictions. The measured loss then says nothing about the task, and the steps that follow from it are far too long.
 
 Shape suffixes: D trainable values, I inputs and O outputs of the head.
 """
@@ -15,7 +15,7 @@ import numpy as np
 from ...models.layout import Layout, Role
 from ...models.structure import find_structure
 from ..interface import Vector
-from .direction import Tuning
+from .direction import Tuning, view_tensors
 from .recipe import BIAS_CLIP_FACTOR, CLIP_FACTOR
 from .statistics import Floats
 
@@ -59,6 +59,14 @@ def choose_start(layout: Layout, weights_D: Vector, tuning: Tuning | None) -> Ve
     start_D = np.array(weights_D)
     _read_weight(layout, start_D)[:] *= factor
     return start_D
+
+
+def shift_bias(layout: Layout, weights_D: Vector, offset_O: Floats) -> Vector:
+    """Return the weights with an offset added to the head's bias."""
+    shifted_D = weights_D.astype(np.float64)
+    (bias,) = find_structure(layout).groups["bias"]
+    view_tensors(layout, shifted_D)[bias] += offset_O
+    return shifted_D.astype(np.float32)
 
 
 def _estimate_output(weight_OI: Vector, tuning: Tuning) -> float:

@@ -5,16 +5,23 @@ multiples of the *reach*, the loss divided by the error: a change of the output 
 
 The first measurement can be far from the later ones, as for targets in months or dollars. But the units must not
 follow the typical record all the way down. In a classifier its error vanishes, and a rare class would be clipped away.
+
+Shape suffix: O outputs of the head.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
+import numpy.typing as npt
+
 HEADROOM = 2.0  # the units stay this far above the typical record
 UNIT = 1.0  # the order of a fitted likelihood's error and reach; neither unit falls below it
 # An exponential term has a short reach and a large error, which falls faster than measurements can follow.
 STEEP_REACH, STEEP_ERROR = 0.4, 4.0
+LONGEST_EXPONENT_REACH = 2.0  # that of a log scale or a log rate is about 1; an unrelated output's is far longer
+MAX_OFFSET = 12.0
 LONGEST_CLASSIFIER_REACH = 5.0  # that of a new classifier of 150 classes
 SAME_REACH = 3.0  # a classifier's reach stays within this factor
 
@@ -44,6 +51,26 @@ class LossScale:
     def is_classifier(self) -> bool:
         """Whether the records behave as under a log loss, which may be scaled or have scaled logits."""
         return self.was_uniform and 1 / SAME_REACH < self.reach / self.first_reach < SAME_REACH
+
+
+def propose_offset(
+    loss: float | npt.NDArray[np.float64], gradient_O: npt.NDArray[np.float64]
+) -> npt.NDArray[np.float64]:
+    """Return the change of one output that removes the exponential term of a record's loss, or zeros if it has none.
+
+    This is Newton's step towards log(loss) = 0. Of the outputs in the exponent, it moves the one with the smallest
+    gradient. Gradient descent would move the other, such as a Weibull model's shape, and thereby flatten the loss.
+    Both arguments may have a leading batch dimension.
+    """
+    loss_1 = np.expand_dims(loss, -1)
+    with np.errstate(all="ignore"):
+        error_1 = np.linalg.norm(gradient_O, axis=-1, keepdims=True)
+        is_steep_1 = (loss_1 > 1) & (loss_1 < STEEP_REACH * error_1) & (error_1 > STEEP_ERROR)
+        reaches_O = loss_1 / np.abs(gradient_O)
+        reaches_O = np.where(is_steep_1 & (reaches_O < LONGEST_EXPONENT_REACH), reaches_O, 0.0)
+        is_moved_O = np.arange(gradient_O.shape[-1]) == reaches_O.argmax(axis=-1, keepdims=True)
+        offset_O = -np.sign(gradient_O) * np.minimum(reaches_O * np.log(loss_1), MAX_OFFSET)
+    return np.where(is_moved_O & (reaches_O > 0), offset_O, 0.0)
 
 
 def choose_loss_units(scale: LossScale) -> tuple[float, float]:

@@ -3,9 +3,10 @@
 Each record contributes one vector of norm at most 1. It holds the direction of each centred layer's input, and
 histograms of a few norms. A layer's *error* is the gradient of its bias. With class weights, the lowest bin of the
 first round's histogram of the loss also holds the record's share of the clip norm minus 1, which is otherwise zero.
-With an observed head, that histogram is one of the loss divided by the error. See ``loss_scale``.
+With an observed head, that histogram is one of the loss divided by the error. See ``loss_scale``. In the
+first round, its next lowest bins hold the negated offset that the record proposes for the head's bias.
 
-Shape suffixes: I inputs of a layer, H bins, S all statistics, T typical histograms.
+Shape suffixes: I inputs of a layer, O outputs of the head, H bins, S all statistics, T typical histograms.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from functools import cache
 import numpy as np
 import numpy.typing as npt
 
-from ...models.structure import Layer, Structure
-from .loss_scale import UNIT, LossScale, choose_loss_units
+from ...models.structure import FEW_OUTPUTS, Layer, Structure
+from .loss_scale import MAX_OFFSET, UNIT, LossScale, choose_loss_units, propose_offset
 
 Floats = npt.NDArray[np.float64]
 
@@ -38,6 +39,8 @@ _FITTED_LOSS = 0.5  # a log loss counts as at least log 2
 _SHIFT_SHARE = 0.5  # of a record's squared norm; the histograms share the rest
 _CLIP_SHARE_WEIGHT = math.sqrt(0.5)  # of the share of the clip norm, within the histogram of the loss
 _LEAST_SHARE = 0.01
+_OFFSET_WEIGHT = 0.8 / MAX_OFFSET  # likewise of an offset; the largest one leaves 0.6 for the bump
+_OFFSET_DEVIATIONS = 3.0  # a smaller mean offset may be noise
 _SPREADS = (0.0, 1.0, 2.0, 4.0)  # standard deviations of the records' norms, in octaves
 _LEAST_ODDS = 1e-3  # a signal is ruled out below this likelihood ratio to pure noise
 _ROBUST_HEIGHT = 0.35  # the part of a histogram that is assumed to survive a Byzantine site
@@ -62,7 +65,7 @@ class Scales:
     ``share`` is an upper estimate of the records' mean share of the clip norm, which only class weights bring below 1.
     With an observed head, ``loss_scale`` yields the error and the loss. Without one, or without its bias, the norms
     stay above ``least_body`` and ``least_head``. ``tail`` is the ratio of the largest errors of round 1 to the typical
-    one.
+    one. ``offset_O`` is the change of the head's bias that round 1 calls for, if any.
     """
 
     centres: Mapping[Layer, Floats]
@@ -72,6 +75,7 @@ class Scales:
     least_body: float = 0.0
     tail: float = 1.0
     least_head: float = 0.0
+    offset_O: Floats | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -85,6 +89,7 @@ class RecordGradient:
         inputs: Each such layer's centred input. A layer that is not used is missing from both.
         share: The record's share of the clip norm under class weights. Its loss and gradient are divided by this.
         scale: The factor by which they then exceed the unweighted ones.
+        bias_O: The gradient of the head's bias, if it is known.
     """
 
     loss: float | Floats
@@ -93,6 +98,7 @@ class RecordGradient:
     inputs: Mapping[Layer, Floats]
     share: float | Floats = 1.0
     scale: float | Floats = 1.0
+    bias_O: Floats | None = None
 
 
 def count_statistics(structure: Structure) -> int:
@@ -141,6 +147,10 @@ def encode_record(structure: Structure, record: RecordGradient, *, initial: bool
     shift_weight, histogram_weight = _weigh_blocks(structure, initial=initial)
     blocks = [shift_weight * _clip(shifts[layer]) for layer in structure.layers]
     histograms = {name: _encode_norm(norms.get(name, zero)) for name in list_norms(structure)}
+    if initial and record.bias_O is not None and 0 < structure.num_outputs <= FEW_OUTPUTS:
+        with np.errstate(all="ignore"):
+            offset_O = propose_offset(record.loss / record.scale, record.bias_O / np.expand_dims(record.scale, -1))
+        histograms["loss"] = _add_offset(histograms["loss"], offset_O)
     if initial:
         histograms["loss"] = _add_share(histograms["loss"], zero + record.share)
     blocks += [histogram_weight * histogram_H for histogram_H in histograms.values()]
@@ -174,7 +184,10 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
         loss_scale = _estimate_loss_scale(before, norms, histograms["error"], histograms["loss"], noise)
         norms["error"], norms["loss"] = choose_loss_units(loss_scale)
         tail = before.tail if before else _estimate_tail(loss_scale, histograms["error"], noise)
-        return Scales(centres, norms, share, loss_scale, tail=tail)
+        offset_O = None
+        if before is None and loss_scale.was_steep and 0 < structure.num_outputs <= FEW_OUTPUTS:
+            offset_O = _estimate_offset(histograms["loss"], noise, structure.num_outputs)
+        return Scales(centres, norms, share, loss_scale, tail=tail, offset_O=offset_O)
     if structure.has_bias:
         return Scales(centres, norms, share)
     least = {"body": before.least_body if before else 0.0, "head": before.least_head if before else 0.0}
@@ -297,6 +310,26 @@ def _estimate_share(histogram_H: Floats, deviation: float) -> float:
     if deficit <= max(4 * error, 0.1):  # a task without class weights
         return 1.0
     return min(1.0, max(1 - deficit, _LEAST_SHARE) + 2 * error)
+
+
+def _add_offset(histogram_H: Floats, offset_O: Floats) -> Floats:
+    """Put an offset into one bin per output and sign, and shorten the bump so that the norm stays at most 1.
+
+    The values are negative, so that they cannot be taken for the histogram's mode.
+    """
+    values_H, parts = np.zeros_like(histogram_H), np.concatenate([offset_O, -offset_O], axis=-1)
+    values_H[..., 1 : 1 + parts.shape[-1]] = _OFFSET_WEIGHT * np.maximum(parts, 0)
+    return np.asarray(histogram_H * np.sqrt(1 - np.square(values_H).sum(axis=-1, keepdims=True)) - values_H)
+
+
+def _estimate_offset(histogram_H: Floats, deviation: float, num_outputs: int) -> Floats | None:
+    """Return the mean offset of the output and sign that have the largest one, or None if the noise hides it."""
+    values = -histogram_H[1 : 1 + 2 * num_outputs]
+    if values.max() <= _OFFSET_DEVIATIONS * deviation:
+        return None
+    is_negative, output = divmod(int(values.argmax()), num_outputs)
+    length = min(float(values.max()) / _OFFSET_WEIGHT, MAX_OFFSET)
+    return np.where(np.arange(num_outputs) == output, -length if is_negative else length, 0.0)
 
 
 def _make_bumps(octaves: Floats) -> Floats:

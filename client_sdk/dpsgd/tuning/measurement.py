@@ -128,7 +128,9 @@ class _StatisticsClipper:
         ones_B = torch.ones_like(losses_B)
         shares_B, errors, inputs = read_shares(gradients, ones_B), {}, {}
         with torch.no_grad(), full_precision(losses_B.device):
-            norms = {}
+            norms, bias_BO, head = {}, None, self.structure.head
+            if self.initial and head is not None and head.bias in gradients:
+                bias_BO = read(gradients[head.bias].materialise() / shares_B[:, None])
             for group, names in self.structure.groups.items():
                 squares = (gradients[name].squared_norms() for name in names if name in gradients)
                 norms[group] = read(sum(squares, torch.zeros_like(losses_B)).sqrt() / shares_B)
@@ -144,4 +146,4 @@ class _StatisticsClipper:
                 with np.errstate(invalid="ignore", over="ignore"):
                     norms[group] = np.maximum(norms[group], error_B * np.linalg.norm(inputs[layer], axis=1))
         scales_B = read_scales(gradients, ones_B)
-        return RecordGradient(read(losses_B / shares_B), norms, errors, inputs, read(shares_B), read(scales_B))
+        return RecordGradient(read(losses_B / shares_B), norms, errors, inputs, read(shares_B), read(scales_B), bias_BO)
