@@ -24,7 +24,7 @@ from .debiasing import MAX_GROUP_CLIP_NORM, bound_step, clips_proportionally, de
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .distance import Distance, accelerate, choose_distance
-from .initial_head import choose_start
+from .initial_head import choose_start, shift_bias
 from .length import GAIN_EXPONENT, MAX_DOUBLINGS, allows_momentum, decode_gain, encode_gain
 from .loss_scale import LossScale
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
@@ -281,8 +281,11 @@ class AutoTune(Algorithm):
             statement = _describe_settings(groups)
             start_D = self._choose_start(round.layout, round.received_D, {SETTINGS: settings})
             if start_D is not round.received_D:
-                update_D = (start_D - round.received_D) / np.float32(round.server_learning_rate)
                 statement += " The inputs are large, so the head's random initial weights were shrunk."
+            if scales.offset_O is not None:
+                start_D = shift_bias(round.layout, start_D, scales.offset_O)
+            if start_D is not round.received_D:
+                update_D = (start_D - round.received_D) / np.float32(round.server_learning_rate)
             round.inform(statement)
             num_steps = (round.training.steps or round.training.epochs or 1) * max(1, self.rounds - 1)
             path = num_steps * distance.local * distance.server

@@ -2,13 +2,16 @@
 
 from dataclasses import replace
 
+import foedus
 import numpy as np
 import pytest
 import torch
 from foedus.algorithms.tuning.statistics import RecordGradient, encode_record, estimate_scales
 from foedus.models.structure import Layer, Structure
 from scipy.stats import weibull_min
+from torch import nn
 from torch.nn import functional
+from torch.utils.data import TensorDataset
 
 HEAD = Layer("weight", "bias", 3)
 STRUCTURE = Structure(HEAD, (), None, has_frozen_part=False, is_observed=True, is_debiased=True, num_outputs=2)
@@ -85,3 +88,20 @@ def test_offset_stays_within_the_bound_of_its_own_record():
     batch = encode(slice(None))
     assert np.linalg.norm(batch, axis=1).max() <= 1 + 1e-12
     np.testing.assert_allclose(batch[:200], [encode(row) for row in range(200)], atol=1e-12)
+
+
+@pytest.mark.parametrize("noise", ["local", "shared"])
+def test_first_round_moves_the_bias_of_a_weibull_model(noise):
+    def make_site(days):
+        data = TensorDataset(torch.randn(len(days), 3), days.float())
+        return foedus.TorchTask(
+            name="study",
+            model=lambda: nn.Linear(3, 2),
+            loss=lambda model, batch: weibull(model(batch[0]), batch[1]).mean(),
+            train_data=lambda: data,
+        )
+
+    sites = {f"site-{index}": make_site(days) for index, days in enumerate(DAYS.chunk(4))}
+    plan = {"aggregator": "mean", "protection": "masks"} if noise == "shared" else {}
+    model = foedus.simulate(sites, rounds=2, privacy={"target_epsilon": 8.0, "noise": noise}, **plan).model
+    assert sites["site-0"].load_module(model).bias[0].item() == pytest.approx(np.log(400), abs=3)
