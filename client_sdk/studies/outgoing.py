@@ -216,7 +216,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("UploadHeader", "allows_repeats", POLICY),
     ("Chunk", "offset data", CONTROL),  # the field that holds a chunk declares its content
     ("DownloadRequest", "sha256 offset run", CONTROL),
-    ("ResultRequest", "run best", CONTROL),
+    ("ResultRequest", "run best last", CONTROL),
     # Masks. The kind of a signed message declares its body.
     ("SecureMessage", "body", CONTROL),
     ("SecureMessage", "words", (*ANSWER, *LAYOUT, *METRICS)),

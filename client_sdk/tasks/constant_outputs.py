@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from ...core.counts.gain import Gain
 from ..dpsgd.batching.physical_batch import count_bytes
 from ..training.batch_types import batch_leaves, map_batch, to_device
+from ..training.eager_optimizers import LBFGS
 from ..training.loading import CPU
 from ..training.rng import isolated_randomness
 from ..training.trainer import Loss
@@ -158,9 +159,7 @@ def _compare(
         return total / size
 
     tolerance = 1e-6 * min(1.0, abs(own) / size)
-    torch.optim.LBFGS(
-        [constant_O], max_eval=_MAX_PASSES, tolerance_change=tolerance, line_search_fn="strong_wolfe"
-    ).step(closure)  # type: ignore[no-untyped-call]
+    LBFGS([constant_O], max_eval=_MAX_PASSES, tolerance_change=tolerance, line_search_fn="strong_wolfe").step(closure)  # type: ignore[no-untyped-call]
     best, best_O = min(tried, key=lambda one: one[0])
     # The loss gives only a batch's mean. The midpoint rule gives each example's part of the gain.
     gains_N = (differentiate((outputs_NO + best_O) / 2)[1] * (best_O - outputs_NO)).sum(1)

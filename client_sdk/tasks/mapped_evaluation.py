@@ -59,15 +59,18 @@ class EvaluationPasses:
     def open_trial(self) -> AbstractContextManager[None]:
         return self.cache.without_store() if self.cache else nullcontext()
 
-    def choose_path(self, single: Any, _fill: Fill, state: ModelState) -> tuple[str, str]:
+    def choose_path(self, single: Any, _fill: Fill, state: ModelState) -> str:
         """A task that logs its examples' values needs a pass for each."""
+        return LOOP if self.find_logging(single, state) else VMAP
+
+    def find_logging(self, single: Any, state: ModelState) -> str | None:
         watch = LoggingWatch()
         while True:
             with suppress(Exception):
                 self.function(to_device(map_batch(copy.deepcopy, single), self.device), watch.wrap)
             state.restore()
             if not watch.end_pass():
-                return (LOOP, watch.finding) if watch.finding else (VMAP, "")
+                return watch.finding
 
     def prepare_trial(self, part: MicroBatch) -> Trial:
         run = self.prepare(part)

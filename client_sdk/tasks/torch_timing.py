@@ -86,21 +86,20 @@ def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches, batch_s
             if load is None:
                 return None
             single = load()
+            size = min(batch_size, _MOST_COPIES)
             collate = substitute_collate(data.collate, stack_copies)
-            copies = Batches([single] * 4 * _MOST_COPIES, _MOST_COPIES, collate, data.device, data.check)
+            copies = Batches([single] * 4 * size, size, collate, data.device, data.check)
         job = replace(job, run=f"{job.run}/timed")  # the run's physical batch size depends on its largest record
         with isolated_randomness(0, data.device), module_mode(module, training=True):
-            return _time_steps(task, job, runner, copies, batch_size)
+            return _time_steps(task, job, runner, copies)
     finally:
         module.zero_grad()
         state.restore()
 
 
-def _time_steps(
-    task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches, batch_size: int
-) -> _Speed:
+def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> _Speed:
     assert job.privacy is not None  # noqa: S101  (the caller has calibrated it)
-    size = min(batch_size, _MOST_COPIES)
+    size = copies.batch_size
     terms = DpSgdParameters(job.privacy, 4 * size, size, steps=1, noise_multiplier=1.0)
     store = OutputStore(task.encoder_cache_bytes)
     start = time.perf_counter()

@@ -36,3 +36,7 @@ class AdamW(optim.AdamW, EagerOptimizer):
     """``torch.optim.AdamW``."""
 
     step = torch.no_grad()(unwrap(optim.AdamW.step))
+
+
+class LBFGS(optim.LBFGS, EagerOptimizer):
+    """``torch.optim.LBFGS``."""

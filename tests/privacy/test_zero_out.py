@@ -10,6 +10,7 @@ import pytest
 import torch
 from foedus.algorithms.tuning.algorithm import SETTINGS, STATISTICS
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.privacy.accounting.accountant import epsilon
@@ -87,6 +88,7 @@ def make_task(unit, outlier):
 @pytest.fixture
 def train(monkeypatch):
     """Train from zero weights, without noise, on a fixed sample of the units. A blanked unit is never summed."""
+    monkeypatch.setattr(Ranks, "draw_secret", lambda _self: bytes(32))  # the slots decide the order of the sum
     monkeypatch.setattr(GaussianNoise, "add", lambda _self, sums, *_args, **_keys: sums)
 
     def run(task, plan, sample, round=1, **keys):

@@ -104,7 +104,7 @@ def _find_fastest_path(runner: Runner, data: Batches, losses: Losses, at_once: i
     if digest is not None:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     _log("dp_sgd_path_chosen", logging.INFO, path=path.name, reason=path.reason)
-    if path.name == LOOP and at_once != 1 and runner.is_sharded:
+    if path.name == LOOP and at_once != 1:
         reason = f"DP-SGD runs one example at a time, which is slow, because {path.reason}"
         _log("dp_sgd_slow_path", reason=reason, hint='see "Making DP-SGD faster" in the differential privacy guide')
     del probe

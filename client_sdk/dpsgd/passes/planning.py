@@ -6,7 +6,6 @@ synthetic examples and random weights, so it does not matter which record or ste
 
 from __future__ import annotations
 
-import logging
 import math
 import warnings
 from collections.abc import Hashable, Iterator
@@ -22,11 +21,11 @@ from torch import nn
 from ...config.devices.memory import free_bytes
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
-from ..checks.path_trial import BATCHED, LOOP, NO_EXAMPLE, VMAP
+from ..checks.path_trial import BATCHED, LOOP, VMAP
 from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate, vary
 from ..gradients.model_state import ModelState
 from ..gradients.substitutes import substitute_values
-from ..loading.failures import log_locally, release_frames
+from ..loading.failures import release_frames
 from ..loading.sampling import MicroBatch
 from ..vmap.stacks import stack
 from .fixed import FixedPass, PassPlan, Stack, fill_pass, fill_passes
@@ -34,13 +33,10 @@ from .meter import CostMeter
 from .slot_check import Trial, find_slot_classes
 from .slots import VECTOR, bound_sample, choose_size, count_collisions, round_size
 
-log = logging.getLogger(__name__)
-
 _GPU_SHARE, _HOST_SHARE = 0.5, 0.25  # of the free memory; a fragmented heap can be twice as large as its tensors
 _NUM_CHECKS = 8  # passes that compare the slots; they run once as many have been lost to collisions
 _REPLAY_SPEED = 3  # at which a recorded pass calls its operators
 _MOST_MODELS = 4  # whose trials are kept
-_HINT = 'see "Making DP-SGD faster" in docs/guides/models.md'
 
 
 class Passes(Protocol):
@@ -56,7 +52,8 @@ class Passes(Protocol):
     def cache(self) -> object: ...
     def save_state(self) -> ModelState: ...
     def open_trial(self) -> AbstractContextManager[None]: ...
-    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> tuple[str, str]: ...
+    def find_logging(self, single: Any, state: ModelState) -> str | None: ...
+    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str: ...
     def prepare_trial(self, part: MicroBatch) -> Trial: ...
 
 
@@ -95,7 +92,6 @@ class _Shape:
     """
 
     path: str | None = LOOP
-    reason: str = NO_EXAMPLE
     single: Any = None
     fill: Fill = FILLS[0]
     is_positive: bool = False
@@ -161,9 +157,6 @@ class TrialPlanner(Planner):
         if demand not in shape.plans:
             if shape.path is None and (shape.cost is None or self._choose_size(shape, demand).size > 1):
                 self._choose_path(shape)
-            if shape.path == LOOP and self._passes.trains and not self._is_known(shape):
-                reason = f"DP-SGD runs examples one at a time, which is slow, because {shape.reason}"
-                log_locally(log, "dp_sgd_slow_path", reason=reason, hint=_HINT)
             shape.plans[demand] = self._choose_size(shape, demand)
         return shape.plans[demand]
 
@@ -176,9 +169,6 @@ class TrialPlanner(Planner):
             )
         return super().fill(plan, examples)
 
-    def _is_known(self, shape: _Shape) -> bool:
-        return any(one.reason == shape.reason and one is not shape for one in self._findings.shapes.values())
-
     def _find_example(self, template: Any) -> _Shape:
         # A single example has a gradient for every weight, which a group does not store.
         gradient_bytes = self._passes.trains * sum(p.nbytes for p in self._passes.model.parameters() if p.requires_grad)
@@ -187,20 +177,21 @@ class TrialPlanner(Planner):
                 for fill in FILLS:
                     single = imitate(template, fill, 0)
                     alone = self._measure(Stack(stack([single]), [0], [0]).take_single(0), state)
-                    if alone is not None and 2 * (alone.peak_bytes - gradient_bytes) > self._findings.budget:
-                        return _Shape(LOOP, "the free memory allows no more")
-                    if alone is not None:
+                    if alone is None:
+                        continue
+                    if 2 * (alone.peak_bytes - gradient_bytes) > self._findings.budget:
+                        return _Shape()
+                    cost = None  # a pass under vmap could end between two entries of a log
+                    if self._passes.find_logging(single, state) is None:
                         cost = self._measure(_copy_example(PassPlan(VMAP), single, 2), state)
-                        return _Shape(None, "", single, fill, is_positive, cost)
+                    return _Shape(None, single, fill, is_positive, cost)
         return _Shape()
 
     def _choose_path(self, shape: _Shape) -> None:
         with self._open_trial(0, is_positive=shape.is_positive) as state:
-            shape.path, shape.reason = self._passes.choose_path(shape.single, shape.fill, state)
+            shape.path = self._passes.choose_path(shape.single, shape.fill, state)
             if shape.path == BATCHED:
                 shape.cost = self._measure(_copy_example(PassPlan(BATCHED), shape.single, 2), state)
-        if shape.cost is None and shape.path != LOOP:
-            shape.path, shape.reason = LOOP, "a group of examples fails"
 
     def _measure(self, part: MicroBatch, state: ModelState) -> CostMeter | None:
         """Return the cost of a pass, or None unless it has finite results."""

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from ...training.batch_types import to_device
 from ...training.loading import Batches
 from ..checks.index_bounds import check_indices
+from ..checks.logging_watch import find_logging
 from ..checks.path_trial import choose_group_path
 from ..checks.probe import Runner
 from ..checks.synthetic import Fill
@@ -109,9 +110,13 @@ class TrainingPasses:
                 stack.enter_context(self.cache.without_store())
             yield
 
-    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> tuple[str, str]:
-        """Return the path for a shape, and the reason. Other replicas do not have this shape at the same time."""
-        return choose_group_path(self.runner.without_ranks(), self.losses, self.data, single, fill, state)
+    def find_logging(self, single: Any, state: ModelState) -> str | None:
+        """Return how the task logs its examples' values, if it does."""
+        return find_logging(self.runner.without_ranks(), self.losses, single, self.device, state)
+
+    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str:
+        """Return the path for a shape. Other replicas do not have this shape at the same time."""
+        return choose_group_path(self.runner.without_ranks(), self.losses, self.data, single, fill, state)[0]
 
     def prepare_trial(self, part: MicroBatch) -> Callable[[Callable[[ExampleGroup], None]], list[Tensor]]:
         """Return a function that runs a pass, and returns its gradients' factors and norms."""

@@ -3,6 +3,7 @@
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
+from foedus.client_sdk.dpsgd.vmap.group import is_batched
 from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
 from foedus.client_sdk.tasks.survey import survey_task
 from foedus.core.counts.predictions import CountedMetrics
@@ -79,12 +80,19 @@ def test_other_losses_show_nothing(loss):
 
 def test_ignored_labels_are_not_counted_and_need_no_further_pass():
     calls = []
-    task = make_task(lambda out, x, y: calls.append(1) or F.cross_entropy(out, y, ignore_index=0, reduction="sum"))
+
+    def loss(out, _x, y):
+        calls.append(is_batched(out))
+        return F.cross_entropy(out, y, ignore_index=0, reduction="sum")
+
+    task = make_task(loss)
     model = task.initial(0)
+    list(task.evaluate_examples(model))  # with the trials
+    calls.clear()
     table = sum(example.source[0].table for example in task.evaluate_examples(model))
     predicted = task.load_module(model)(INPUTS).argmax(1)
     assert (table == reference.confusion_matrix(LABELS, predicted, labels=range(3), sample_weight=LABELS)).all()
-    assert len(calls) == 3  # one example is watched for logging, one measures the memory, and then the others
+    assert set(calls) == {True}  # no example runs alone
 
 
 def test_a_lack_of_memory_is_not_taken_for_a_lack_of_predictions():
