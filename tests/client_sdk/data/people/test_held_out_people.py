@@ -94,12 +94,13 @@ def test_missing_column_is_refused():
 
 
 def test_simulated_sites_get_whole_people():
-    task = torch_task([(index % 9, 0.0) for index in range(40)], HELD_OUT)
+    held_out = [(person, min(value, 3.0)) for person, value in HELD_OUT]  # a site omits a loss that is mostly clipped
+    task = torch_task([(index % 9, 0.0) for index in range(40)], held_out)
     sites = list(assign_tasks(task, 3, 0).values())
     assert sorted(row["id"] for site in sites for row in site.train_data()) == sorted(np.arange(40) % 9)
     assert [len({row["id"] for row in site.train_data()}) for site in sites] == [3, 3, 3]
     found = [evaluate_task(site, task.initial(0), PRIVATE, 1) for site in sites]
-    assert sorted(one.metrics["loss"] for one in found) == pytest.approx([0.5, 1, 7], abs=0.06)
+    assert sorted(one.metrics["loss"] for one in found) == pytest.approx([0.5, 1, 6.5], abs=0.06)
 
 
 def open_budgets(folder):
