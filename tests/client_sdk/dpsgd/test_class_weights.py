@@ -325,7 +325,8 @@ def test_lightning_keeps_the_weights():
     class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
-            self.layer, self.criterion = nn.Linear(4, 3), nn.CrossEntropyLoss(WEIGHTS)
+            self.layer, self.criterion = nn.Linear(4, 3), nn.CrossEntropyLoss()
+            self.criterion.register_buffer("weight", WEIGHTS, persistent=False)
 
         def forward(self, features):
             return self.layer(features)

@@ -65,7 +65,8 @@ def test_patient_with_a_stray_value_stays_within_epsilon():
         return make_heart_task(build_model, lambda: Rows(train, blanked), lambda: Rows(test))
 
     tasks = {hospital: build_task(hospital) for hospital in HOSPITALS}
-    _, (epsilon,) = measure(tasks, "cleveland", [build_task("cleveland", blanked=5)])
+    # Switzerland has not measured cholesterol, and gives zeros.
+    _, (epsilon,) = measure(tasks, "cleveland", [build_task("cleveland", blanked=5)], accept_columns=True)
     assert 3 < epsilon <= 8
 
 
