@@ -129,7 +129,7 @@ class OutputRecorder:
         self, loss: Loss, calls: list[ModelCall], device: torch.device, outputs_NO: Tensor
     ) -> tuple[float, Tensor]:
         """Return the sum of the examples' losses, and its gradient."""
-        total, gradients = 0.0, []
+        total, gradients = 0.0, list[Tensor]()
         with isolated_randomness(SEED, device), torch.enable_grad():
             for call, part in zip(calls, torch.split(outputs_NO, [call.size for call in calls]), strict=True):
                 placed, leaf = to_device(call, device), part.detach().requires_grad_()

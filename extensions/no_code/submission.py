@@ -232,7 +232,7 @@ async def _gather(
     note: Report,
 ) -> tuple[Statistics, list[str], bool]:
     """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
-    survey, ids = gather_statistics(plan, sites, conventions.text), []
+    survey, ids = gather_statistics(plan, sites, conventions.text), list[str]()
     try:
         query = next(survey)
         while True:
