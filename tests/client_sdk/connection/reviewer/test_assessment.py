@@ -715,7 +715,7 @@ def make_stays(lengths, people=None):
 def timed(monkeypatch):
     """Replace the clock: an example takes as many seconds as it has measurements."""
 
-    def time_steps(_task, _job, _runner, copies, _batch_size):
+    def time_steps(_task, _job, _runner, copies):
         return torch_timing._Speed(0, 0, copies.examples[0][0].shape[1], 0)
 
     monkeypatch.setattr(torch_timing, "_time_steps", time_steps)
