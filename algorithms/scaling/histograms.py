@@ -49,7 +49,7 @@ _CLIPPED, _IGNORED = 1.5, 5.0  # the distances of such values from the outer dec
 
 
 class Estimate(NamedTuple):
-    """What noisy histograms show of a column. The scale is 0 if the noise hides it.
+    """A column's statistics, estimated from noisy histograms. The scale is 0 if the noise hides it.
 
     Attributes:
         low, high: The 10% and 95% quantiles. Zeros count only if most values are 0, since they have no unit.
