@@ -1,41 +1,32 @@
 """The agent on each node of a Slurm job that a site has submitted. Its arguments are ``ADDRESS FOLDER COMMAND...``.
 
-It serves one session and exits with it, so the nodes are released even if the site has crashed. It reads the jobs from
-the site's home instead of the store, because any node may run rank 0, which needs the job's files and checkpoint key.
+It serves one session and exits with it, so the nodes are released even if the site has crashed.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import secrets
 import signal
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ...client_sdk.cluster.elastic.agent import run_machine_agent
-from ...client_sdk.cluster.elastic.control import ControlStore
-from ...client_sdk.cluster.elastic.job_folder import DumpArchiver, JobFolder, LocalJob
-from ...client_sdk.cluster.elastic.launch import describe_local_machine
+from ...client_sdk.cluster.elastic.control import ControlStore, Launch
+from ...client_sdk.cluster.elastic.job_folder import JobFolder
+from ...client_sdk.cluster.elastic.machine import follow_launches
 from ...client_sdk.cluster.elastic.store import STORE_LOST, is_open, join_store
+from ...client_sdk.cluster.elastic.torchrun import RankSetup, Torchrun
 from ...client_sdk.config.devices.visibility import avoid_missing_compiler
 from ...client_sdk.storage.home import SiteHome
 from ...core import logs
-from ...core.files import private_folder
 
 log = logging.getLogger("foedus.extensions.slurm.agent")  # this module runs as __main__
 
 SILENCE_SECONDS = 300  # without a reply from the store; a machine that loses power does not close its connections
-
-
-def assign_device(local: LocalJob, environment: Mapping[str, str]) -> LocalJob:
-    """Use GPUs if Slurm has allocated any, whatever the site's own machine has."""
-    device = "cpu"
-    if environment.get("SLURM_GPUS_ON_NODE", "0") != "0":
-        device = "cuda"
-    return local.model_copy(update={"job": local.job.model_copy(update={"device": device})})
 
 
 def serve_session(address: str, allocation: Path, command: Sequence[str]) -> None:
@@ -43,34 +34,28 @@ def serve_session(address: str, allocation: Path, command: Sequence[str]) -> Non
     leaving = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: leaving.set())
     signal.alarm(SILENCE_SECONDS)
-    session = JobFolder(allocation.parent)
-    first = session.job()
-    control = ControlStore(join_store(address))
-    machine = describe_local_machine(first.job.layout, first.job.settings)
-    folder = JobFolder(private_folder(allocation / machine.id))
-    written = 0
+    session, store = allocation.parent, join_store(address)
+    first = JobFolder(session).job()
+    dumps = SiteHome(first.base_folder).cluster / "dumps"
+    torchrun = Torchrun(allocation / secrets.token_hex(8), dumps, command, shared=allocation)
 
-    def update_job() -> None:
-        nonlocal written
+    def start(launch: Launch) -> None:
+        setup = RankSetup(
+            launch=launch,
+            store=address,
+            entry=first.entry,
+            base_folder=first.base_folder,
+            session=session,
+            device="cpu" if os.environ.get("SLURM_GPUS_ON_NODE", "0") == "0" else "cuda",
+        )
+        torchrun.start(setup, launch.processes)
+
+    def is_leaving() -> bool:
         signal.alarm(SILENCE_SECONDS)
-        while control.count_jobs() > written:
-            session.refresh()
-            local = session.job()
-            folder.write_job(assign_device(local, os.environ))
-            written = local.job.number
+        store.add(allocation.name, 1)  # see SlurmRequest.is_lost
+        return leaving.is_set()
 
-    archiver = DumpArchiver(folder, SiteHome(first.base_folder).cluster / "dumps", machine.id)
-    control.join(machine)
-    run_machine_agent(
-        control,
-        address,
-        machine,
-        folder,
-        keep_dumps=archiver,
-        leaving=leaving.is_set,
-        update_job=update_job,
-        command=command,
-    )
+    follow_launches(ControlStore(store), torchrun, start, is_leaving)
 
 
 def main() -> None:

@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ...client_sdk.cluster.elastic.processes import PRIVATE_ENV_PREFIXES
+from ...client_sdk.cluster.elastic.torchrun import PRIVATE_ENV_PREFIXES
 from ...client_sdk.config.cluster import RESERVED_SBATCH_OPTIONS, ClusterSettings
 from ...client_sdk.config.devices.visibility import VISIBLE
 from ...core.logs import log_event

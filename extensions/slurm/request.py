@@ -9,8 +9,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from torch.distributed import Store  # type: ignore[attr-defined]
+
 from ...client_sdk.cluster.elastic.job_folder import ClusterJob
-from ...client_sdk.cluster.elastic.membership import Machine
 from ...core.files import private_folder
 from ...core.logs import log_event
 from ...core.recency import sort_oldest_first
@@ -22,6 +23,7 @@ log = logging.getLogger(__name__)
 
 AGENT_COMMAND = (sys.executable, "-P", "-m", "foedus.extensions.slurm.agent")
 POLL_SECONDS = 15.0  # between calls to Slurm's controller; machines announce themselves when they start
+LOST_SECONDS = 10.0  # without a heartbeat of any node; Slurm ends the job when one of them fails
 MAX_FAILED_STARTS = 3
 MAX_LOSSES = 10  # of allocations in a row that did not advance the job
 KEPT_LOGS = 20
@@ -49,7 +51,8 @@ class SlurmRequest:
         self._cluster, self._session, self._address = cluster, session.absolute(), address
         self._command, self._now = command, now
         self._record: SlurmRecord | None = None
-        self._is_submitted = self._has_started = False
+        self._is_submitted = False
+        self._heartbeats, self._heard = 0, 0.0
         self._state = ""
         self._next_poll = 0.0
         self._num_failed_starts = self._num_losses = 0
@@ -57,28 +60,26 @@ class SlurmRequest:
 
     @property
     def is_pending(self) -> bool:
-        """True if a job has been submitted, and its machines have not run any ranks yet."""
-        return self._is_submitted and not self._has_started
+        """True if a job has been submitted, and none of its nodes has been heard from."""
+        return self._is_submitted and not self._heartbeats
 
-    def select(self, machines: Sequence[Machine]) -> list[Machine]:
-        """Return the machines of the current Slurm job, each of which has a folder in the site's private home."""
-        if self._record is None:
-            return []
-        if not machines:
-            return []
-        known = {path.name for path in (self._session / self._record.name).iterdir()}
-        return [machine for machine in machines if machine.id in known]
+    def is_lost(self, store: Store) -> bool:
+        """Return True if the job's nodes have fallen silent. They count their heartbeats under the job's name."""
+        if self._record is not None and (count := store.add(self._record.name, 0)) != self._heartbeats:
+            self._heartbeats, self._heard, self._num_failed_starts = count, self._now(), 0
+        return bool(self._heartbeats) and self._now() - self._heard > LOST_SECONDS
 
-    def poll(self, job: ClusterJob, steps: int) -> None:
-        """Keep a Slurm job in the queue. Call this for as long as ``job``, which has done ``steps``, lacks machines.
+    def follow(self, job: ClusterJob, *, is_working: bool) -> None:
+        """Keep a Slurm job in the queue until its nodes run, and report the site as queued until ``job`` is working.
 
         Raises:
             ConfigError: Slurm rejects the request.
             TaskFailed: Slurm jobs keep ending without doing any work.
         """
-        if self._has_started:
-            self.release()
-            self._count_loss(job, steps)
+        if is_working:
+            self.stop_waiting()
+        if self._heartbeats:
+            return
         if self._now() < self._next_poll:
             return
         self._next_poll = self._now() + POLL_SECONDS
@@ -95,10 +96,21 @@ class SlurmRequest:
         else:
             self._submit(job)
 
-    def note_start(self) -> None:
-        """Record that all machines have joined."""
-        self._has_started = True
-        self._num_failed_starts = 0
+    def replace(self, job: ClusterJob, steps: int) -> None:
+        """Give up nodes that are leaving or lost, so that ``follow`` requests others.
+
+        Raises:
+            TaskFailed: This keeps happening before ``job`` gets any further than ``steps``.
+        """
+        self.release()
+        if (job.number, steps) > self._furthest:
+            self._furthest, self._num_losses = (job.number, steps), 0
+        self._num_losses += 1
+        if self._num_losses >= MAX_LOSSES:
+            raise TaskFailed(
+                f"task {job.task!r} failed: it lost its Slurm allocation {MAX_LOSSES} times without progress",
+                hint="request more time or memory in cluster.sbatch, or a partition with less preemption",
+            )
 
     def stop_waiting(self) -> None:
         """Stop reporting the site as queued. A pending job keeps its place."""
@@ -109,7 +121,7 @@ class SlurmRequest:
     def release(self) -> None:
         """Cancel the job, whether it is pending or running."""
         record, self._record = self._record, None
-        self._is_submitted = self._has_started = False
+        self._is_submitted, self._heartbeats = False, 0
         self._state, self._next_poll = "", 0.0
         if record is not None:
             record.cancel()
@@ -153,16 +165,6 @@ class SlurmRequest:
                 f"task {job.task!r} failed: {MAX_FAILED_STARTS} Slurm jobs ended before their machines joined",
                 hint="see cluster/slurm/*.log in the site's home; the nodes need that home, the site's Python "
                 "environment and a route to cluster.address",
-            )
-
-    def _count_loss(self, job: ClusterJob, steps: int) -> None:
-        if (job.number, steps) > self._furthest:
-            self._furthest, self._num_losses = (job.number, steps), 0
-        self._num_losses += 1
-        if self._num_losses >= MAX_LOSSES:
-            raise TaskFailed(
-                f"task {job.task!r} failed: it lost its Slurm allocation {MAX_LOSSES} times without progress",
-                hint="request more time or memory in cluster.sbatch, or a partition with less preemption",
             )
 
 

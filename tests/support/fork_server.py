@@ -44,6 +44,8 @@ MAY_DIFFER = {
     "PYTHONBREAKPOINT",
     "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH",
     "TORCH_CPP_LOG_LEVEL",
+    "TORCH_DISABLE_SHARE_RDZV_TCP_STORE",
+    "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
     "TORCH_FR_BUFFER_SIZE",
 }
 # What the fork server imports, if the tests have imported the library that the key names.
@@ -211,7 +213,7 @@ class Template:
         sys.path[:] = [*_read_python_path(os.environ, request["folder"]), *self.library_path]
         match request["words"]:
             case ["-I", "-S", keeper, descriptor]:
-                os.execvp = _exec_worker
+                os.execvp = exec_worker
                 _run(["-P", keeper, descriptor])
             case words:
                 subprocess._fork_exec = self.fork_server(request["descriptors"]).fork_exec
@@ -263,8 +265,22 @@ def _renumber(descriptors, numbers):
         os.close(copy)
 
 
-def _exec_worker(program, command):
+def _fork_rank(*arguments):
+    """Stand in for ``subprocess._fork_exec`` in torchrun, so that its ranks find their imports done too."""
+    call = _parse(arguments)
+    if call.args[:2] != [sys.executable, "-P"]:
+        return _fork_exec(*arguments)
+    if pid := os.fork():
+        return pid
+    os.setsid()
+    os.environ.clear()
+    os.environ.update(call.env)
+    return exec_worker(call.args[0], call.args)
+
+
+def exec_worker(program, command):
     """Stand in for ``os.execvp`` in a keeper's child."""
+    subprocess._fork_exec = _fork_rank if "torch.distributed.run" in command else _fork_exec
     os.execvp = _execvp
     if command[:2] != [sys.executable, "-P"]:
         _execvp(program, command)

@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 from release import LATEST
 
-# The names that only the retired modes and the secret splits used.
+# The names that only the retired modes, the secret splits and the launcher before torchrun used.
 REMOVED = {
-    "event": "split_by_position split_by_secret split_by_shuffle split_overridden sums_delivered",
+    "event": (
+        "agent_failed machines_lost split_by_position split_by_secret split_by_shuffle split_overridden sums_delivered"
+    ),
     "key-label": "blinds deal file/own file/vector seal/{} server/products server/sums",
     "label": (
         "fl-sa/v1/J fl-sa/v1/deals fl-sa/v1/group fl-sa/v1/groups fl-sa/v1/proofs fl-sa/v1/select "

@@ -1,1 +1,1 @@
-"""Elastic process management: rendezvous, machine membership, rank start-up and restarts."""
+"""Start a site's ranks with ``torchrun``, hand them jobs, and start them again after a failure."""

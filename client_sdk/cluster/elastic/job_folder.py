@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 import os
-import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,8 +15,6 @@ from pydantic import ConfigDict, Field
 from ....algorithms.auto_schedule import AutomaticTraining
 from ....core.configuration import Settings, validate_json
 from ....core.files import lock_folder, private_folder, remove_path, storage_errors, write_private
-from ....core.logs import log_event
-from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import StoreError
 from ....models.base_state import get_run_head
 from ....plan import ExamplePrivacy, LocalTraining
@@ -28,10 +24,6 @@ from ...config.cluster import ClusterSettings, ParallelLayout
 from ...config.data_rules import DataRules, get_data_rules
 from ...task import DpSgdParameters
 from ...training.class_numbering import DeclaredNames
-
-log = logging.getLogger(__name__)
-
-KEPT_DUMPS = 8
 
 JobKind = Literal[
     "train",
@@ -144,8 +136,8 @@ class ClusterJob(Settings):
 class LocalJob(Settings):
     """Contents of ``job.json``: the current job and the local task entry.
 
-    Only the client's machine has ``checkpoint_key`` and ``files``, the folder with the job's input model and result.
-    The nodes of a Slurm job that the site has submitted share its home, and have them too.
+    Only the client's machine has ``files``, the folder with the job's input model and result. The nodes of a Slurm
+    job that the site has submitted share its home, and have it too.
     """
 
     job: ClusterJob
@@ -178,7 +170,7 @@ class JobResult(Settings):
 
 @dataclass(frozen=True, slots=True)
 class JobFolder:
-    """Files on one machine: the inputs and outputs of one job, or the ``job.json`` and the dumps of the ranks."""
+    """Files on one machine: the inputs and outputs of one job, or the ``job.json`` of a session."""
 
     path: Path
 
@@ -211,14 +203,6 @@ class JobFolder:
         """Return the path of one vector of the gradient correction, which exists only on the client's machine."""
         return self.path / f"correction-{vector}.safetensors"
 
-    def stacks(self, rank: int) -> Path:
-        """Return the path of a rank's stack dump."""
-        return self.path / f"rank-{rank}.stacks"
-
-    def collectives(self, rank: int, *, nccl: bool = False) -> Path:
-        """Return the path of a rank's Flight Recorder dump, which lists its recent gloo or NCCL collectives."""
-        return self.path / f"rank-{rank}{'.nccl' if nccl else ''}.collectives.json"
-
     def refresh(self) -> None:
         """Read the folder, so that an NFS client notices the files that another machine has just put there."""
         list(self.path.iterdir())
@@ -229,6 +213,7 @@ class JobFolder:
 
     def job(self) -> LocalJob:
         """Read ``job.json``, raising ``ConfigError`` if it is malformed."""
+        self.refresh()
         return validate_json(LocalJob, self.description.read_text(), "job.json")
 
     def commit(self, result: JobResult) -> None:
@@ -242,33 +227,6 @@ class JobFolder:
             return validate_json(JobResult, (self.path / "result.json").read_text(), "result.json")
         except FileNotFoundError:
             return None
-
-
-@dataclass(frozen=True, slots=True)
-class DumpArchiver:
-    """Archiver for the dumps of hung ranks. It retains the newest ``KEPT_DUMPS`` folders across all jobs."""
-
-    folder: JobFolder
-    dumps: Path
-    name: str
-
-    def __call__(self, generation: int) -> None:
-        """Move a generation's dumps into a new folder. Storage errors are logged and do not stop the job."""
-        target = self.dumps / f"{self.name}-{generation}"
-        files = [path for pattern in ("*.stacks", "*.collectives.json") for path in self.folder.path.glob(pattern)]
-        try:
-            private_folder(target)
-            with storage_errors(f"saving rank stack dumps to {target}"):
-                for path in files:
-                    shutil.copyfile(path, target / path.name)
-                    path.unlink()
-        except StoreError as error:
-            log_event(log, "stacks_not_kept", logging.WARNING, error)
-            return
-        log_event(log, "stacks_kept", logging.WARNING, folder=target)
-        mark_newest(target, self.dumps.iterdir())
-        for old in sort_oldest_first(self.dumps.iterdir())[:-KEPT_DUMPS]:
-            shutil.rmtree(old, ignore_errors=True)
 
 
 @contextmanager

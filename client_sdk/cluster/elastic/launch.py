@@ -1,26 +1,22 @@
-"""Job launcher: runs the control store, the local agent and the supervisor for one job or for several in a row."""
+"""The client's side of its ranks: it launches them, hands them jobs, and launches them again after a failure."""
 
 from __future__ import annotations
 
 import logging
-import secrets
-import socket
-import threading
+import math
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from ....core import extensions
 from ....core.logs import log_event
-from ...config.cluster import ClusterSettings, ParallelLayout
-from .agent import run_machine_agent
-from .control import ControlStore
+from .control import ControlStore, Launch, RankFailure
 from .idle import IdleLock, end_idle_ranks
-from .job_folder import DumpArchiver, JobFolder, JobResult, LocalJob, job_folder
-from .membership import Machine
-from .processes import RANK_COMMAND
+from .job_folder import ClusterJob, JobFolder, JobResult, LocalJob, job_folder
+from .restarts import RANK_LOST, RestartBudget, StallDetector
 from .store import host_store
-from .supervisor import Supervisor
+from .torchrun import RANK_COMMAND, RankSetup, Torchrun
 
 log = logging.getLogger(__name__)
 
@@ -33,25 +29,23 @@ STARTUP_SETTINGS = {
     "collective_timeout_seconds",
     "sbatch",
 }
-
-
-def describe_local_machine(layout: ParallelLayout, settings: ClusterSettings) -> Machine:
-    """Describe this machine, offering ``processes_per_machine`` ranks or else an even share of the layout."""
-    processes = settings.processes_per_machine or -(-layout.num_ranks // settings.machines)
-    return Machine(id=secrets.token_hex(8), host=socket.gethostname(), processes=processes)
+POLL_SECONDS = 0.02
+JOIN_SECONDS = 60  # time to wait for all machines before starting with min_machines
+REJOIN_SECONDS = 10  # the same after a failure, or when a machine has left
+REPORT_SECONDS = 2.0  # time for torchrun to name the rank that has died
 
 
 class ClusterSession:
-    """The control store, the local agent and the supervisor of ranks that run one task's jobs in one layout.
+    """The store and the ranks that run one task's jobs in one layout, one job at a time.
 
-    With ``cluster.sbatch``, the nodes of a Slurm job take the place of the local agent.
+    With ``cluster.sbatch``, this machine runs no ranks, and the nodes of a Slurm job run them all.
 
     Args:
         first: The first job.
         jobs: The location of the site's job folders. Other ranks that are idle there end first.
         dumps: The location of stack dumps.
         should_stop: Returns True to stop waiting for ``cluster.address`` to resolve.
-        command: Command line of a rank. The session's own job folder is appended.
+        command: Command line of a rank.
 
     Raises:
         ConfigError: If the store cannot listen on ``cluster.address``.
@@ -60,72 +54,81 @@ class ClusterSession:
     def __init__(
         self, first: LocalJob, jobs: Path, dumps: Path, should_stop: Callable[[], bool], command: Sequence[str]
     ) -> None:
-        self.task, self._first, self._num_jobs = first.job.task, first, 0
-        settings = first.job.settings
+        self.task, self._first, settings = first.job.task, first, first.job.settings
+        self._num_jobs = self._num_launches = self._steps = 0
+        self._launch = 0  # the number of the current one, if any
+        self._is_idle = self._has_world = False
+        self._last_call_seconds = JOIN_SECONDS
         end_idle_ranks(jobs)  # they may hold the GPUs and the address
         with ExitStack() as resources:
             self._folder = folder = resources.enter_context(job_folder(jobs))
             self.idle_lock = IdleLock(folder.path)
             resources.callback(self.idle_lock.close)
-            store, address = host_store(extensions.slurm.choose_address(settings), should_stop)
+            store, self._address = host_store(extensions.slurm.choose_address(settings), should_stop)
             self._control = control = ControlStore(store)
-            del store  # only the connections may keep the store open
+            del store  # only the connection may keep the store open
             resources.callback(control.disconnect)
             self._request: extensions.slurm.SlurmRequest | None = None
-            if settings.sbatch is None:
-                self._supervisor = self._start_agent(resources, address, dumps, command)
-            else:
-                self._request = extensions.slurm.SlurmRequest(jobs.parent, folder.path, address, command)
+            if settings.sbatch is not None:
+                self._request = extensions.slurm.SlurmRequest(jobs.parent, folder.path, self._address, command)
                 resources.callback(self._request.release)
-                resources.callback(control.close)
-                self._supervisor = Supervisor(control, None, settings.max_restarts, request=self._request)
+            self._torchrun = Torchrun(folder.path, dumps, command, folder.path if settings.machines == 1 else None)
+            resources.callback(self._end_launch)
             self._resources = resources.pop_all()
-
-    def _start_agent(self, resources: ExitStack, address: str, dumps: Path, command: Sequence[str]) -> Supervisor:
-        """Let this machine run ranks, and return their supervisor."""
-        control, folder, settings = self._control, self._folder, self._first.job.settings
-        agent_control = control.clone()
-        resources.callback(agent_control.disconnect)
-        machine = describe_local_machine(self._first.job.layout, settings)
-        control.join(machine)
-        archiver = DumpArchiver(folder, dumps, machine.id)
-
-        def run_agent() -> None:
-            try:
-                run_machine_agent(agent_control, address, machine, folder, keep_dumps=archiver, command=command)
-            except OSError as error:
-                log_event(log, "agent_failed", logging.ERROR, error)
-
-        agent = threading.Thread(target=run_agent, name="cluster-agent", daemon=True)
-        agent.start()
-        resources.callback(agent.join)
-        resources.callback(control.close)
-        return Supervisor(control, machine, settings.max_restarts, agent.is_alive)
-
-    @property
-    def _is_queued(self) -> bool:
-        return self._request is not None and self._request.is_pending
 
     @property
     def is_reusable(self) -> bool:
-        """True if all ranks completed the last job, or stopped it in time, or are still in Slurm's queue."""
-        return self._supervisor.has_idle_ranks or self._is_queued
+        """True if all ranks left the last job in good order, or are still in Slurm's queue."""
+        return self._is_idle or (self._request is not None and self._request.is_pending)
 
     def run(
         self, local: LocalJob, folder: JobFolder, report: Callable[[int], None], should_stop: Callable[[], bool]
     ) -> JobResult | None:
-        """Run a job whose files are in ``folder``. See ``Supervisor.run``."""
-        self._num_jobs += 1
+        """Run a job on the idle ranks, and then on new ones, until it has a result.
+
+        Args:
+            folder: The folder with the job's input, in which rank 0 writes the result.
+            report: Called repeatedly with the number of completed steps. If it raises, the ranks checkpoint and the
+                job ends.
+            should_stop: Returns True to finish with the steps completed so far.
+
+        Returns:
+            The result, or None if the job was stopped before its ranks had started.
+
+        Raises:
+            TaskFailed: If ranks failed too often.
+            FoedusError: If a rank raised one.
+        """
+
+        def poll_stop() -> bool:
+            stopped = should_stop()
+            report(self._steps)  # after should_stop, because a caller signals a cancellation by both
+            return stopped
+
+        self._num_jobs, self._steps = self._num_jobs + 1, 0
         job = local.job.model_copy(update={"number": self._num_jobs})
-
-        def publish() -> None:
-            self._folder.write_job(local.model_copy(update={"job": job, "files": folder.path.absolute()}))
-            if self._request is None:
-                self._control.publish_job(job.model_dump_json())
-            else:  # other users of the cluster can reach the store, and the nodes can read the file
-                self._control.publish_job("")
-
-        return self._supervisor.run(job, folder, publish, report, should_stop)
+        self._folder.write_job(local.model_copy(update={"job": job, "files": folder.path.absolute()}))
+        self._control.publish_job(job.number)
+        restarts = RestartBudget(job.task, job.settings.max_restarts)
+        is_reused, self._is_idle = self._is_idle, False
+        try:
+            while self._launch or not poll_stop():
+                if not self._launch:
+                    self._begin_launch(job)
+                failure = self._watch(job, poll_stop)
+                if result := folder.result():  # a later failure does not matter
+                    report(result.num_steps)
+                    return result
+                if not self._launch:
+                    break
+                self._recover(job, failure, restarts, may_be_stale=is_reused and not self._steps)
+                is_reused = False
+            return None
+        finally:
+            if not self._is_idle:
+                self._end_launch()
+            if self._request is not None:
+                self._request.stop_waiting()
 
     def compare(self, local: LocalJob) -> str:
         """Return why a job needs other ranks, or "" if it can run on these."""
@@ -136,13 +139,122 @@ class ClusterSession:
         """Return why the idle ranks should end, or "" if they can take another job."""
         if self.idle_lock.is_end_requested:
             return "their run is over, or another job needs their devices"
-        if self._is_queued:
-            return ""
-        return "" if self._supervisor.is_intact() else "a rank or a machine has left"
+        has_changed = self._launch and (self._control.is_marked("left", self._launch) or self._find_failure())
+        return "a rank or a machine has left or joined" if has_changed else ""
 
     def close(self) -> None:
         """End the ranks on all machines, and wait for those on this one."""
         self._resources.close()
+
+    def _begin_launch(self, job: ClusterJob) -> None:
+        settings = job.settings
+        self._launch = self._num_launches = self._num_launches + 1
+        launch = Launch(
+            number=self._launch,
+            task=job.task,
+            code_sha256=job.code_sha256,
+            layout=job.layout,
+            machines=settings.machines,
+            min_machines=settings.machines if self._request else settings.min_machines,
+            processes=settings.processes_per_machine or math.ceil(job.layout.num_ranks / settings.machines),
+            last_call_seconds=self._last_call_seconds,
+            collective_timeout_seconds=settings.collective_timeout_seconds,
+            grace_seconds=settings.grace_seconds,
+        )
+        self._control.publish_launch(launch)
+        if self._request is None:
+            entry, home, session = self._first.entry, self._first.base_folder, self._folder.path.absolute()
+            setup = RankSetup(launch=launch, store=self._address, entry=entry, base_folder=home, session=session)
+            self._torchrun.start(setup, launch.processes)
+
+    def _end_launch(self, *, dump: bool = False) -> None:
+        if dump:
+            self._control.mark("dump", self._launch)
+        self._launch, self._is_idle, self._has_world = 0, False, False
+        self._control.publish_launch(None)
+        self._torchrun.stop(dump=dump)
+
+    def _watch(self, job: ClusterJob, poll_stop: Callable[[], bool]) -> RankFailure | None:
+        """Wait until the ranks have left the job, and return their failure, if any."""
+        control, began, has_warned = self._control, time.monotonic(), False
+        stall = StallDetector(job.settings.collective_timeout_seconds, began)
+        while True:
+            now = time.monotonic()
+            if not self._has_world and (world := control.read_world(self._launch)):
+                self._has_world = True
+                log_event(log, "ranks_started", task=job.task, launch=self._launch, **world.model_dump())
+            if self._has_left(job):
+                return None
+            if failure := self._find_failure():
+                return failure
+            if stall.is_stuck(control.read_steps(self._launch, job.number), now):
+                return RankFailure(kind="hung", what=f"no step completed in {now - stall.moved:.0f} seconds")
+            self._steps = stall.steps or self._steps
+            if self._request is not None:
+                self._request.follow(job, is_working=self._is_working(job, stall))
+            elif not (self._has_world or has_warned) and job.settings.machines > 1 and now - began > JOIN_SECONDS:
+                has_warned, hint = True, "start cluster-agent on the other machines, or choose a smaller layout"
+                log_event(log, "waiting_for_machines", logging.WARNING, task=job.task, hint=hint)
+            try:
+                stopped = poll_stop()
+            except BaseException:
+                self._drain(job)
+                raise
+            if stopped and not self._has_world:
+                self._end_launch()
+                return None
+            if stopped:
+                control.mark("finish", self._launch, job.number)
+            time.sleep(POLL_SECONDS)
+
+    def _is_working(self, job: ClusterJob, stall: StallDetector) -> bool:
+        """A training job counts as queued until its first step, since loading a model can outlast a run's deadline."""
+        return self._has_world and (bool(stall.steps) or job.kind not in ("train", "rehearse", "probe"))
+
+    def _has_left(self, job: ClusterJob) -> bool:
+        self._is_idle = self._control.is_marked("done", self._launch, job.number)
+        return self._is_idle or self._control.is_marked("left", self._launch)
+
+    def _find_failure(self) -> RankFailure | None:
+        is_lost = self._torchrun.has_exited or (
+            self._request is not None and self._request.is_lost(self._control.store)
+        )
+        return self._control.read_failure(self._launch) or (RANK_LOST if is_lost else None)
+
+    def _drain(self, job: ClusterJob) -> None:
+        """Ask the ranks to checkpoint and leave the job, and wait up to ``grace_seconds``."""
+        self._control.mark("save", self._launch, job.number)
+        until = time.monotonic() + job.settings.grace_seconds * self._has_world
+        while not (self._has_left(job) or self._find_failure()) and time.monotonic() < until:
+            time.sleep(POLL_SECONDS)
+
+    def _recover(
+        self, job: ClusterJob, failure: RankFailure | None, restarts: RestartBudget, *, may_be_stale: bool
+    ) -> None:
+        """End a launch that has left its job without a result, and count a restart if it has failed."""
+        has_machine_left = self._control.is_marked("leave", self._launch)
+        if self._is_idle:
+            failure = RankFailure(kind="lost", what="all ranks ended without a result")
+        if self._request is not None and (has_machine_left or self._request.is_lost(self._control.store)):
+            self._request.replace(job, self._steps)
+            has_machine_left = True
+        self._last_call_seconds = REJOIN_SECONDS if failure or has_machine_left else JOIN_SECONDS
+        if failure is None or has_machine_left:  # a scheduler signals the ranks too, so their exit is no failure
+            log_event(log, "machines_changed", task=self.task, steps=self._steps)
+            self._end_launch()
+            return
+        until = time.monotonic() + REPORT_SECONDS * (failure == RANK_LOST)
+        while self._torchrun.launch and not self._torchrun.has_exited and time.monotonic() < until:
+            time.sleep(POLL_SECONDS)
+        self._end_launch(dump=failure.kind in ("hung", "lost"))
+        if failure.frames:
+            log_event(log, "rank_failed", logging.WARNING, code=failure.code, frames=failure.frames[-8:])
+        if may_be_stale:  # an earlier job may be the cause, as when the task's code cannot run twice in a process
+            log_event(log, "ranks_not_reused", logging.WARNING, task=self.task, cause=failure.what)
+            return
+        if failure.kind != "refused":
+            log_event(log, "ranks_lost", logging.WARNING, task=self.task, cause=failure.what, steps=self._steps)
+        restarts.charge(failure, self._steps)
 
 
 def launch(
@@ -154,12 +266,7 @@ def launch(
     should_stop: Callable[[], bool],
     command: Sequence[str] = RANK_COMMAND,
 ) -> JobResult | None:
-    """Run a job and return its result, or None if it was stopped before any rank started. No rank outlives the call.
-
-    Raises:
-        FoedusError: See ``Supervisor.run``.
-        ConfigError: If the store cannot listen on ``cluster.address``.
-    """
+    """Run one job as ``ClusterSession.run`` does. No rank outlives the call."""
     session = ClusterSession(local, folder.path.parent, dumps, should_stop, command)
     try:
         return session.run(local, folder, report, should_stop)

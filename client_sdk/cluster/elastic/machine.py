@@ -1,10 +1,9 @@
-"""Service for a site's additional machines (``foedus site cluster-agent``): waits for jobs and joins each one."""
+"""A site's further machines (``foedus site cluster-agent``), which run ``torchrun`` whenever the client asks for it."""
 
 from __future__ import annotations
 
 import logging
-import secrets
-import socket
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,27 +11,53 @@ from dataclasses import dataclass
 
 import torch
 
-from ....core.configuration import load, validate_json
+from ....core.configuration import load
 from ....core.logs import log_event
 from ....errors import ConfigError
 from ...config import SiteConfig
 from ...storage.home import SiteHome
 from ...tasks.entry import require_code
-from .agent import run_machine_agent
-from .control import ControlStore
-from .job_folder import ClusterJob, DumpArchiver, LocalJob, job_folder
-from .membership import Machine
-from .processes import RANK_COMMAND
+from .control import ControlStore, Launch
+from .job_folder import job_folder
+from .restarts import RANK_LOST
 from .store import STORE_LOST, is_open, join_store
+from .torchrun import RANK_COMMAND, RankSetup, Torchrun
 
 log = logging.getLogger(__name__)
 
-POLL_SECONDS = 0.5
+POLL_SECONDS = 0.1
+CONNECT_SECONDS = 0.5
 
 
 def default_processes() -> int:
     """Return the number of GPUs, or 1 on a machine without any."""
     return max(1, torch.cuda.device_count())
+
+
+def follow_launches(
+    control: ControlStore, torchrun: Torchrun, start: Callable[[Launch], None], leaving: Callable[[], bool]
+) -> None:
+    """Call ``start`` for each launch, until the store closes or ``leaving`` returns True and the ranks have saved."""
+    current: Launch | None = None
+    until = math.inf
+    try:
+        while True:
+            is_leaving, launch = leaving(), control.read_launch()
+            if launch != current:
+                torchrun.stop(dump=current is not None and control.is_marked("dump", current.number))
+                if (current := launch) and not is_leaving:
+                    start(current)
+            if is_leaving and current and torchrun.launch:
+                control.mark("leave", current.number)  # a second signal would end torchrun before the ranks have saved
+                until = min(until, time.monotonic() + current.grace_seconds)
+            is_over = torchrun.has_exited or time.monotonic() > until
+            if current and is_over:
+                control.report_failure(current.number, RANK_LOST)
+            if is_leaving and (is_over or not torchrun.launch):
+                return
+            time.sleep(POLL_SECONDS)
+    finally:
+        torchrun.stop()
 
 
 @dataclass(slots=True)
@@ -44,7 +69,7 @@ class SiteMachine:
         home: A shared or copied site home with the same tasks and task code as the client's.
         processes: Maximum number of ranks on this machine.
         leaving: Returns True to drain the machine and stop serving.
-        command: Command line of a rank. The job folder is appended.
+        command: Command line of a rank.
     """
 
     address: str
@@ -54,69 +79,35 @@ class SiteMachine:
     command: Sequence[str] = RANK_COMMAND
 
     def serve(self) -> None:
-        """Join jobs until ``leaving`` returns True, reconnecting whenever the client restarts."""
-        waiting = False
+        """Take part in launches until ``leaving`` returns True, reconnecting whenever the client restarts."""
         while not self.leaving():
-            if not is_open(self.address):
-                if not waiting:
-                    log_event(log, "waiting_for_client", address=self.address)
-                waiting = True
+            log_event(log, "waiting_for_client", address=self.address)
+            while not (is_open(self.address) or self.leaving()):
+                time.sleep(CONNECT_SECONDS)
+            if not self.leaving():
+                with suppress(STORE_LOST):
+                    self._serve_session(ControlStore(join_store(self.address)))
+
+    def _serve_session(self, control: ControlStore) -> None:
+        def start(launch: Launch) -> None:
+            try:
+                torchrun.start(self._set_up(launch), self.processes)
+            except ConfigError as error:
+                log_event(log, "job_refused", logging.ERROR, error, task=launch.task)
             else:
-                waiting = False
-                with suppress(STORE_LOST):  # the client disconnected
-                    self._join_job(ControlStore(join_store(self.address)))
-            time.sleep(POLL_SECONDS)
+                log_event(log, "job_joined", task=launch.task, launch=launch.number)
 
-    def _join_job(self, control: ControlStore) -> None:
-        if not control.count_jobs() or control.closed:
-            return
-        job = _read_job(control)
-        try:
-            local = self._resolve_job(job)
-        except ConfigError as error:
-            log_event(log, "job_refused", logging.ERROR, error, task=job.task)
-            self._wait_for_next_job(control, job)
-            return
-        machine = Machine(id=secrets.token_hex(8), host=socket.gethostname(), processes=self.processes)
         with job_folder(self.home.cluster / "jobs") as folder:
-            written = 0
+            torchrun = Torchrun(folder.path, self.home.cluster / "dumps", self.command)
+            follow_launches(control, torchrun, start, self.leaving)
 
-            def update_job() -> None:
-                nonlocal written
-                if control.count_jobs() > written:
-                    job = _read_job(control)
-                    folder.write_job(local.model_copy(update={"job": job}))
-                    written = job.number
-                    log_event(log, "job_joined", task=job.task, run=job.run, round=job.round)
-
-            archiver = DumpArchiver(folder, self.home.cluster / "dumps", machine.id)
-            control.join(machine)
-            run_machine_agent(
-                control,
-                self.address,
-                machine,
-                folder,
-                keep_dumps=archiver,
-                leaving=self.leaving,
-                update_job=update_job,
-                command=self.command,
-            )
-
-    def _resolve_job(self, job: ClusterJob) -> LocalJob:
-        """Attach the local task entry. Raise ``ConfigError`` if the task is missing or differs from the client's."""
-        entry = load(SiteConfig, self.home.config).tasks.get(job.task)
+    def _set_up(self, launch: Launch) -> RankSetup:
+        """Find the task on this machine. Raise ``ConfigError`` if it is missing or differs from the client's."""
+        entry = load(SiteConfig, self.home.config).tasks.get(launch.task)
         if entry is None:
             raise ConfigError(
-                f"there is no task {job.task!r} in {self.home.config}",
+                f"there is no task {launch.task!r} in {self.home.config}",
                 hint="copy the task's entry from site.toml on the machine that runs 'foedus site up'",
             )
-        require_code(entry.entry, self.home.path, job.code_sha256)
-        return LocalJob(job=job, entry=entry, base_folder=self.home.path)
-
-    def _wait_for_next_job(self, control: ControlStore, job: ClusterJob) -> None:
-        while not (control.closed or self.leaving() or control.count_jobs() > job.number):
-            time.sleep(POLL_SECONDS)
-
-
-def _read_job(control: ControlStore) -> ClusterJob:
-    return validate_json(ClusterJob, control.job() or "", "the cluster job from the site's main machine")
+        require_code(entry.entry, self.home.path, launch.code_sha256)
+        return RankSetup(launch=launch, store=self.address, entry=entry, base_folder=self.home.path)

@@ -13,7 +13,7 @@ from pathlib import Path
 from ....core.logs import log_event
 from .job_folder import JobFolder, JobResult, LocalJob
 from .launch import ClusterSession
-from .processes import RANK_COMMAND
+from .torchrun import RANK_COMMAND
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ class RankPool:
     """The ranks of one task. They start with the first job and end, at the latest, with this object or its process.
 
     Args:
-        command: Command line of a rank. The job folder is appended.
+        command: Command line of a rank.
 
     Attributes:
         last: The most recent job, if any.

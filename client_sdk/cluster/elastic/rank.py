@@ -9,13 +9,20 @@ from ...dpsgd.encoder_cache.store import OutputStore
 from ..mesh import Mesh
 from ..monitor.history import MonitorHistory
 from ..state.resident_base import ResidentBase
+from .control import World
 from .heartbeat import RankHeartbeat
 from .job_folder import JobFolder, LocalJob
-from .membership import Generation
-from .processes import RankEnv
 
 if TYPE_CHECKING:  # a rank joins its group before it imports the code for training
     from ..parallel.resident_model import ResidentModel
+
+
+@dataclass(frozen=True, slots=True)
+class RankEnv:
+    """A rank's place in the world and on its machine."""
+
+    rank: int
+    local_rank: int
 
 
 class RestartNeeded(Exception):
@@ -59,7 +66,7 @@ class RankContext:
     """
 
     env: RankEnv
-    generation: Generation  # parallel layout and rank placement since the latest restart
+    generation: World
     local: LocalJob  # job description and this machine's task entry
     folder: JobFolder
     heartbeat: RankHeartbeat

@@ -48,7 +48,7 @@ def load(home, layout, quirk="", **settings):
 
 @pytest.fixture
 def started(monkeypatch):
-    """The commands of the processes that the test starts."""
+    """One item for each start of torchrun."""
     commands, start = [], process_tree.subprocess.Popen
 
     def counted(command, **options):
@@ -69,7 +69,7 @@ def test_later_jobs_start_no_process_receive_no_base_and_match_new_ranks(tmp_pat
         for notes in homes[0].glob("rank-*.jsonl"):
             notes.unlink()
     model = train_model(kept, kept.initial(1), saving).model  # its base is not the one that the ranks build
-    assert len(started) == layout.num_ranks
+    assert len(started) == 1
     evaluate_task(kept, model, None, 1, parameters={"offset": 5})
     if layout.pp == 1:
         model = train_model(kept, model, PRIVATE).model
@@ -78,7 +78,7 @@ def test_later_jobs_start_no_process_receive_no_base_and_match_new_ranks(tmp_pat
     job = replace(JOB, round=3, seed=3, training=ADAMW.model_copy(update={"parameters": {"offset": 2}}))
     result = train_model(kept, model, replace(job, checkpoints=saving.checkpoints))
     measured = evaluate_task(kept, result.model, None, 1)
-    assert len(started) == layout.num_ranks
+    assert len(started) == 1
 
     trained_bytes = model.layout.update_bytes
     for rank in range(layout.num_ranks):
@@ -100,20 +100,20 @@ def test_a_model_with_another_base_replaces_the_one_in_place(tmp_path, started):
     task = load(tmp_path, LAYOUTS["dp"])
     for model in (task.initial(1), task.initial(2)):
         assert task.evaluate(model).metrics == pytest.approx(task.task.evaluate(model).metrics, rel=1e-5)
-    assert len(started) == 2
+    assert len(started) == 1
 
 
 @pytest.mark.parametrize(
     ("quirk", "num_started"),
     [
-        ("writes_base", 2),
-        ("one_model", 2),
-        ("counts_calls", 2),
-        ("gradient_hook", 2),
-        ("compiled", 2),
-        ("runs_once", 4),
-        ("data_runs_once", 4),
-        ("global_hook", 4),
+        ("writes_base", 1),
+        ("one_model", 1),
+        ("counts_calls", 1),
+        ("gradient_hook", 1),
+        ("compiled", 1),
+        ("runs_once", 2),
+        ("data_runs_once", 2),
+        ("global_hook", 2),
     ],
 )
 def test_a_job_leaves_no_state_for_the_next(tmp_path, started, quirk, num_started):
@@ -131,7 +131,7 @@ def test_each_private_job_draws_new_noise(tmp_path, started):
     first, second = (train_model(task, model, job).model.trainable_D - model.trainable_D for _ in range(2))
     deviation = job.privacy.clip_norm / cluster_resident_task.NUM_EXAMPLES
     assert np.std(first - second) == pytest.approx(2**0.5 * deviation, rel=0.02)
-    assert len(started) == 2
+    assert len(started) == 1
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from foedus.client_sdk.cluster.elastic import job_folder
+from foedus.client_sdk.cluster.elastic.torchrun import KEPT_DUMPS, keep_dumps
 from foedus.client_sdk.storage.bases import BaseStore
 from foedus.client_sdk.storage.evaluations import MAX_KEPT, EvaluationStore, StoredEvaluation
 from foedus.client_sdk.storage.home import SiteHome
@@ -55,9 +55,8 @@ def test_latest_personalised_run_is_the_one_that_began_last(tmp_path, monkeypatc
 
 @pytest.mark.parametrize("hours", [9, -9])
 def test_new_stack_dump_is_kept(tmp_path, hours):
-    for path in (old := [tmp_path / "dumps" / f"old-{number}" for number in range(job_folder.KEPT_DUMPS)]):
+    for path in (old := [tmp_path / "dumps" / f"old-{number}" for number in range(KEPT_DUMPS)]):
         path.mkdir(parents=True)
     date_ahead(old, hours)
-    with job_folder.job_folder(tmp_path / "jobs") as folder:
-        job_folder.DumpArchiver(folder, tmp_path / "dumps", "new")(0)
+    keep_dumps(tmp_path, tmp_path / "dumps" / "new-0")
     assert set((tmp_path / "dumps").iterdir()) == {*old[1:], tmp_path / "dumps" / "new-0"}

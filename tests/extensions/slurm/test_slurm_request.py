@@ -5,17 +5,16 @@ import os
 import pytest
 from foedus.client_sdk.cluster.elastic.idle import IdleLock, end_idle_ranks
 from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, LocalJob, job_folder
-from foedus.client_sdk.cluster.elastic.membership import Machine
 from foedus.client_sdk.cluster.elastic.pool import RankPool
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.errors import ConfigError, TaskFailed
 from foedus.extensions.slurm import jobs as slurm
 from foedus.extensions.slurm import request as slurm_request
-from foedus.extensions.slurm.agent import assign_device
 from foedus.extensions.slurm.checks import validate_slurm_layout
 from foedus.extensions.slurm.records import SlurmRecord, scan_records
 from foedus.plan import ExamplePrivacy
+from torch.distributed import HashStore
 
 SETTINGS = ClusterSettings(sbatch=("--partition=gpu",), address="127.0.0.1:0")
 JOB = ClusterJob(
@@ -40,13 +39,13 @@ class Queue:
             self.jobs = [job for job in self.jobs if job != name]
         return "PENDING" * (name in self.jobs)
 
-    def poll(self, job=JOB, steps=0):
+    def poll(self, job=JOB):
         self.now += slurm_request.POLL_SECONDS
-        self.request.poll(job, steps)
+        self.request.follow(job, is_working=False)
 
     def preempt(self, steps):
-        self.request.note_start()
-        self.poll(steps=steps)
+        self.request.replace(JOB, steps)
+        self.poll()
 
 
 @pytest.fixture
@@ -61,20 +60,28 @@ def test_site_is_queued_until_its_ranks_work(queue, tmp_path):
     for queue.error in ("", "", "Unable to contact slurm controller", ""):
         queue.poll()
         assert scan_records(tmp_path)
-    queue.request.note_start()
+    (store := HashStore()).add(queue.jobs[0], 1)
+    assert not queue.request.is_lost(store)
+    queue.poll()
     assert scan_records(tmp_path)
-    queue.request.stop_waiting()
+    queue.request.follow(JOB, is_working=True)
     assert not scan_records(tmp_path)
     assert len(queue.jobs) == queue.num_submitted == 1
 
 
-def test_only_machines_of_the_current_job_get_ranks(queue, tmp_path):
-    machines = [Machine(id=name, host="node", processes=1) for name in ("ours", "other", "..")]
+def test_only_the_current_job_is_lost_and_only_once_its_nodes_fall_silent(queue):
+    store = HashStore()
     queue.poll()
-    (tmp_path / queue.jobs[0] / "ours").mkdir()
-    assert queue.request.select(machines) == machines[:1]
+    queue.poll()
+    assert not queue.request.is_lost(store)
+    store.add(old := queue.jobs[0], 1)
+    assert not queue.request.is_lost(store)
+    queue.poll()
+    assert queue.request.is_lost(store)
     queue.preempt(steps=1)
-    assert queue.request.select(machines) == []
+    store.add(old, 1)
+    assert not queue.request.is_lost(store)
+    assert queue.request.is_pending
 
 
 def test_preemption_is_unlimited_only_while_training_advances(queue):
@@ -170,11 +177,6 @@ def test_first_round_keeps_only_the_ranks_of_its_own_rehearsal(tmp_path):
         end_idle_ranks(tmp_path, except_run="other")
         assert lock.is_end_requested
         lock.close()
-
-
-def test_ranks_use_the_allocated_gpus():
-    assert assign_device(LOCAL, {"SLURM_GPUS_ON_NODE": "4"}).job.device == "cuda"
-    assert assign_device(LOCAL, {}).job.device == "cpu"
 
 
 def test_job_inherits_neither_secrets_nor_the_sites_own_allocation():

@@ -24,7 +24,7 @@ def task(faults: list[list[Any]], notes: str) -> TorchTask:
 
     Each rank writes its pid to a file in ``notes``, and while there is a file ``slow``, takes its time.
     """
-    rank, generation = os.environ.get("RANK"), os.environ.get("CLUSTER_GENERATION")
+    rank, generation = os.environ.get("RANK"), os.environ.get("TORCHELASTIC_RUN_ID")
     mine = [(place, when) for which, who, place, when in faults if [str(which), str(who)] == [generation, rank]]
     if rank is not None:
         (Path(notes) / f"rank-{generation}-{rank}.pid").write_text(str(os.getpid()))

@@ -16,7 +16,6 @@ import gc
 import importlib
 import os
 import pickle
-import runpy
 import signal
 import socket
 import struct
@@ -41,6 +40,7 @@ IMPORTED_LATE = (
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.pipelining",
+    "torch.distributed.launcher",
     "torch.distributed.tensor.parallel",
     "torch.profiler",
 )
@@ -188,6 +188,7 @@ def _started(address: bytes, environment: dict[str, str]) -> int:
 
 def _be_keeper(address: bytes, environment: dict[str, str], parent: int) -> NoReturn:
     try:
+        import fork_server
         from foedus.core.supervision import keeper
 
         while os.getppid() == parent:
@@ -200,37 +201,11 @@ def _be_keeper(address: bytes, environment: dict[str, str], parent: int) -> NoRe
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(address)
             (descriptor,) = socket.recv_fds(connection, 1, 1)[1]
-        os.execvp = functools.partial(_be_program, descriptor, os.execvp)
+        os.set_inheritable(descriptor, False)
+        os.execvp = fork_server.exec_worker
         keeper.keep(descriptor)
     finally:
         os._exit(0)
-
-
-def _be_program(descriptor: int, execvp: Callable[..., Any], program: str, words: list[str]) -> NoReturn:
-    """Stand in for ``os.execvp``: run a Python program in this interpreter."""
-    status, command = 1, words[1:]
-    try:
-        os.execvp = execvp
-        if program != sys.executable:
-            execvp(program, words)
-        os.close(descriptor)
-        signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
-            signal.signal(number, signal.SIG_DFL)
-        match command:
-            case ["-P", "-m", module, *arguments]:
-                sys.argv = [module, *arguments]
-                sys.modules.pop(module, None)
-                runpy.run_module(module, run_name="__main__", alter_sys=True)
-            case ["-P", path, *arguments]:
-                sys.argv = [path, *arguments]
-                runpy.run_path(path, run_name="__main__")
-        status = 0
-    except BaseException:  # noqa: BLE001  (it may not go on as the process that it was forked from)
-        traceback.print_exc()
-    finally:
-        os._exit(status)
 
 
 def _launched(module: str, function: str, num_ranks: int, args: Any) -> list[tuple[int, Any, str]]:

@@ -10,9 +10,9 @@ import json
 import os
 import resource
 import signal
-import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -33,10 +33,13 @@ def expected(steps: int) -> int:
 
 def perform(rank: RankContext) -> None:
     told = rank.local.entry.parameters
-    notes, place = Path(told["folder"]), rank.env
+    notes = Path(told["folder"])
+    generation = int(os.environ["TORCHELASTIC_RUN_ID"])
+    place = SimpleNamespace(rank=rank.env.rank, world_size=dist.get_world_size(), generation=generation)
     saved = notes / "saved.json"
     step, total = json.loads(saved.read_text()) if saved.exists() else (0, 0)
     note = {"pid": os.getpid(), "world": place.world_size, "from": step, "environment": sorted(os.environ)}
+    note["gpus"] = os.environ.get("CUDA_VISIBLE_DEVICES")
     write(notes / f"rank-{place.generation}-{place.rank}.json", json.dumps(note))
     order: str | None = None
     while step < told["steps"] and order is None:
@@ -76,9 +79,11 @@ def misbehave(faults: list[list[Any]], generation: int, rank: int, step: int) ->
                 time.sleep(10_000)
             if what == "refuse":
                 raise InvalidUpdate("the training loss is nan at step 3", hint="lower the learning rate")
+            if what == "gpu":
+                raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
             if what == "raise":
                 raise ValueError("patient 4711 has no age")
 
 
 if __name__ == "__main__":
-    run_rank(Path(sys.argv[1]), perform)
+    run_rank(perform)

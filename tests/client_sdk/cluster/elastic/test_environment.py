@@ -3,14 +3,12 @@
 import json
 import os
 import socket
-import time
 
 import pytest
 import torch
 from foedus.client_sdk.cluster.elastic import store
 from foedus.client_sdk.cluster.elastic.heartbeat import write_collectives
-from foedus.client_sdk.cluster.elastic.job_folder import DumpArchiver, JobFolder
-from foedus.client_sdk.cluster.elastic.processes import RankEnv, RankProcesses, count_usable_cpus
+from foedus.client_sdk.cluster.elastic.torchrun import count_usable_cpus, keep_dumps
 from foedus.errors import ConfigError
 
 
@@ -63,28 +61,7 @@ def test_the_wait_for_dns_ends_at_a_stop_request_or_the_deadline(late_dns, monke
 
 def test_the_flight_recorders_of_gloo_and_nccl_are_both_archived(tmp_path, monkeypatch):
     monkeypatch.setattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", lambda: b"nccl", raising=False)
-    folder = JobFolder(tmp_path)
-    write_collectives(folder, 3)
-    DumpArchiver(folder, tmp_path / "dumps", "train")(1)
-    kept = tmp_path / "dumps" / "train-1"
+    write_collectives(tmp_path, 3)
+    keep_dumps(tmp_path, kept := tmp_path / "dumps" / "train-1")
     assert "version" in json.loads((kept / "rank-3.collectives.json").read_text())
     assert (kept / "rank-3.nccl.collectives.json").read_bytes() == b"nccl"
-
-
-@pytest.mark.parametrize(
-    ("visible", "slots", "expected"),
-    [(None, [0, 1], "all"), (None, [0, 2], "0,2"), ("4,GPU-5e,7", [1, 2], "GPU-5e,7"), ("", [1], "")],
-)
-def test_ranks_do_not_see_a_broken_gpu(tmp_path, monkeypatch, visible, slots, expected):
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    if visible is not None:
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    envs = [RankEnv(rank, len(slots), rank, 1, "localhost:1") for rank in range(len(slots))]
-    command = ["sh", "-c", 'printf %s "${CUDA_VISIBLE_DEVICES-all}" > "$0/$LOCAL_RANK"']
-    ranks = RankProcesses.start(command, tmp_path, envs, slots)
-    try:
-        while None in ranks.codes():
-            time.sleep(0.01)
-    finally:
-        ranks.kill()
-    assert [(tmp_path / str(rank)).read_text() for rank in range(len(slots))] == [expected] * len(slots)

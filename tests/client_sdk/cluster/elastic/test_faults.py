@@ -52,14 +52,6 @@ def test_sharded_weights_come_back_the_same_too(tmp_path: Path) -> None:
     assert disturbed.generations() == 3
 
 
-def test_a_place_that_loses_its_rank_twice_in_a_row_is_given_up(
-    tmp_path: Path, undisturbed: npt.NDArray[np.float32]
-) -> None:
-    disturbed = Round(tmp_path, {"dp": 2}, ((1, 1, "step", 9), (2, 1, "step", 3)))
-    assert np.allclose(disturbed.train(), undisturbed, rtol=0, atol=1e-7)
-    assert len(list(tmp_path.glob("rank-3-*.pid"))) == 1
-
-
 def test_the_ranks_of_a_killed_client_are_gone_and_the_next_one_goes_on(
     tmp_path: Path, undisturbed: npt.NDArray[np.float32]
 ) -> None:

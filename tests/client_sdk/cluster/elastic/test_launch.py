@@ -5,9 +5,9 @@ import logging
 import os
 import signal
 import socket
-import threading
 from pathlib import Path
 
+import psutil
 import pytest
 from cluster_jobs import Toy, result_of
 from foedus.client_sdk.rounds.job import Interrupted
@@ -28,6 +28,27 @@ def test_a_job_brings_one_result_and_leaves_nothing_behind(tmp_path: Path, monke
     environment = toy.notes(1)[0]["environment"]
     assert {"SITES_OWN", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"} <= set(environment)
     assert not [name for name in environment if name.startswith("FOEDUS")]
+
+
+def test_ranks_are_children_of_torchrun_and_nothing_listens_beyond_loopback(tmp_path: Path) -> None:
+    toy, parents, listening = Toy(tmp_path, steps=10_000), set(), set()
+
+    def look(steps: int) -> None:
+        if steps and not parents:
+            parents.update(psutil.Process(pid).parent() for pid in toy.pids())
+            for process in (psutil.Process(), *parents, *map(psutil.Process, toy.pids())):
+                listening.update(one.laddr.ip for one in process.net_connections() if one.status == "LISTEN")
+
+    toy.run(report=look, should_stop=lambda: bool(parents))
+    assert len(parents) == 1
+    assert "TORCHELASTIC_RUN_ID" in toy.notes(1)[0]["environment"]
+    assert listening
+    assert listening <= {"127.0.0.1", "::1"}
+
+
+def test_a_layout_that_cannot_fit_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="does not fit the 1 processes"):
+        Toy(tmp_path, layout={"tp": 2}, settings={"processes_per_machine": 1}).run()
 
 
 def test_an_error_of_the_task_comes_back_as_it_is_and_is_not_tried_again(tmp_path: Path) -> None:
@@ -108,15 +129,16 @@ def test_ranks_that_hang_say_where_and_are_started_again(tmp_path: Path) -> None
 
 @pytest.mark.slow
 def test_stacks_of_a_hung_rank_are_kept_when_its_peer_aborts(tmp_path: Path) -> None:
-    toy = Toy(tmp_path, faults=((1, 1, 7, "hang"), (1, 0, 7, "abort")))
+    toy = Toy(tmp_path, faults=((1, 1, 7, "hang"), (1, 0, 7, "abort")), settings={"grace_seconds": 2})
     assert toy.run() == result_of(20)
     (dump,) = (tmp_path / "dumps").iterdir()
     assert "misbehave" in (dump / "rank-1.stacks").read_text()
 
 
+@pytest.mark.slow
 def test_a_machine_on_which_no_rank_can_be_started_ends_the_job(tmp_path: Path) -> None:
     toy = Toy(tmp_path, command=(str(tmp_path / "no-such-program"),))
-    with pytest.raises(TaskFailed, match="no rank can be started on this machine"):
+    with pytest.raises(TaskFailed, match="a rank or a machine was lost, and 3 restarts are used up"):
         toy.run()
 
 
@@ -138,4 +160,3 @@ def test_a_port_is_free_again_after_the_job_even_while_its_error_is_looked_at(tm
         again.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         again.bind(address)
     assert kept.tb is not None
-    assert not [thread for thread in threading.enumerate() if thread.name == "cluster-agent"]

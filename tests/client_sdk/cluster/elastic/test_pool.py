@@ -74,10 +74,15 @@ def test_each_job_has_its_own_restarts(toy):
 
 
 @pytest.mark.slow
-def test_a_broken_slot_stays_excluded(toy):
-    toy = replace(toy, faults=((1, 1, 1, "kill"), (2, 1, 1, "kill")), settings={})
+@pytest.mark.parametrize(("visible", "expected"), [(None, "0,2"), ("4,GPU-5e,7", "4,7")])
+def test_a_gpu_that_reports_two_faults_stays_hidden(toy, monkeypatch, visible, expected):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    if visible:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    toy = replace(toy, faults=((1, 1, 1, "gpu"), (2, 1, 1, "gpu")), layout={"dp": 3}, settings={})
     assert toy.run() == toy.run() == result_of(3)
-    assert toy.worlds() == [2, 2, 1]
+    assert toy.worlds() == [3, 3, 2]
+    assert toy.notes(3)[0]["gpus"] == expected
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from foedus.client_sdk.cluster.elastic.processes import count_usable_cpus
+from foedus.client_sdk.cluster.elastic.torchrun import count_usable_cpus
 from foedus.client_sdk.cluster.monitor.devices import peak_flops
 from foedus.client_sdk.config.devices.memory import cgroup_free_bytes
 from foedus.core.memory import is_out_of_memory

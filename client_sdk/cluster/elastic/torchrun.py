@@ -1,0 +1,192 @@
+"""Run ``torchrun`` on one machine. The client, ``cluster-agent`` and the nodes of a Slurm job all start it here."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import shutil
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+import psutil
+
+from ....core.configuration import Settings
+from ....core.files import private_folder, storage_errors, write_private
+from ....core.logs import log_event
+from ....core.memory import disable_thread_cache
+from ....core.recency import mark_newest, sort_oldest_first
+from ....core.supervision.process_tree import ProcessTree
+from ....core.supervision.stacks import DUMP_SIGNAL
+from ....errors import StoreError
+from ...config import TaskEntry
+from ...config.devices.visibility import select_gpus
+from .control import Launch
+from .network import find_interface, resolves_to_loopback
+
+log = logging.getLogger(__name__)
+
+RANK_COMMAND = (sys.executable, "-P", "-m", "foedus.client_sdk.cluster.jobs.rank")
+FOLDER_VARIABLE = "CLUSTER_FOLDER"  # of a launch, with its setup.json and the ranks' dumps
+# Ranks must not inherit the client's settings or its server connection options. torchrun reads options from PET_*.
+PRIVATE_ENV_PREFIXES = ("FOEDUS_", "GRPC_", "PET_")
+JOIN_SECONDS = 10**8  # the client decides how long to wait for machines
+DUMP_SECONDS = 1.0
+KEPT_DUMPS = 8
+
+
+class RankSetup(Settings):
+    """Contents of ``setup.json``: what a machine tells its ranks.
+
+    Attributes:
+        store: ``host:port`` of the client's store.
+        entry: The task in this machine's ``site.toml``, which is in ``base_folder``.
+        session: The folder with ``job.json``, on a machine that has the site's home.
+        device: The device type that replaces the client's choice.
+    """
+
+    launch: Launch
+    store: str
+    entry: TaskEntry
+    base_folder: Path
+    session: Path | None = None
+    device: Literal["cpu", "cuda"] | None = None
+
+
+class Torchrun:
+    """This machine's ``torchrun``. Neither it nor any of its descendants outlives this process.
+
+    It never restarts the ranks. The client begins a new launch instead, so that each job has its own restarts, and an
+    error of the task is not tried again and again.
+
+    Args:
+        folder: A private folder of this machine.
+        dumps: The location of stack dumps.
+        command: Command line of a rank.
+        shared: A private folder of all machines, if there is one. They then meet in a file, because ``torchrun``
+            unpickles what it finds in its store.
+
+    Attributes:
+        launch: The current launch, if any.
+    """
+
+    def __init__(self, folder: Path, dumps: Path, command: Sequence[str], shared: Path | None = None) -> None:
+        self._folder, self._dumps, self._command, self._shared = folder.absolute(), dumps, command, shared
+        self._gpu_faults: Counter[int] = Counter()
+        self._gpus: list[int] = []
+        self._tree: ProcessTree | None = None
+        self.launch: Launch | None = None
+
+    @property
+    def has_exited(self) -> bool:
+        """True if ``torchrun`` has ended by itself, as it does when a rank dies."""
+        return self._tree is not None and self._tree.poll() is not None
+
+    def start(self, setup: RankSetup, processes: int) -> None:
+        """Start up to ``processes`` ranks, without the GPUs that have reported two faults."""
+        launch, tp = setup.launch, setup.launch.layout.tp
+        gpus = [gpu for gpu in range(processes) if self._gpu_faults[gpu] < 2] or [0]
+        count = min(len(gpus) // tp * tp or len(gpus), launch.layout.num_ranks)  # keep tensor parallelism local
+        self._gpus, folder = gpus[:count], private_folder(self._folder / f"launch-{launch.number}")
+        write_private(folder / "setup.json", setup.model_dump_json())
+        environment = _build_environment(count, setup) | {FOLDER_VARIABLE: str(folder)}
+        if self._gpus != list(range(count)):  # hide a broken GPU from NCCL and from the task's own code too
+            environment |= select_gpus(environment, self._gpus)
+        endpoint, store = setup.store, "is_host=0"  # torchrun's own store would listen on all interfaces
+        if self._shared is not None:
+            endpoint, store = str(self._shared.absolute() / f"rendezvous-{launch.number}"), "store_type=file"
+        options = [
+            f"--nnodes={launch.min_machines}:{launch.machines}",
+            f"--nproc-per-node={count}",
+            "--max-restarts=0",
+            "--rdzv-backend=c10d",
+            f"--rdzv-id={launch.number}",
+            f"--rdzv-endpoint={endpoint}",
+            f"--rdzv-conf={store},join_timeout={JOIN_SECONDS},last_call_timeout={launch.last_call_seconds}",
+            f"--log-dir={folder / 'torchrun'}",
+            "--no-python",
+        ]
+        with storage_errors("starting torchrun"):
+            command = [sys.executable, "-P", "-m", "torch.distributed.run", *options, *self._command]
+            self._tree, self.launch = ProcessTree(command, environment), launch
+
+    def stop(self, *, dump: bool = False) -> None:
+        """Kill the ranks. With ``dump``, keep their stacks and their recent collectives."""
+        if self._tree is None or self.launch is None:
+            return
+        tree, folder = self._tree, self._folder / f"launch-{self.launch.number}"
+        self._tree = self.launch = None
+        if dump and tree.poll() is None:
+            with suppress(psutil.Error):
+                for rank in psutil.Process(tree.pid).children():
+                    rank.send_signal(DUMP_SIGNAL)  # this also works inside a blocked C call
+            time.sleep(DUMP_SECONDS)
+        tree.kill()
+        self._gpu_faults.update(gpu for n, gpu in enumerate(self._gpus) if (folder / f"gpu-{n}.fault").exists())
+        if dump:
+            keep_dumps(folder, self._dumps / f"{self._folder.name}-{folder.name}")
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def keep_dumps(folder: Path, target: Path) -> None:
+    """Copy the ranks' dumps to ``target``, and keep the newest ``KEPT_DUMPS`` folders. Errors are only logged."""
+    try:
+        private_folder(target)
+        with storage_errors(f"saving rank stack dumps to {target}"):
+            for path in folder.glob("rank-*"):
+                shutil.copyfile(path, target / path.name)
+    except StoreError as error:
+        log_event(log, "stacks_not_kept", logging.WARNING, error)
+        return
+    log_event(log, "stacks_kept", logging.WARNING, folder=target)
+    mark_newest(target, target.parent.iterdir())
+    for old in sort_oldest_first(target.parent.iterdir())[:-KEPT_DUMPS]:
+        shutil.rmtree(old, ignore_errors=True)
+
+
+def count_usable_cpus(root: Path = Path("/")) -> int:
+    """Return the number of CPUs that this process may use, given its affinity (Slurm) and cgroup quotas."""
+    limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    with suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, own = line.split(":", 2)
+            if controllers and "cpu" not in controllers.split(","):
+                continue
+            mount, names = root / "sys/fs/cgroup", ["cpu.max"]
+            if controllers:  # cgroup v1
+                mount, names = mount / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            group = Path(own.lstrip("/"))
+            for folder in (group, *group.parents):
+                with suppress(OSError, ValueError):  # the file is missing, or the quota is "max"
+                    quota, period = map(int, " ".join((mount / folder / name).read_text() for name in names).split())
+                    if quota > 0:
+                        limits.append(math.ceil(quota / period))
+    return min(limits)
+
+
+def _build_environment(num_local: int, setup: RankSetup) -> dict[str, str]:
+    host = setup.store.rpartition(":")[0].strip("[]")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(PRIVATE_ENV_PREFIXES)}
+    environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # the ranks use the client's store
+    environment["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(math.ceil(setup.launch.grace_seconds))
+    environment.setdefault("OMP_NUM_THREADS", str(max(1, count_usable_cpus() // num_local)))
+    environment.setdefault("TORCH_FR_BUFFER_SIZE", "2000")
+    environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    environment.setdefault("KINETO_LOG_LEVEL", "6")  # suppress Kineto's output for each profiled step
+    if host in ("localhost", "127.0.0.1", "::1"):
+        # By default gloo listens on the interface that the hostname resolves to, and NCCL avoids loopback.
+        loopback = next((name for _, name in socket.if_nameindex() if name.startswith("lo")), None)
+        if loopback:
+            environment.setdefault("GLOO_SOCKET_IFNAME", loopback)
+            environment.setdefault("NCCL_SOCKET_IFNAME", loopback)
+    elif resolves_to_loopback(socket.gethostname()):  # gloo would give that address to the other machines
+        interface = find_interface(host)
+        if interface:
+            environment.setdefault("GLOO_SOCKET_IFNAME", interface)
+    return disable_thread_cache(environment)
