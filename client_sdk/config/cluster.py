@@ -118,7 +118,7 @@ class ClusterSettings(Settings):
             ``pp`` or fp16 precision.
         checkpoint_seconds: Interval between checkpoints within a round.
         checkpoints: A folder shared by all machines, or an fsspec URL. Defaults to a folder in the site home.
-        machines: Number of machines, including the client's. With ``sbatch``, the number of nodes to request.
+        machines: The most machines that train, including the client's. With ``sbatch``, the number of nodes to request.
         min_machines: Minimum number of machines with which training starts or continues. With ``sbatch``, training
             always waits for all of them.
         processes_per_machine: Ranks per machine. Defaults to an even share of the layout.
@@ -152,7 +152,7 @@ class ClusterSettings(Settings):
     sbatch: tuple[Annotated[str, AfterValidator(_validate_sbatch_option)], ...] | None = None
 
     keep_checkpoints: ClassVar[int] = 2
-    max_restarts: ClassVar[int] = 3  # after rank failures in one round
+    max_restarts: ClassVar[int] = 3  # after failures in one round that got no further than the one before
     retired_keys: ClassVar[Mapping[str, Retired]] = dict.fromkeys(("keep_checkpoints", "max_restarts"), Retired())
 
     @property

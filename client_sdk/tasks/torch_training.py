@@ -15,7 +15,7 @@ from ..dpsgd.units import plan_people
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.algorithm.optimizer_state import KeptOptimizer
 from ..training.algorithm.runner import with_proximal_term
-from ..training.checkpoint import Checkpoint
+from ..training.checkpoint import Checkpoint, PeriodicSaver
 from ..training.conversion import module_to_model
 from ..training.loading import avoid_single_example
 from ..training.loss_scale import LossScale
@@ -27,7 +27,7 @@ from ..training.trainer import (
     GradientMethod,
     MinibatchGradient,
     module_mode,
-    train_module,
+    train_modules,
 )
 from ..training.update import Updater
 from .recipe import apply_schedule
@@ -92,7 +92,11 @@ class TaskTraining:
             kept = KeptOptimizer(updater.optimizer, updater.named_weights, job.state)
             kept.restore()  # a checkpoint of this round then replaces it
         checkpoint = Checkpoint.for_job(job, received, plan.num_examples, self._checkpoint_variant(job, updater))
-        progress = train_module(module, job, method, data.device, checkpoint, self.task.checkpoint_seconds, updater)
+        start = saver = None
+        if checkpoint:
+            start = checkpoint.restore(module, updater)
+            saver = PeriodicSaver(checkpoint, module, updater, job.clock, self.task.checkpoint_seconds)
+        progress = train_modules([module], job, method, updater, data.device, start, saver)
         extras = tuning.finish(dp_sgd) if tuning else {}
         if terms is not None:
             updater.clear()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import zipfile
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ...core.clock import Clock
 from ...core.files import atomic_write, private_folder, storage_errors
 from ...models.modelfile import Model
 from ..task import TrainingJob
@@ -43,7 +45,8 @@ class Progress:
 class Checkpoint:
     """A checkpoint file per run and site. A file from a different job is ignored and overwritten.
 
-    It holds no RNG state, because every step is seeded from the job's seed and the step number.
+    It holds no RNG state, because every step is seeded from the job's seed and the step number. A cluster uses
+    ``torch.distributed.checkpoint`` instead, whose import alone could outlast the five seconds after a cancellation.
     """
 
     path: Path
@@ -111,6 +114,23 @@ class Checkpoint:
         if not isinstance(state, dict) or state.get("job") != self.job:
             return None
         return state
+
+
+class PeriodicSaver:
+    """A ``Saver`` for one process, which saves ``checkpoint`` every ``seconds``."""
+
+    def __init__(
+        self, checkpoint: Checkpoint, module: nn.Module, updater: Updater, clock: Clock, seconds: float
+    ) -> None:
+        self._save, self._clock, self._seconds = partial(checkpoint.save, module, updater), clock, seconds
+        self._saved = clock.monotonic()
+
+    def due(self) -> bool:
+        return self._clock.monotonic() - self._saved >= self._seconds
+
+    def save(self, progress: Progress) -> None:
+        self._saved = self._clock.monotonic()
+        self._save(progress)
 
 
 def _mutable_tensors(module: nn.Module) -> dict[str, Tensor]:

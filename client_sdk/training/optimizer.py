@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils import get_total_norm
 from torch.optim import Optimizer
 
 from ...algorithms.auto_schedule import AutomaticTraining
@@ -138,14 +137,6 @@ def add_correction(weights: Sequence[Tensor], terms: Sequence[Term]) -> None:
     with torch.no_grad():
         for weight, term in zip(weights, terms, strict=True):
             weight.grad = term.add_to(weight.grad, weight)
-
-
-def clip_gradients(
-    parameters: Iterable[nn.Parameter], max_norm: float, combine: Callable[[float], float] = float
-) -> None:
-    """Clip the total gradient norm to ``max_norm`` (Pascanu et al. 2013). ``combine`` adds gradients held elsewhere."""
-    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-    scale_gradients(gradients, clip_factor(combine(float(get_total_norm(gradients))), max_norm))
 
 
 def clip_factor(norm: float, max_norm: float) -> float:

@@ -1,11 +1,13 @@
-"""Local PyTorch training loop: seeded, resumable and interruptible between steps."""
+"""The training loop, of one process and of a cluster's ranks: seeded, resumable and interruptible between steps."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Protocol
 
@@ -14,22 +16,20 @@ from ...core.extras import explain_imports
 with explain_imports():
     import torch
     from torch import Tensor, nn
-    from torch.nn.utils import get_total_norm
 
 from ...core.logs import log_event
 from ...errors import ConfigError, InvalidUpdate
 from ..config.cluster import Precision
 from ..task import TrainingJob
 from .batch_types import to_device
-from .checkpoint import Checkpoint, Progress
+from .checkpoint import Progress
 from .loading import Batches, Collate, Examples, Load, Prefetcher, load_seeded
 from .loss_weights import BatchMean
-from .optimizer import scale_gradients
 from .order import Draw, StepPlan, Steps
 from .precision import autocast, snapshot_buffers
 from .rng import HostRandomState, isolated_randomness, seed_torch
 from .schedule import must_stop, scheduled_rate, step_seed
-from .update import Updater
+from .update import BaseUpdater
 
 __all__ = [
     "Batches",
@@ -43,7 +43,7 @@ __all__ = [
     "module_mode",
     "sum_losses",
     "to_device",
-    "train_module",
+    "train_modules",
 ]
 
 log = logging.getLogger(__name__)
@@ -80,8 +80,61 @@ class GradientMethod(Protocol):
         ...
 
 
-class MinibatchGradient:
-    """Non-private training: the gradient of each minibatch's mean loss, accumulated over its micro-batches.
+class Minibatches(ABC):
+    """Non-private training: the gradient of each minibatch's mean loss. A step that overflows float16 is repeated."""
+
+    def __init__(
+        self,
+        modules: Sequence[nn.Module],
+        prefetcher: Prefetcher[LoadedBatch],
+        job: TrainingJob,
+        plan: StepPlan,
+        updater: BaseUpdater,
+    ) -> None:
+        self._modules, self._prefetcher, self._job, self._plan, self._updater = modules, prefetcher, job, plan, updater
+        self._has_warned = False
+
+    def begin(self, progress: Progress) -> tuple[int, Steps]:
+        return self._plan.num_steps, self._prefetcher.follow(self._plan.steps(progress.num_steps))
+
+    def differentiate(self, step: int, indices: Draw) -> float:
+        loaded, scale = self._prefetcher.take(step, indices), self._updater.loss_scale
+        if scale is None:
+            return self._check_loss(step, self._accumulate(step, indices, loaded, 1.0))
+        kept, restore_buffers = list(loaded), snapshot_buffers(self._modules)
+        while True:
+            loss = self._check_loss(step, self._accumulate(step, indices, kept, scale.scale))
+            if self._updater.unscale(scale):
+                return loss
+            self._updater.clear()
+            restore_buffers()
+
+    def clip_norm(self) -> float | None:
+        """Return None: there is no per-sample clipping."""
+        return None
+
+    @abstractmethod
+    def _accumulate(self, step: int, draw: Draw, loaded: Iterable[LoadedBatch], scale: float) -> float:
+        """Compute the gradient of ``scale`` times the mean loss, and return the mean loss."""
+
+    def _check_loss(self, step: int, loss: float) -> float:
+        if math.isnan(loss) and self._updater.measure_norm() == 0:
+            # The mean over no labels is NaN. In masked language modelling, a short batch often has none.
+            if not self._has_warned:
+                self._has_warned = True
+                reason = "a batch has a NaN loss and a zero gradient, as when all of its labels are ignored"
+                log_event(log, "batch_without_labels", logging.WARNING, reason=reason)
+            return 0.0
+        if not math.isfinite(loss):
+            raise InvalidUpdate(
+                f"the training loss is {loss} at step {step + 1} of round {self._job.round}, expected a finite number",
+                hint="lower the learning rate, or look for broken examples in the data",
+            )
+        return loss
+
+
+class MinibatchGradient(Minibatches):
+    """The gradient of a whole model, accumulated over the micro-batches.
 
     Args:
         module: The model.
@@ -101,39 +154,17 @@ class MinibatchGradient:
         loss: Loss,
         job: TrainingJob,
         plan: StepPlan,
-        updater: Updater,
+        updater: BaseUpdater,
         micro_batch_size: int | None = None,
         precision: Precision = "as-built",
     ) -> None:
-        self._module, self._device, self._loss, self._job = module, data.device, loss, job
-        self._plan, self._updater, self._size, self._precision = plan, updater, micro_batch_size, precision
-        self._prefetcher = Prefetcher(data, partial(_list_loads, job.seed, micro_batch_size))
-        self._has_warned = False
-
-    def begin(self, progress: Progress) -> tuple[int, Steps]:
-        return self._plan.num_steps, self._prefetcher.follow(self._plan.steps(progress.num_steps))
-
-    def differentiate(self, step: int, indices: Draw) -> float:
-        loaded, scale = self._prefetcher.take(step, indices), self._updater.loss_scale
-        if scale is None:
-            return self._accumulate(step, indices, loaded, 1.0)
-        kept, restore_buffers = list(loaded), snapshot_buffers([self._module])
-        while True:
-            value = self._accumulate(step, indices, kept, scale.scale)
-            gradients = self._updater.gradients()
-            scale_gradients(gradients, 1 / scale.scale)
-            finite = math.isfinite(get_total_norm([g.coalesce().values() if g.is_sparse else g for g in gradients]))
-            scale.update(finite)
-            if finite:
-                return value
-            self._updater.clear()
-            restore_buffers()
-
-    def clip_norm(self) -> None:
-        """Return None: there is no per-sample clipping."""
+        super().__init__(
+            [module], Prefetcher(data, partial(_list_loads, job.seed, micro_batch_size)), job, plan, updater
+        )
+        self._module, self._device, self._loss = module, data.device, loss
+        self._size, self._precision = micro_batch_size, precision
 
     def _accumulate(self, step: int, draw: Draw, loaded: Iterable[LoadedBatch], scale: float) -> float:
-        """Compute the gradient of ``scale`` times the mean loss, and return the mean loss."""
         sizes = [len(part) for part in _split(draw, self._size)]
         mean = BatchMean(self._device) if len(sizes) > 1 else None
         for number, ((batch, random_state), size) in enumerate(zip(loaded, sizes, strict=True)):
@@ -147,15 +178,7 @@ class MinibatchGradient:
             else:
                 (mean.weigh(value, size, size / len(draw)) * scale).backward()  # type: ignore[no-untyped-call]
                 self._updater.masters.collect_gradients()  # accumulate in float32
-        loss = float((value if mean is None else mean.finish(self._updater.gradients())).detach())
-        if math.isnan(loss) and not any(one.to_dense().any() for one in self._updater.gradients()):
-            # The mean over no labels is NaN. In masked language modelling, a short batch often has none.
-            if not self._has_warned:
-                self._has_warned = True
-                reason = "a batch has a NaN loss and a zero gradient, as when all of its labels are ignored"
-                log_event(log, "batch_without_labels", logging.WARNING, reason=reason)
-            return 0.0
-        return _require_finite(loss, step, self._job)
+        return float((value if mean is None else mean.finish(self._updater.gradients())).detach())
 
 
 def _split(draw: Draw, size: int | None) -> list[Draw]:
@@ -170,63 +193,83 @@ def _list_loads(seed: int, size: int | None, step: int, draw: Draw) -> list[Load
     return [partial(load_seeded, part, _micro_seed(seed, step, n)) for n, part in enumerate(_split(draw, size))]
 
 
-def train_module(
-    module: nn.Module,
+class Saver(Protocol):
+    """A round's checkpoints."""
+
+    def due(self) -> bool:
+        """Return True to request a checkpoint after this step."""
+        ...
+
+    def save(self, progress: Progress) -> None:
+        """Save the state after a step."""
+        ...
+
+
+class StepObserver(Protocol):
+    """A monitor of the training loop. Steps are counted from 1."""
+
+    def observe_step(self, step: int) -> AbstractContextManager[None]:
+        """Return a context that wraps data loading, both passes and the update."""
+        ...
+
+    def finish_step(self, step: int, num_examples: int, loss: float, rate: float, seconds: float) -> None:
+        """Record a finished step."""
+        ...
+
+
+def train_modules(
+    modules: Sequence[nn.Module],
     job: TrainingJob,
     method: GradientMethod,
+    updater: BaseUpdater,
     device: torch.device,
-    checkpoint: Checkpoint | None,
-    every_seconds: float,
-    updater: Updater | None = None,
+    start: Progress | None = None,
+    saver: Saver | None = None,
+    observer: StepObserver | None = None,
 ) -> Progress:
-    """Train the module in place, resuming from ``checkpoint`` and saving it every ``every_seconds``.
+    """Train this process's parts of the model in place, from the progress of a restored checkpoint.
 
-    A cancelled job, whose ``report`` raises, also saves the checkpoint.
-
-    The global random generators are seeded for each step and restored after it. Training ends early if the job is asked
-    to stop or reaches its time limit.
+    The global random generators are seeded for each step and restored after it. Training ends early if any process of
+    the world is asked to stop or reaches the time limit. A cancelled job, whose ``report`` raises, saves a checkpoint.
 
     Raises:
         InvalidUpdate: a loss is not finite.
         ConfigError: ``method`` does not support the module or loss.
         StoreError: a checkpoint could not be written.
     """
-    updater = updater or Updater(module, job.training, corrector=job.corrector)
-    progress = checkpoint.restore(module, updater) if checkpoint else Progress()
+    progress = start or Progress()
     started = job.clock.monotonic() - progress.elapsed_seconds
-    saved = job.clock.monotonic()
     last, steps = method.begin(progress)
 
     def report() -> None:
         try:
             job.report(progress.num_steps)
         except Exception:
-            if checkpoint and progress.num_steps < last and job.should_stop():
-                checkpoint.save(module, updater, progress)
+            if saver and progress.num_steps < last and job.should_stop():
+                saver.save(progress)
             raise
 
-    with module_mode(module, training=True), closing_steps(steps):
+    with closing_steps(steps), ExitStack() as modes:
+        for module in modules:
+            modes.enter_context(module_mode(module, training=True))
         for step, indices in steps:
-            if must_stop(job, job.clock.monotonic() - started):
-                if checkpoint and progress.num_steps:
+            if updater.agree(must_stop(job, job.clock.monotonic() - started)):
+                if saver and progress.num_steps:
                     report()  # raises if the job was cancelled, which keeps the checkpoint
                 break
-            job.begin_step(step, [updater.optimizer])
-            updater.clear()
-            with isolated_randomness(step_seed(job.seed, step), device):
-                loss_value = method.differentiate(step, indices)
-            updater.step(scheduled_rate(job, step, last))
-            now = job.clock.monotonic()
-            progress = Progress(
-                step + 1,
-                progress.num_seen + len(indices),
-                progress.loss_sum + loss_value * len(indices),
-                now - started,
-                method.clip_norm(),
-            )
-            if checkpoint and now - saved >= every_seconds and progress.num_steps < last:
-                checkpoint.save(module, updater, progress)
-                saved = now
+            began, rate = time.perf_counter(), scheduled_rate(job, step, last)
+            job.begin_step(step, updater.optimizers)
+            with observer.observe_step(step + 1) if observer else nullcontext():
+                updater.clear()
+                with isolated_randomness(step_seed(job.seed, step), device):
+                    loss = method.differentiate(step, indices)
+                updater.step(rate)
+            if observer:
+                observer.finish_step(step + 1, len(indices), loss, rate, time.perf_counter() - began)
+            num_seen, loss_sum = progress.num_seen + len(indices), progress.loss_sum + loss * len(indices)
+            progress = Progress(step + 1, num_seen, loss_sum, job.clock.monotonic() - started, method.clip_norm())
+            if saver and progress.num_steps < last and updater.agree(saver.due()):
+                saver.save(progress)
             report()
     return progress
 
@@ -260,12 +303,3 @@ def _require_scalar(value: Tensor) -> Tensor:
             f"the loss has shape {tuple(value.shape)}, expected one number", hint="return the mean over the batch"
         )
     return value
-
-
-def _require_finite(number: float, step: int, job: TrainingJob) -> float:
-    if not math.isfinite(number):
-        raise InvalidUpdate(
-            f"the training loss is {number} at step {step + 1} of round {job.round}, expected a finite number",
-            hint="lower the learning rate, or look for broken examples in the data",
-        )
-    return number

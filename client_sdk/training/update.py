@@ -1,25 +1,104 @@
-"""The weight update of single-process training: master weights, gradient correction and clipping, optimizer step."""
+"""The weight update: master weights, gradient correction and clipping, optimizer step."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import get_total_norm
+from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from ...algorithms.interface.correction import GradientCorrector
+from ...algorithms.interface.correction import GradientCorrector, Term
 from ...plan import LocalTraining
 from .loss_scale import LossScale
-from .optimizer import OptimizerFactory, add_correction, build_optimizer, clip_gradients, set_learning_rate
+from .optimizer import (
+    OptimizerFactory,
+    add_correction,
+    build_optimizer,
+    clip_factor,
+    scale_gradients,
+    set_learning_rate,
+)
 from .precision import MasterWeights
 
 
-class Updater:
-    """The optimizer of a module, with the state that belongs to it.
+class BaseUpdater:
+    """The optimizer step, in a world of one. The ranks of a cluster override the methods that need all of them.
+
+    Args:
+        parameters: The trainable parameters of this process.
+        terms: The algorithm's gradient correction for each of them, or nothing.
+        loss_scale: The dynamic loss scale of float16 training.
+
+    Attributes:
+        gradient_norm: The latest result of ``measure_norm``, if a step needed one.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[nn.Parameter],
+        masters: MasterWeights,
+        optimizers: Sequence[Optimizer],
+        training: LocalTraining,
+        terms: Sequence[Term] = (),
+        loss_scale: LossScale | None = None,
+    ) -> None:
+        self.masters, self.optimizers, self.loss_scale = masters, optimizers, loss_scale
+        self._training, self._parameters, self._terms = training, parameters, terms
+        self._weights = [masters.of(parameter) for parameter in parameters]
+        self.gradient_norm: float | None = None
+
+    def agree(self, wish: bool) -> bool:
+        """Return whether any process of the world has this wish."""
+        return wish
+
+    def clear(self) -> None:
+        """Clear the previous step's gradients."""
+        for tensor in (*self._parameters, *self.masters.copies.values()):
+            tensor.grad = None
+
+    def gradients(self) -> list[Tensor]:
+        """Return this process's gradients so far, in the precision of the master weights."""
+        self.masters.collect_gradients()
+        return [weight.grad for weight in self._weights if weight.grad is not None]
+
+    def measure_norm(self) -> float:
+        """Return the norm of the whole gradient."""
+        return float(get_total_norm([g.coalesce().values() if g.is_sparse else g for g in self.gradients()]))
+
+    def unscale(self, loss_scale: LossScale) -> bool:
+        """Divide the gradients by the loss scale, adjust it, and return whether they are finite."""
+        scale_gradients(self.gradients(), 1 / loss_scale.scale)
+        self.gradient_norm = self.measure_norm()
+        loss_scale.update(is_finite := math.isfinite(self.gradient_norm))
+        return is_finite
+
+    def step(self, rate: float) -> None:
+        """Update the weights from their gradients, with the scheduled learning rate ``rate``."""
+        self.gradients()  # moves them to the master weights
+        if self._terms:
+            add_correction(self._weights, self._terms)
+        if self._training.max_gradient_norm:  # Pascanu et al. 2013
+            self.gradient_norm = self.combine_norm(self.measure_norm())
+            scale_gradients(self.gradients(), clip_factor(self.gradient_norm, self._training.max_gradient_norm))
+        for optimizer in self.optimizers:
+            set_learning_rate(optimizer, rate)
+            optimizer.step()
+        self.masters.publish()
+
+    def combine_norm(self, norm: float) -> float:
+        """Return the norm by which gradients are clipped, given that of this optimizer's parameters."""
+        return norm
+
+
+class Updater(BaseUpdater):
+    """The optimizer of a whole module, with the state that belongs to it.
 
     Args:
         module: The module, holding the received weights.
@@ -43,48 +122,21 @@ class Updater:
         corrector: GradientCorrector | None = None,
     ) -> None:
         named = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
-        self.masters = MasterWeights(named.values(), copy_all=private and factory is not None)
-        self.loss_scale = loss_scale
-        self._training, self._parameters = training, list(named.values())
-        self._weights = [self.masters.of(parameter) for parameter in self._parameters]
+        masters = MasterWeights(named.values(), copy_all=private and factory is not None)
+        self.named_weights = weights = {name: masters.of(parameter) for name, parameter in named.items()}
         for name, parameter in named.items():
-            if received is not None and parameter in self.masters.copies:
-                self.masters.of(parameter).detach().copy_(torch.from_numpy(np.array(received[name])))
-        terms = corrector.take_terms() if corrector else {}
-        self._terms = [terms[name].convert(self.masters.of(named[name]).new_tensor) for name in named if terms]
-        self.named_weights = dict(zip(named, self._weights, strict=True))
-        self.optimizer = build_optimizer(self.named_weights, training, factory)
-
-    def clear(self) -> None:
-        """Clear the previous step's gradients."""
-        for tensor in (*self._parameters, *self.masters.copies.values()):
-            tensor.grad = None
+            if received is not None and parameter in masters.copies:
+                weights[name].detach().copy_(torch.from_numpy(np.array(received[name])))
+        taken = corrector.take_terms() if corrector else {}
+        terms = [taken[name].convert(weight.new_tensor) for name, weight in weights.items() if taken]
+        self.optimizer = build_optimizer(weights, training, factory)
+        super().__init__(list(named.values()), masters, [self.optimizer], training, terms, loss_scale)
 
     def count_bytes(self, device: torch.device) -> int:
         """Return the size of the optimizer's state and the master copies on a device."""
         values = tree_leaves([*self.optimizer.state.values(), *self.masters.copies.values()])
         tensors = [value for value in values if isinstance(value, Tensor) and value.device.type == device.type]
         return sum(tensor.numel() * tensor.itemsize for tensor in tensors)
-
-    def gradients(self) -> list[Tensor]:
-        """Return the gradients accumulated so far, in the precision of the master weights."""
-        self.masters.collect_gradients()
-        return [weight.grad for weight in self._weights if weight.grad is not None]
-
-    def step(self, rate: float) -> None:
-        """Update the weights from their gradients, with the scheduled learning rate ``rate``."""
-        self.masters.collect_gradients()
-        if self._terms:
-            add_correction(self._weights, self._terms)
-        if self._training.max_gradient_norm:
-            clip_gradients(self._weights, self._training.max_gradient_norm, self.combine_norm)
-        set_learning_rate(self.optimizer, rate)
-        self.optimizer.step()
-        self.masters.publish()
-
-    def combine_norm(self, norm: float) -> float:
-        """Return the norm by which gradients are clipped, given that of this optimizer's parameters."""
-        return norm
 
     def finish(self) -> None:
         """Replace the module's parameters with their masters, so that they are exported without rounding."""

@@ -10,6 +10,7 @@ from typing import Any
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import get_total_norm
 
 from ...algorithms.interface.correction import Term
 from ...client_sdk.task import Task, TrainingJob
@@ -97,6 +98,9 @@ class PartUpdater(Updater):
         if not self._clips:
             self._exchange(rate, float(self._scale), None)
         super().step(rate)
+
+    def measure_norm(self) -> float:
+        return float(get_total_norm(super().gradients()))
 
     def combine_norm(self, norm: float) -> float:
         return math.hypot(norm, self._exchange(self._rate, float(self._scale), norm))

@@ -21,7 +21,7 @@ from ...client_sdk.training.loading import Batches
 from ...client_sdk.training.order import length_of
 from ...client_sdk.training.precision import autocast, needs_loss_scale
 from ...client_sdk.training.rng import isolated_randomness
-from ...client_sdk.training.trainer import MinibatchGradient, module_mode, train_module
+from ...client_sdk.training.trainer import MinibatchGradient, module_mode, train_modules
 from ...core.files import atomic_write, private_folder, read_exactly, remove_path, storage_errors
 from ...errors import ConfigError, LayoutMismatch, ProtocolError, StoreError
 from ...models.frozen_base import hash_tensor
@@ -79,7 +79,7 @@ class SiteJob:
             model.module, data, model.compute_loss, job, plan, updater, task.micro_batch_size, task.precision
         )
         # No checkpoint is kept, because the worker's state would have to match it.
-        progress = train_module(model.module, job, method, data.device, None, 0.0, updater)
+        progress = train_modules([model.module], job, method, updater, data.device)
         if not progress.num_steps:
             return self._finish(Finish())
         updater.finish()

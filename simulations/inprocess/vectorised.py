@@ -130,7 +130,7 @@ def _get_rng_state() -> tuple[Hashable, ...]:
 
 
 def _train_stacked(module: nn.Module, site_jobs: Sequence[SiteJob]) -> list[LocalResult]:
-    """Train like ``train_module``, with a leading site dimension on every parameter."""
+    """Train like ``train_modules``, with a leading site dimension on every parameter."""
     training, num_steps = site_jobs[0].job.training, [site_job.num_steps for site_job in site_jobs]
     received = [site_job.received.arrays() for site_job in site_jobs]
     weights = {
@@ -216,7 +216,7 @@ def _vectorise_loss(
 
 
 def _clip_rows(parameters: Sequence[nn.Parameter], max_norm: float) -> None:
-    """Clip each site's gradient norm separately, like ``clip_gradients``."""
+    """Clip each site's gradient norm separately, like ``BaseUpdater.step``."""
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     norms_S = torch.stack([gradient.reshape(len(gradient), -1).norm(dim=1) for gradient in gradients]).norm(dim=0)
     factors_S = torch.tensor([clip_factor(norm, max_norm) for norm in norms_S.tolist()])

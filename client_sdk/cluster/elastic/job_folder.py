@@ -70,7 +70,7 @@ class JobTuning(Settings):
 
 
 class ClusterJob(Settings):
-    """Job description sent to every machine. It names a task but never contains code.
+    """Job description that rank 0 broadcasts. It names a task but never contains code.
 
     Attributes:
         kind: Train for one round, evaluate, rehearse DP-SGD, measure costs for the planner ("probe"), record traces

@@ -32,7 +32,7 @@ MAX_FAILED_SAVES = 3
 
 @dataclass(slots=True)
 class JobCheckpointer:
-    """A ``CheckpointSaver`` that saves at fixed intervals. It does nothing if ``checkpoints`` is None."""
+    """A ``Saver`` that saves at fixed intervals. It does nothing if ``checkpoints`` is None."""
 
     checkpoints: CheckpointManager | None
     state: TrainState

@@ -1,12 +1,11 @@
-"""Training methods, which select each step's examples and compute its gradient."""
+"""The gradient of a minibatch, whose micro-batches are divided among a cluster's replicas."""
 
 from __future__ import annotations
 
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import Protocol
 
 import numpy as np
 import torch
@@ -14,73 +13,48 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ....errors import ConfigError
+from ...task import TrainingJob
 from ...training.batch_types import batch_leaves, to_device
-from ...training.checkpoint import Progress
 from ...training.loading import Batches, Load, Prefetcher, load_seeded
-from ...training.order import Draw, StepPlan, Steps
-from ...training.trainer import LoadedBatch
+from ...training.order import Draw, StepPlan
+from ...training.trainer import LoadedBatch, Minibatches
 from ..communication import Communication
 from ..model.buffers import RunningStatistics
 from ..model.micro_batches import MicroBatch, assign_micro_batches, split_batch
 from ..model.randomness import micro_seed
 from ..monitor.observe import Advice
 from ..parallel.sharded import LoadedMicroBatch, ShardedModel
+from .step import RankUpdater
 
 
-class ClusterMethod(Protocol):
-    """Strategy for sampling batches and computing gradients. All ranks call its methods in lockstep."""
+class ClusterDescent(Minibatches):
+    """All ranks must have the same ``data``, and each loads only its micro-batches.
 
-    @property
-    def data_seconds(self) -> float:
-        """Data loading time of the latest step."""
-        ...
+    Attributes:
+        data_seconds: Data loading time of the latest step.
+    """
 
-    def begin(self, progress: Progress) -> tuple[int, Steps]:
-        """Return the total number of steps, and the remaining steps with their examples."""
-        ...
-
-    def differentiate(self, step: int, indices: Draw) -> Tensor | float:
-        """Write the gradient to the parameters' cleared ``grad``, and return this rank's term of the mean loss."""
-        ...
-
-    def clip_norm(self) -> float | None:
-        """Return the per-sample clipping norm for the next step, or None without DP-SGD."""
-        ...
-
-
-class ClusterDescent:
-    """Standard minibatch training. All ranks must have the same ``data``, and each loads only its micro-batches."""
-
-    def __init__(self, model: ShardedModel, data: Batches, plan: StepPlan, seed: int, micro_batch_size: int) -> None:
-        self._model, self._plan, self._seed, self._size = model, plan, seed, micro_batch_size
+    def __init__(
+        self, model: ShardedModel, data: Batches, job: TrainingJob, plan: StepPlan, updater: RankUpdater, size: int
+    ) -> None:
+        super().__init__(model.parts, Prefetcher(data, self._list_loads), job, plan, updater)
+        self._model, self._seed, self._size = model, job.seed, size
         self._statistics = RunningStatistics(model.parts, model.mesh)
-        self._prefetcher = Prefetcher(data, self._list_loads)
         self._speeds: Sequence[float] = (1.0,) * model.mesh.layout.dp
         self._communication = Communication()
         self._order_checked = data.order is None
-        self._kept: tuple[int, list[LoadedBatch]] = (-1, [])  # a step that float16 training may have to repeat
         self.data_seconds = 0.0
 
-    def begin(self, progress: Progress) -> tuple[int, Steps]:
-        """Return the plan's number of steps, and the remaining ones."""
-        return self._plan.num_steps, self._prefetcher.follow(self._plan.steps(progress.num_steps))
-
-    def differentiate(self, step: int, indices: Draw) -> Tensor:
-        """Compute the gradient, multiplied by the model's loss scale, and synchronise the buffers."""
-        scale = 1.0
-        if self._model.loss_scale:
-            scale = self._model.loss_scale.scale
+    def _accumulate(self, step: int, draw: Draw, loaded: Iterable[LoadedBatch], scale: float) -> float:
         if not self._order_checked:
-            _require_same_draw(indices)
+            _require_same_draw(draw)
             self._order_checked = True
-        assigned = self._assign(indices)
+        assigned = self._assign(draw)
         self._statistics.begin()
-        loss = self._model.engine.run(self._load_micro_batches(step, indices, assigned), scale, self._communication)
+        loss = self._model.engine.run(self._move_micro_batches(step, assigned, loaded), scale, self._communication)
         self._statistics.finish(idle=not any(micro.weight for micro in assigned))
-        return loss
-
-    def clip_norm(self) -> None:
-        """Return None, since there is no per-sample clipping."""
+        dist.all_reduce(loss := loss.detach().cpu())
+        return float(loss)
 
     def apply_advice(self, advice: Advice) -> None:
         """Use the advised division of work and communication from the next step on."""
@@ -100,12 +74,11 @@ class ClusterDescent:
             for m in self._assign(draw)
         ]
 
-    def _load_micro_batches(self, step: int, draw: Draw, assigned: Sequence[MicroBatch]) -> Iterator[LoadedMicroBatch]:
+    def _move_micro_batches(
+        self, step: int, assigned: Sequence[MicroBatch], loaded: Iterable[LoadedBatch]
+    ) -> Iterator[LoadedMicroBatch]:
         """Yield this replica's micro-batches on its device, one at a time."""
         self.data_seconds, began = 0.0, time.perf_counter()
-        if self._model.loss_scale and self._kept[0] != step:
-            self._kept = step, list(self._prefetcher.take(step, draw))
-        loaded = self._kept[1] if self._model.loss_scale else self._prefetcher.take(step, draw)
         for micro, (batch, random_state) in zip(assigned, loaded, strict=True):
             random_state.restore()
             moved = to_device(batch, self._model.device)

@@ -8,7 +8,9 @@ import torch
 from foedus.algorithms.interface.correction import Term
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
-from foedus.client_sdk.training.optimizer import add_correction, clip_gradients
+from foedus.client_sdk.training.optimizer import add_correction
+from foedus.client_sdk.training.precision import MasterWeights
+from foedus.client_sdk.training.update import BaseUpdater
 from foedus.plan import LocalTraining
 from torch import nn
 
@@ -74,9 +76,9 @@ def test_a_weight_without_gradient_is_pulled_too() -> None:
 def test_gradients_are_scaled_back_together_and_only_if_too_long() -> None:
     a, b = torch.zeros(1, requires_grad=True), torch.zeros(2, requires_grad=True)
     a.grad, b.grad = torch.tensor([3.0]), torch.tensor([0.0, 4.0])
-    clip_gradients([a, b], 6.0)
+    BaseUpdater([a, b], MasterWeights(), [], LocalTraining(steps=1, max_gradient_norm=6.0)).step(0.0)
     assert (a.grad.tolist(), b.grad.tolist()) == ([3.0], [0.0, 4.0])
-    clip_gradients([a, b], 1.0)
+    BaseUpdater([a, b], MasterWeights(), [], LocalTraining(steps=1, max_gradient_norm=1.0)).step(0.0)
     torch.testing.assert_close(torch.cat([a.grad, b.grad]), torch.tensor([0.6, 0.0, 0.8]))
 
 

@@ -20,7 +20,7 @@ from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.parallel.tensor import apply_tensor_parallel
 from foedus.client_sdk.cluster.parallel.tensor_plan import infer_tp_plans
 from foedus.client_sdk.cluster.training.evaluation import evaluate
-from foedus.client_sdk.cluster.training.trainer import NullSaver, train
+from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout, PipelineSchedule
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
@@ -37,7 +37,7 @@ ONE_STEP = TRAINING.model_copy(update={"steps": 1})
 
 
 @dataclass
-class Asking(NullSaver):
+class Asking:
     """Rank 1 alone wants its second step saved."""
 
     asked: int = 0

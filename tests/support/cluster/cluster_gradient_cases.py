@@ -24,7 +24,7 @@ from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.state import checkpoint
 from foedus.client_sdk.cluster.state.train_state import TrainState
-from foedus.client_sdk.cluster.training.trainer import NullSaver, train
+from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training import loss_scale
@@ -67,7 +67,7 @@ class Noting:
         return None
 
 
-class SavedOnce(NullSaver):
+class SavedOnce:
     """Saves one step."""
 
     def __init__(self, folder: Path, model: ShardedModel) -> None:

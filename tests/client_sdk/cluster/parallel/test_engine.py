@@ -43,7 +43,7 @@ def test_a_metric_that_needs_all_weights_is_refused_in_a_pipeline(facts: list[di
 
 
 def test_one_rank_that_asks_stops_all_after_the_same_step(facts: list[dict[str, Any]]) -> None:
-    assert same(facts, "stopped") == 3
+    assert same(facts, "stopped") == 2
 
 
 def test_one_rank_that_asks_has_all_save_the_same_step(facts: list[dict[str, Any]]) -> None:
