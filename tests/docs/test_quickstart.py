@@ -13,6 +13,7 @@ import urllib.request
 from pathlib import Path
 
 import foedus
+import psutil
 import pytest
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.overview import review_studies
@@ -121,6 +122,17 @@ def approve_in_dashboard(reader, site, *, is_exposed):
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
 
 
+def kill_a_busy_rank(reader, site):
+    words = f"site up --home {site}"
+    descendants = psutil.Process(reader.processes[words].pid).children(recursive=True)
+    ranks = [process for process in descendants if process.environ().get("LOCAL_RANK")]
+    assert len(ranks) == 2
+    ranks[1].suspend()  # so that it dies within a job
+    reader.wait(words, lambda: list((reader.folder / site / "cluster" / "jobs").glob("*/received.safetensors")))
+    ranks[1].kill()
+    reader.wait(words, lambda: reader.read(words).count("ranks_started") > 1)
+
+
 def test_the_page_counts_its_commands():
     assert len(commands()) == 17
     assert "In 17 commands" in PAGE
@@ -143,8 +155,8 @@ def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
 @pytest.mark.slow
 @pytest.mark.no_fork
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("num_sites", "restarts"), [(2, False), (3, False), (4, False), (4, True)])
-def test_the_page_works(reader, num_sites, restarts):
+@pytest.mark.parametrize(("num_sites", "killed"), [(2, ""), (3, ""), (4, ""), (4, "parties"), (4, "rank")])
+def test_the_page_works(reader, num_sites, killed):
     sites, is_pair = SITES[:num_sites], num_sites == 2
     reader.omit(SITES[num_sites:])
     reader.run("new")
@@ -163,6 +175,9 @@ def test_the_page_works(reader, num_sites, restarts):
     assert all(fingerprint in signing for fingerprint in fingerprints)
     for words in joins:
         reader.finish(words)
+    if killed == "rank":
+        with (reader.folder / "north" / "site.toml").open("a") as file:
+            file.write("layout = { dp = 2 }\n")
 
     # The researcher does not wait for the last hospital, which must still take part.
     for site in sites[:-1]:
@@ -172,7 +187,10 @@ def test_the_page_works(reader, num_sites, restarts):
         approve_in_dashboard(reader, site, is_exposed=is_pair)
     reader.start(f"site up --home {sites[-1]}")
     approve_in_dashboard(reader, sites[-1], is_exposed=is_pair)
-    if restarts:
+    if killed == "rank":
+        reader.expect("server up", r"round_committed.*\bround\W+8\b")
+        kill_a_busy_rank(reader, "north")
+    if killed == "parties":
         for words, number in (("server up", 8), ("site up --home south", 15)):
             reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
             reader.crash_and_restart(words)
@@ -184,7 +202,7 @@ def test_the_page_works(reader, num_sites, restarts):
     assert re.search(f"^{chosen} +{printed} ", adapted, re.MULTILINE), adapted
     assert "from round" not in adapted
     assert not reader.remaining
-    assert restarts or num_sites < 4 or "warning" not in output
+    assert killed or num_sites < 4 or "warning" not in output
     assert ("Secure aggregation is off" in output) == is_pair
     assert "run finished: improved" in output
 
