@@ -2,8 +2,7 @@
 
 - step: the time of a foedus training step relative to a plain PyTorch step, for each parallel layout;
 - saving: the training stall of an asynchronous checkpoint relative to a synchronous save;
-- hand-over: the extra memory on rank 0 while a model is scattered and gathered, in model copies;
-- planner: the rank correlation between predicted and measured step times of layouts.
+- hand-over: the extra memory on rank 0 while a model is scattered and gathered, in model copies.
 
     python benchmarks/cluster.py --page docs/results/performance.md
 """
@@ -12,23 +11,19 @@ from __future__ import annotations
 
 import ctypes
 import gc
-import json
 import os
 import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster.jobs.auto_layout import estimate_layout, load_or_probe
-from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
@@ -39,10 +34,8 @@ from foedus.client_sdk.cluster.state.shard_map import build_shard_map
 from foedus.client_sdk.cluster.state.storage import open_storage
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster.training.trainer import train
-from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.tasks.entry import code_sha256
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.client_sdk.training.schedule import batches
@@ -235,83 +228,18 @@ def handover_row(width: int) -> dict[str, Any]:
     )
 
 
-PLANNED = (
-    ParallelLayout(),
-    ParallelLayout(dp=2),
-    ParallelLayout(dp=2, shard=True),
-    ParallelLayout(tp=2),
-    ParallelLayout(pp=2),
-    ParallelLayout(dp=4),
-    ParallelLayout(dp=2, tp=2),
-    ParallelLayout(dp=2, pp=2),
-)
-PLANNED_MICRO = BATCH // 4
-
-
-def planned_seconds(layout: ParallelLayout, width: int, steps: int, repeats: int) -> float:
-    """Return this rank's median step time in a layout."""
-    model, data, job = prepare_rank(make_task(width), Arm(layout, PLANNED_MICRO, torch_baselines.one_process), steps)
-    samples = []
-    for repeat in range(repeats + 1):
-        dist.barrier()
-        started = time.perf_counter()
-        train(model, data, job, PLANNED_MICRO)
-        if repeat:
-            samples.append((time.perf_counter() - started) / steps)
-    return statistics.median(samples)
-
-
-def planner_row(width: int, steps: int, repeats: int) -> dict[str, Any]:
-    """Measure the Spearman correlation between predicted and actual step times."""
-    entry = TaskEntry(
-        entry="foedus.examples.shakespeare.task:task_for",
-        parameters={"role": "hamlet", "width": width, "dropped": 0.0},
-    )
-    settings = ClusterSettings(micro_batch_size=PLANNED_MICRO, processes_per_machine=4)
-    training = LocalTraining(
-        steps=steps, batch_size=BATCH, optimizer="adamw", learning_rate=torch_baselines.LEARNING_RATE
-    )
-    with tempfile.TemporaryDirectory() as name:
-        home = Path(name)
-        task = SiteTask(
-            name="shakespeare",
-            entry=entry,
-            code_sha256=code_sha256(entry.entry, home),
-            base_folder=home,
-            folder=home / "cluster",
-            settings=settings,
-        )
-        site = load_or_probe(task, training)
-    predicted = [estimate_layout(site, layout, settings, training).seconds for layout in PLANNED]
-    measured = [
-        max(run_on_ranks(planned_seconds, layout.num_ranks, layout, width, steps, repeats)) for layout in PLANNED
-    ]
-    layouts = {
-        json.dumps(layout.model_dump(exclude_defaults=True)): {"predicted": prediction, "measured": seconds}
-        for layout, prediction, seconds in zip(PLANNED, predicted, measured, strict=True)
-    }
-    name = "Rank correlation of planned and measured step times"
-    return make_row(name, correlation=_spearman(predicted, measured), layouts=layouts)
-
-
-def _spearman(first: Sequence[float], second: Sequence[float]) -> float:
-    places = [np.argsort(np.argsort(values)) for values in (first, second)]
-    return float(np.corrcoef(*places)[0, 1])
-
-
 def main() -> None:
     parser = make_parser(__doc__, page=True)
     parser.add_argument("--width", type=int, default=128, help="embedding width of the GPT")
     parser.add_argument("--steps", type=int, default=10, help="steps per measurement")
     parser.add_argument("--repeats", type=int, default=5, help="number of measurements")
-    parser.add_argument("--only", choices=[*ARMS, "saving", "hand-over", "planner"], help="run only this measurement")
+    parser.add_argument("--only", choices=[*ARMS, "saving", "hand-over"], help="run only this measurement")
     options = parser.parse_args()
     subjects: dict[str, Callable[[], dict[str, Any]]] = {
         name: partial(step_row, name, options.width, options.steps, options.repeats) for name in ARMS
     }
     subjects["saving"] = partial(saving_row, 4 * options.width, options.repeats)
     subjects["hand-over"] = partial(handover_row, 8 * options.width)
-    subjects["planner"] = partial(planner_row, 2 * options.width, options.steps, options.repeats)
     rows = [measure() for name, measure in subjects.items() if options.only in (None, name)]
     steps, costs = [], []
     for row in rows:
@@ -320,7 +248,7 @@ def main() -> None:
                 [row["name"].removeprefix("step, "), f"{row['cpu_ratio']:.2f}", f"{row['ratio_to_limit']:.2f}"]
             )
         else:
-            costs.append([row["name"], f"{row.get('correlation', row['ratio_to_limit']):.2f}"])
+            costs.append([row["name"], f"{row['ratio_to_limit']:.2f}"])
     if steps:
         publish(options, "steps", table(["Layout", "CPU time / PyTorch", "Wall time / PyTorch"], steps))
     if costs:

@@ -461,7 +461,7 @@ class ClusterTask:
         limit = self.task.micro_batch_size
         if private:
             limit = self.task.examples_at_once or limit
-        chosen = choose_layout(
+        choice = choose_layout(
             SiteTask(
                 name=self.name,
                 entry=self.entry,
@@ -476,7 +476,7 @@ class ClusterTask:
             report=report,
             pipelines=not private,
         )
-        return chosen.layout, chosen.settings
+        return choice.chosen.layout, choice.chosen.apply(settings)
 
     def _load_signing_key(self) -> str:
         """Return the checkpoint signing key as hex, creating it on first use. It is not stored with the checkpoints."""

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from ...core import extensions
-from ...core.output import emit, force_option, json_option
+from ...core.output import emit, force_option, json_option, table
 from .options import home_option
 
 if TYPE_CHECKING:
     from ..cluster.jobs.site_task import SiteTask
+    from ..cluster.planner import Candidate
 
 batch_option = click.option(
     "--batch-size", type=click.IntRange(min=1), default=32, show_default=True, help="Examples per optimizer step."
@@ -41,41 +42,39 @@ optimizer_option = click.option(
 def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home: Path, as_json: bool) -> None:
     """Find the fastest parallel layout for a task.
 
-    Measures TASK on this site's devices and network. Pass the batch size and optimizer that you expect runs to use. A
-    task with layout = "auto" selects its layout in the same way.
+    Times a few steps of TASK in each layout. Pass the batch size and optimizer that you expect runs to use. A task
+    with layout = "auto" selects its layout in the same way.
     """
     from ...plan import LocalTraining
     from ..cluster.jobs.auto_layout import choose_layout
-    from ..cluster.planner.explain import (
-        accumulation_steps,
-        describe,
-        explain_choice,
-        plan_data,
-        plan_table,
-        precision_advice,
-    )
 
     site_task = _load_site_task(home, task, processes)
     if site_task.settings.sbatch is not None:
         extensions.slurm.validate_slurm_layout(task, "auto", site_task.settings)
     training = LocalTraining.model_validate({"steps": 1, "batch_size": batch_size, "optimizer": optimizer})
-    chosen = choose_layout(site_task, training, fresh=True)
-    best = chosen.plan.chosen.candidate
-    accumulation = accumulation_steps(best, batch_size)
+    choice = choose_layout(site_task, training, fresh=True)
+    best = choice.chosen
+    others = sorted((one for one in choice.seconds if one != best), key=choice.seconds.__getitem__)
     lines = [
-        plan_table(chosen.plan, chosen.hardware),
+        table(("layout", "seconds per step"), [(one, f"{choice.seconds[one]:.3g}") for one in (best, *others)]),
+        *(f"{one}: {reason}" for one, reason in choice.refused.items()),
         "",
-        explain_choice(chosen.plan, chosen.hardware),
-        f"Best: {describe(best)}, at most {accumulation} micro-batches per replica and step. In site.toml, "
-        f"under [tasks.{task}]:",
-        f"    layout = {format_layout(chosen.layout.model_dump())}",
+        f"Best: {best}. In site.toml, under [tasks.{task}]:",
+        f"    layout = {format_layout(best.layout.model_dump())}",
         "and under [cluster]:",
-        f"    micro_batch_size = {chosen.settings.micro_batch_size}",
-        *(["    recompute = true"] if chosen.settings.recompute else []),
-        *([precision_advice(chosen.half_speedup)] if chosen.settings.precision == "as-built" else []),
+        f"    micro_batch_size = {best.micro_batch_size}",
+        *(["    recompute = true"] if best.recompute else []),
     ]
-    more = {"accumulated": accumulation, "half_speedup": chosen.half_speedup}  # speed-up under bfloat16 autocast
-    emit(plan_data(chosen.plan, chosen.hardware) | more, "\n".join(lines), as_json=as_json)
+
+    def describe(one: Candidate, **fields: object) -> dict[str, object]:
+        return one.layout.model_dump() | {"micro_batch_size": one.micro_batch_size, "recompute": one.recompute} | fields
+
+    data = {
+        "chosen": describe(best, seconds=choice.seconds[best]),
+        "considered": [describe(one, seconds=choice.seconds[one]) for one in others],
+        "refused": [describe(one, reason=reason) for one, reason in choice.refused.items()],
+    }
+    emit(data, "\n".join(lines), as_json=as_json)
 
 
 @click.command()

@@ -19,13 +19,10 @@ SKIPPED = {
     "test_tensors_that_transformers_fuses_need_the_tasks_code": "transformers 4 fuses no tensors",
     "test_virtual_tokens[seq2seq-PrefixTuningConfig]": "peft 0.17.0 uses a cache attribute that transformers removed",
     "test_the_flight_recorders_of_gloo_and_nccl": "gloo has no Flight Recorder in torch 2.6",
-    "test_what_the_settings_say_stays": "the planner offers no pipelines on torch 2.6",
-    "test_pipelines_may_be_ruled_out": "the planner offers no pipelines on torch 2.6",
-    "test_weights_that_do_not_fit_are_sharded": "the planner neither shards nor cuts on torch 2.6",
+    "test_the_commands_measure_choose_and_record": "foedus refuses FSDP on torch 2.6",
     "test_rounding_to_the_models_own_dtype_is_no_update[shards": "foedus refuses FSDP on torch 2.6",
     "test_float32_weights_go_back_where_products": "foedus refuses FSDP on torch 2.6",
     "test_boxes_tile_a_tensor_that_two_axes": "foedus refuses FSDP on torch 2.6",
-    "test_the_optimizer_and_shared_layers_take_time": "tensor parallelism is not probed on torch 2.6",
 }
 
 

@@ -1,41 +1,29 @@
-"""Choose data, tensor and pipeline parallelism (``layout = "auto"``) by benchmarking the task at this site."""
+"""Choose the layout of a task with ``layout = "auto"``, and remember the measured times."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
-from pathlib import Path
+from contextlib import suppress
+from typing import cast
+
+import torch
 
 from ....core.files import private_folder, write_private
 from ....core.logs import log_event
+from ....errors import ConfigError, TaskFailed
 from ....plan import LocalTraining
-from ...config.cluster import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
 from ...task import no_report
+from ..elastic.job_folder import JobResult
 from ..elastic.machine import default_processes
-from ..model.micro_batches import micro_batch_size
-from ..planner.estimate import Candidate, CostEstimate, estimate
-from ..planner.explain import describe, explain_choice
-from ..planner.hardware import Hardware
-from ..planner.model import ParameterBytes, parameter_bytes
-from ..planner.search import SearchLimits, SearchResult, search
-from ..torch_versions import PIPELINE_VERSION, SHARDING_VERSION, TORCH_VERSION
-from .probe_result import ProbedSite, read_probe
+from ..planner import Candidate, Choice, choose, list_layouts
 from .site_task import SiteTask, run_measurement_job
 
 log = logging.getLogger(__name__)
 
-
-@dataclass(frozen=True, slots=True)
-class AutoLayout:
-    """A selected layout with its settings and the search that produced it."""
-
-    layout: ParallelLayout
-    settings: ClusterSettings
-    plan: SearchResult
-    hardware: Hardware
-    half_speedup: float  # measured speed-up under bfloat16 autocast
+_TIMED_SETTINGS = {"precision", "schedule", "compression", "machines"}
 
 
 def choose_layout(
@@ -45,114 +33,48 @@ def choose_layout(
     fresh: bool = False,
     report: Callable[[int], None] = no_report,
     pipelines: bool = True,
-) -> AutoLayout:
-    """Return the fastest layout that fits in memory, respecting the values set in ``site.toml``.
+) -> Choice:
+    """Return the fastest layout that can train the task, or raise ``ConfigError`` if there is none.
 
-    The benchmark (probe) is cached per task code, settings, batch size and optimizer; ``fresh`` bypasses the cache.
-    ``report`` receives the number of model blocks probed so far and may raise to cancel. ``pipelines=False`` excludes
-    pipeline parallelism.
-
-    Raises:
-        ConfigError: If no layout fits or the task cannot be trained.
-        FoedusError: If the probe job failed.
+    Times are remembered per task code, settings, batch size and optimizer, unless ``fresh`` is set. ``report`` receives
+    the number of steps timed so far, and may raise to cancel.
     """
-    site = load_or_probe(task, training, fresh=fresh, report=report)
-    plan = plan_layout(site, task.settings, training, pipelines=pipelines, max_micro=task.max_micro_batch_size)
-    c, hardware = plan.chosen.candidate, site.hardware()
+    processes = task.settings.processes_per_machine or default_processes()
+    settings = task.settings.model_copy(update={"processes_per_machine": processes})
+    path = task.folder / "probes" / f"times-{_hash_inputs(task, training, processes)}.json"
+    stored: dict[str, float | str] = {}
+    with suppress(OSError, ValueError):
+        stored = {} if fresh else json.loads(path.read_text())
+    outcomes, num_steps = dict(stored), 0
+
+    def time_layout(candidate: Candidate) -> float | str:
+        before = num_steps
+
+        def count(steps: int) -> None:
+            nonlocal num_steps
+            report(num_steps := max(num_steps, before + steps))
+
+        if str(candidate) not in outcomes:
+            try:
+                job = run_measurement_job(task, "probe", candidate.layout, candidate.apply(settings), training, count)
+                with job as folder:
+                    outcomes[str(candidate)] = cast("JobResult", folder.result()).metrics["seconds"]
+            except (ConfigError, TaskFailed) as error:
+                outcomes[str(candidate)] = str(error)
+        return outcomes[str(candidate)]
+
+    layouts = list_layouts(settings.machines, processes, pipelines=pipelines)
+    choice = choose(time_layout, layouts, settings, training.batch_size, task.max_micro_batch_size)
+    if outcomes != stored:
+        write_private(private_folder(path.parent) / path.name, json.dumps(outcomes))
     log_event(
-        log, "layout_chosen", task=task.name, layout=describe(c), step_seconds=plan.chosen.seconds,
-        reason=explain_choice(plan, hardware),
-    )  # fmt: skip
-    return AutoLayout(
-        layout=ParallelLayout(dp=c.dp, tp=c.tp, pp=c.pp, shard=c.shard),
-        settings=task.settings.model_copy(update={"micro_batch_size": c.micro, "recompute": c.recompute}),
-        plan=plan,
-        hardware=hardware,
-        half_speedup=site.half_speedup,
+        log, "layout_chosen", task=task.name, layout=str(choice.chosen), step_seconds=choice.seconds[choice.chosen]
     )
+    return choice
 
 
-def load_or_probe(
-    task: SiteTask, training: LocalTraining, *, fresh: bool = False, report: Callable[[int], None] = no_report
-) -> ProbedSite:
-    """Return the cached probe, or run a probe job if there is none or ``fresh`` is set."""
-    path = task.folder / "probes" / f"{_cache_key(task, training)}.json"
-    return (None if fresh else read_probe(path)) or _run_probe(task, training, path, report)
-
-
-def plan_layout(
-    site: ProbedSite,
-    settings: ClusterSettings,
-    training: LocalTraining,
-    *,
-    pipelines: bool = True,
-    max_micro: int | None = None,
-) -> SearchResult:
-    """Search for the best layout of a probed task, raising ``ConfigError`` if none fits."""
-    limits = SearchLimits(
-        micro=settings.micro_batch_size,
-        shard=None if TORCH_VERSION >= SHARDING_VERSION else False,
-        recompute=settings.recompute if "recompute" in settings.model_fields_set else None,
-        virtual=_stages_per_rank(settings),
-        max_pp=None if site.is_sequence and pipelines and TORCH_VERSION >= PIPELINE_VERSION else 1,
-        max_micro=max_micro,
-    )
-    return search(
-        site.model(), site.hardware(), training.batch_size, _parameter_bytes(site, settings, training), limits
-    )
-
-
-def estimate_layout(
-    site: ProbedSite, layout: ParallelLayout, settings: ClusterSettings, training: LocalTraining
-) -> CostEstimate:
-    """Estimate the step time and memory of a probed task under a given layout."""
-    candidate = Candidate(
-        dp=layout.dp,
-        tp=layout.tp,
-        pp=layout.pp,
-        shard=layout.shard,
-        micro=micro_batch_size(settings, layout, training.batch_size),
-        recompute=settings.recompute,
-        virtual=_stages_per_rank(settings) if layout.pp > 1 else 1,
-    )
-    return estimate(
-        site.model(), site.hardware(), training.batch_size, _parameter_bytes(site, settings, training), candidate
-    )
-
-
-def _stages_per_rank(settings: ClusterSettings) -> int:
-    return 2 if settings.schedule in MULTI_STAGE_SCHEDULES else 1
-
-
-def _parameter_bytes(site: ProbedSite, settings: ClusterSettings, training: LocalTraining) -> ParameterBytes:
-    return parameter_bytes(
-        site.item_bytes,
-        "momentum" if training.optimizer == "sgd" and training.momentum else training.optimizer,
-        half=settings.precision != "as-built",
-        half_exchange=settings.compression in ("bf16", "fp16"),
-    )
-
-
-def _run_probe(task: SiteTask, training: LocalTraining, path: Path, report: Callable[[int], None]) -> ProbedSite:
-    """Run a probe job on all machines and cache the result at ``path``."""
-    settings = task.settings
-    processes = settings.processes_per_machine or default_processes()
-    layout = ParallelLayout(dp=processes * settings.machines)
-    probe_settings = settings.model_copy(update={"processes_per_machine": processes})
-    with run_measurement_job(task, "probe", layout, probe_settings, training, report) as folder:
-        site = read_probe(folder.path / "probe.json")
-    if site is None:
-        raise AssertionError("benchmarking the task to choose a parallel layout produced no probe.json")
-    private_folder(path.parent)
-    write_private(path, site.model_dump_json())
-    return site
-
-
-def _cache_key(task: SiteTask, training: LocalTraining) -> str:
-    """Hash the inputs that a probe depends on."""
-    settings = task.settings.model_dump_json(include={"precision", "machines", "processes_per_machine"})
+def _hash_inputs(task: SiteTask, training: LocalTraining, processes: int) -> str:
+    settings = task.settings.model_dump_json(include=_TIMED_SETTINGS)
     trained = training.model_dump_json(include={"batch_size", "optimizer", "momentum"})
-    text = f"{task.code_sha256}/{task.entry.model_dump_json()}/{settings}/{trained}"
-    if task.device == "cuda":
-        text += f"/{default_processes()} GPUs"
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
+    inputs = task.code_sha256, task.entry.model_dump_json(), settings, trained, task.device, processes
+    return hashlib.sha256(f"{inputs}/{torch.__version__}".encode()).hexdigest()[:16]

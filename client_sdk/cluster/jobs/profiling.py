@@ -22,8 +22,8 @@ def record_traces(task: SiteTask, training: LocalTraining, target: Path) -> tupl
     """
     layout, settings = task.entry.layout or ParallelLayout(), task.settings
     if layout == "auto":
-        chosen = choose_layout(task, training)
-        layout, settings = chosen.layout, chosen.settings
+        chosen = choose_layout(task, training).chosen
+        layout, settings = chosen.layout, chosen.apply(settings)
     with_warmup = training.model_copy(update={"steps": (training.steps or 1) + WARMUP_STEPS})
     with (
         run_measurement_job(task, "profile", layout, settings, with_warmup) as folder,

@@ -76,6 +76,7 @@ vars(torch.cuda).update(
     _maybe_exchange_device=_exchange_device,
     get_rng_state=lambda *_args: torch.zeros(16, dtype=torch.uint8),
     get_device_properties=lambda *_args: _properties,
+    set_per_process_memory_fraction=lambda *_args: None,
     mem_get_info=lambda *_args: (MEMORY_BYTES, MEMORY_BYTES),
     max_memory_allocated=lambda *_args: 0,
     Stream=_Stream,

@@ -10,16 +10,14 @@ from typing import Any, ClassVar
 import torch
 import torch.distributed as dist
 from cluster_cases import CPU, TRAINING, job, whole_state
-from cluster_models import ModelName, task, token_loss
+from cluster_models import task, token_loss
 from foedus.client_sdk.cluster.collective_errors import JobCancelled
 from foedus.client_sdk.cluster.mesh import make_mesh
-from foedus.client_sdk.cluster.model.blocks import infer_blocks
 from foedus.client_sdk.cluster.monitor.breakdown import profile_step
 from foedus.client_sdk.cluster.monitor.congestion import Footprint
 from foedus.client_sdk.cluster.monitor.sinks import Observation
 from foedus.client_sdk.cluster.monitor.watch import TrainingMonitor, Workload
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
-from foedus.client_sdk.cluster.parallel.tensor_check import probe_tp_degrees
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ObserveSettings, ParallelLayout
@@ -129,13 +127,3 @@ def late_for_a_collective() -> tuple[float, float]:
         dist.all_reduce(tensor)
     assert found.breakdown is not None
     return found.breakdown.waiting, found.breakdown.whole
-
-
-def what_is_divided(name: ModelName) -> Any:
-    """The degrees of tensor parallelism that work, and what they divide of each block."""
-    work = task(name)
-    data = work.train_data()
-    sample = work.collate([data[0], data[1]])
-    names = infer_blocks(work.fresh(), work, sample, torch.device("cpu"))
-    degrees, parts = probe_tp_degrees(work, names, sample, dist.get_world_size())
-    return degrees, [(part.share, part.exchanges) for part in parts]
