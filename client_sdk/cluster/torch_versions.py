@@ -18,7 +18,7 @@ TORCH_VERSION: Final = tuple(map(int, torch.__version__.split(".")[:2]))
 # The oldest versions that were found to give the same update as one process. With torch 2.6, FSDP2 fails on CPUs, and
 # DP-SGD with sharded weights gives wrong updates without an error.
 SHARDING_VERSION: Final = (2, 9)  # FSDP2 and tensor parallelism
-PIPELINE_VERSION: Final = (2, 13)  # stages extend the internals of torch's PipelineStage
+PIPELINE_VERSION: Final = (2, 13)  # given buffer shapes, PipelineStage runs no trial pass and sends missing gradients
 # The versions on which DP-SGD with sharded weights was compared with one process. It depends on PyTorch's internals.
 TESTED_VERSIONS: Final = ((2, 13), (2, 14))
 

@@ -134,7 +134,7 @@ class TorchTask:
         blocks: Names of the submodules that form the whole forward pass, in order, as the units of pipeline stages and
             sharding. Detected if None, also for models that do more than call their children in sequence.
         tensor_parallel: Tensor parallel style by module name pattern (``fnmatch``); the first match applies. If None,
-            styles come from a Hugging Face model's own plan, common transformer layer names, or the data flow.
+            styles come from a Hugging Face model's own plan, common transformer layer names, or the linear layers.
         num_workers: Processes that load and collate batches ahead of time, as in a ``DataLoader``. Results do not
             depend on their number.
         optimizer: ``optimizer(parameters, training)`` creates the optimizer from a dict of the trainable parameters by

@@ -1,6 +1,6 @@
 """Find the plan's cuts in a model, and the tensors on each side of them.
 
-A *block* is a submodule that runs on one side only, as in a pipeline (``cluster.model.trace``). Both sides run the code
+A *block* is a submodule that runs on one side only (see ``trace``). Both sides run the code
 between the blocks, with placeholders for the outputs of the other side's blocks.
 """
 
@@ -14,14 +14,14 @@ import torch
 from torch import Tensor, nn
 
 from ...client_sdk.cluster.model.blocks import find_candidates, trial_weights
-from ...client_sdk.cluster.model.partial_forward import PartialForward
 from ...client_sdk.cluster.model.proxy import clone_batch
-from ...client_sdk.cluster.model.trace import ModelTrace, trace_model
 from ...client_sdk.tasks.torch_task import BUILD_SEED
 from ...client_sdk.training.batch_types import batch_leaves
 from ...client_sdk.training.rng import isolated_randomness
 from ...errors import ConfigError
 from ...plan import SplitLearning
+from .partial_forward import PartialForward
+from .trace import ModelTrace, trace_model
 
 Function = Callable[[Any], Any]  # runs the model, or the task's loss, on its inputs
 NAMES_SHOWN = 12

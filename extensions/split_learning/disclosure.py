@@ -22,15 +22,15 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...client_sdk.cluster.model.blocks import flatten_tensors, tolerance, trial_weights
-from ...client_sdk.cluster.model.partial_forward import Activations, PartialForward
 from ...client_sdk.cluster.model.proxy import clone_batch
-from ...client_sdk.cluster.model.trace import fills_storage, get_storage, list_written
 from ...client_sdk.tasks.torch_task import BUILD_SEED
 from ...client_sdk.training.batch_types import batch_leaves
 from ...client_sdk.training.rng import HostRandomState, isolated_randomness, random_state, set_random_state
 from ...errors import ConfigError, FoedusError, ProtocolError
 from .cut import CutModel, Function
 from .messages import DTYPES, MAX_STEP_BYTES, name_dtype, require_bounded
+from .partial_forward import Activations, PartialForward
+from .trace import fills_storage, get_storage, list_written
 
 _STRUCTURE = re.compile(r"(^|_)(masks?|position_ids|lengths?)$")  # arguments that only say where the examples end
 _RANDOM = -1  # marks values that depend on random numbers drawn before the worker's first block

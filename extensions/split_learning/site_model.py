@@ -18,9 +18,8 @@ from torch.autograd.function import once_differentiable
 
 from ...client_sdk.cluster.model.blocks import trial_weights
 from ...client_sdk.cluster.model.meta_init import MetaTensorsKept, build_on_meta
-from ...client_sdk.cluster.model.partial_forward import Activations
+from ...client_sdk.cluster.model.partial_forward import is_plain_value, replace_leaves
 from ...client_sdk.cluster.model.proxy import capture_inputs, clone_batch
-from ...client_sdk.cluster.model.trace import is_plain_value, replace_leaves
 from ...client_sdk.tasks.torch_task import BUILD_SEED, TorchTask
 from ...client_sdk.training.batch_types import batch_leaves, batch_structure, map_batch
 from ...client_sdk.training.conversion import without_weights
@@ -44,6 +43,7 @@ from .messages import (
     read_number,
     read_shapes,
 )
+from .partial_forward import Activations
 from .parts import call_model, pack_arguments, resume_random
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...client_sdk.cluster.model.partial_forward import Activations
 from ...client_sdk.cluster.model.proxy import to_scalar_loss
 from ...client_sdk.task import LocalResult, TrainingJob
 from ...client_sdk.tasks.torch_task import TorchTask
@@ -50,6 +49,7 @@ from .messages import (
     read_number,
     read_shapes,
 )
+from .partial_forward import Activations
 from .parts import PartUpdater, call_model, resume_random
 
 MAX_OPEN_PASSES = 16  # forward passes that await their gradients; a loss may call the model several times

@@ -12,11 +12,10 @@ import cluster_raw_inputs
 import numpy as np
 import torch
 import torch.distributed as dist
+from cluster_shards import to_shard
 from foedus.client_sdk.cluster.mesh import make_mesh
-from foedus.client_sdk.cluster.parallel import all_reduce
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
-from foedus.client_sdk.cluster.state.shards import to_shard
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
@@ -155,8 +154,7 @@ def _build_residual():
 def replicate_batchnorm(device):
     """Return this rank's counters per step, and the largest difference from a plain loop in one CPU process."""
     task = replace(cluster_models.task("cnn", 24), model=_build_residual)
-    with patch.object(all_reduce, "BUCKET_BYTES", 1000):
-        model, data = _parallelize(task, device, ParallelLayout(dp=dist.get_world_size()))
+    model, data = _parallelize(task, device, ParallelLayout(dp=dist.get_world_size()))
     counters = []
     job = TrainingJob(
         run="r", round=1, site="s", training=TRAINING, seed=1, report=lambda _: counters.append(read_counters())

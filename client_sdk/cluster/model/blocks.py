@@ -8,15 +8,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.parametrize import ParametrizationList
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_flatten
 
 from ....errors import ConfigError
 from ...dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ...tasks.torch_task import BUILD_SEED, TorchTask
-from ...training.batch_types import to_device
+from ...training.batch_types import batch_leaves, to_device
 from ...training.rng import isolated_randomness
 from ...training.trainer import module_mode
 from .meta_init import placeholder_weights
@@ -103,8 +101,8 @@ def compose(modules: Sequence[Callable[..., Any]], inputs: ModelInputs) -> Any:
 
 
 def flatten_tensors(value: Any) -> list[Tensor]:
-    """List the tensors in nested tuples, lists and dictionaries."""
-    return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, Tensor)]
+    """List the tensors in a nested value."""
+    return [leaf for leaf in batch_leaves(value) if isinstance(leaf, Tensor)]
 
 
 def tolerance(dtype: torch.dtype) -> float:
@@ -146,7 +144,7 @@ def _candidates(module: nn.Module, prefix: str) -> Iterator[str]:
         is_layer = isinstance(module, nn.ModuleList) and not isinstance(child, nn.ModuleList | nn.ModuleDict)
         if not is_layer and (stacks or isinstance(child, _CONTAINERS)):
             yield from _candidates(child, f"{prefix}{name}.")
-        elif is_layer or isinstance(child, _NormBase) or _has_parameters(child):
+        elif is_layer or hasattr(child, "track_running_stats") or _has_parameters(child):
             yield f"{prefix}{name}"
 
 

@@ -19,10 +19,10 @@ from typing import cast
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from ..mesh import Mesh
 
+_Norm = nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d | nn.SyncBatchNorm
 _NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -59,7 +59,7 @@ class RunningStatistics:
 
     def __init__(self, parts: Sequence[nn.Module], mesh: Mesh) -> None:
         self._parts, self._group, self._num_replicas = parts, mesh.dp_group, mesh.layout.dp
-        self._norms: list[_BatchNorm] = []
+        self._norms: list[_Norm] = []
         self._norms_before = torch.empty(0)
         self._others: list[_BufferRecord] = []
 
@@ -69,7 +69,7 @@ class RunningStatistics:
         if self._num_replicas == 1:
             return
         modules = [module for part in self._parts for module in part.modules()]
-        self._norms = [cast("_BatchNorm", module) for module in modules if _is_norm(module)]
+        self._norms = [cast("_Norm", module) for module in modules if _is_norm(module)]
         if self._norms:
             self._norms_before = _flatten_norms(self._norms)
         self._others = [
@@ -161,13 +161,13 @@ def _compose_updates(momenta_S: Tensor, old_S: Tensor, after_RS: Tensor, counts_
     return torch.where(momenta_S.isnan(), cumulative_S, moving_S)
 
 
-def _list_norm_buffers(norms: Sequence[_BatchNorm]) -> tuple[list[Tensor], list[Tensor]]:
+def _list_norm_buffers(norms: Sequence[_Norm]) -> tuple[list[Tensor], list[Tensor]]:
     """Return the running mean and variance of each layer in turn, and the layers' batch counters."""
     statistics = [tensor for norm in norms for tensor in (norm.running_mean, norm.running_var)]
     return cast("list[Tensor]", statistics), cast("list[Tensor]", [norm.num_batches_tracked for norm in norms])
 
 
-def _flatten_norms(norms: Sequence[_BatchNorm]) -> Tensor:
+def _flatten_norms(norms: Sequence[_Norm]) -> Tensor:
     statistics, counters = _list_norm_buffers(norms)
     return torch.cat([torch.cat(statistics).double(), torch.stack(counters).double()])
 
@@ -183,7 +183,7 @@ def _record(module: nn.Module, name: str, tensor: Tensor, *, should_copy: bool) 
 
 def _is_norm(module: nn.Module) -> bool:
     """Return True for a BatchNorm layer that has running statistics and a batch counter."""
-    return isinstance(module, _BatchNorm) and all(getattr(module, name) is not None for name in _NORM_BUFFERS)
+    return isinstance(module, _Norm) and all(getattr(module, name) is not None for name in _NORM_BUFFERS)
 
 
 def _is_counter(tensor: Tensor) -> bool:

@@ -22,7 +22,6 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ....core.logs import log_event
@@ -116,21 +115,20 @@ def placeholder_weights(model: nn.Module, device: torch.device, *, widen: bool =
         widen: Replace half-precision tensors with float32 ones.
     """
     replaced: dict[Tensor, Tensor] = {}
-    originals: list[tuple[Any, str, Tensor]] = []
+    originals: list[tuple[nn.Module, str, Tensor]] = []
     for path, module in model.named_modules():
-        for registry in (module._parameters, module._buffers):
-            for name, tensor in list(registry.items()):
-                if tensor is not None:
-                    if tensor not in replaced:
-                        dtype = torch.float32 if widen and tensor.dtype in HALF else tensor.dtype
-                        replaced[tensor] = _placeholder(f"{path}.{name}", tensor, device, dtype)
-                    originals.append((registry, name, tensor))
-                    registry[name] = replaced[tensor]
+        for named in (module.named_parameters, module.named_buffers):
+            for name, tensor in list(named(recurse=False, remove_duplicate=False)):
+                if tensor not in replaced:
+                    dtype = torch.float32 if widen and tensor.dtype in HALF else tensor.dtype
+                    replaced[tensor] = _placeholder(f"{path}.{name}", tensor, device, dtype)
+                originals.append((module, name, tensor))
+                setattr(module, name, replaced[tensor])
     try:
         yield model
     finally:
-        for registry, name, tensor in originals:
-            registry[name] = tensor
+        for module, name, tensor in originals:
+            setattr(module, name, tensor)
         trim_heap()
 
 
@@ -253,8 +251,13 @@ def _local_state(model: nn.Module) -> list[Any]:
     persistent = model.state_dict().keys()
     values: list[Any] = [buffer for name, buffer in model.named_buffers() if name not in persistent]
     for module in model.modules():
-        values += tree_leaves([value for key, value in vars(module).items() if key not in ("_parameters", "_buffers")])
+        values += _list_leaves([value for key, value in vars(module).items() if key not in ("_parameters", "_buffers")])
     return [value for value in values if isinstance(value, Tensor | int | float)]
+
+
+def _list_leaves(value: Any) -> list[Any]:
+    children = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else None
+    return [value] if children is None else [leaf for child in children for leaf in _list_leaves(child)]
 
 
 def _equal(first: Any, second: Any) -> bool:

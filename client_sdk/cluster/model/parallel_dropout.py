@@ -108,6 +108,7 @@ class TensorParallelDropout(TorchFunctionMode):
         if attn_mask is not None:
             is_kept = attn_mask.dtype == torch.bool
             scores = scores.masked_fill(~attn_mask, float("-inf")) if is_kept else scores + attn_mask
-        weights = torch.ops.aten._safe_softmax(scores, -1)  # zeros for fully masked rows, as under left padding
+        is_empty = scores.isneginf().all(-1, keepdim=True)  # fully masked rows, as under left padding
+        weights = scores.masked_fill(is_empty, 0.0).softmax(-1).masked_fill(is_empty, 0.0)
         dropped: Tensor = weights * self._draw_mask(weights, weights.dim() - 3, dropout_p)
         return dropped.to(value.dtype) @ value

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from ..model.parallel_dropout import TensorParallelDropout
 from ..model.precision import autocast
 from ..model.randomness import BlockRandomness
 from ..model.recompute import recompute_block
-from .tensor import apply_tensor_parallel
+from .tensor import apply_tensor_parallel, is_gathering
 from .tensor_check import TensorParallelConfig
 
 
@@ -46,11 +46,13 @@ class Blueprint:
     tp_config: TensorParallelConfig
     frozen: FrozenTensors | None = None
 
-    def apply_tp(self, module: nn.Module) -> None:
+    def apply_tp(self, module: nn.Module, skipped: Collection[nn.Module] = ()) -> None:
         """Apply the tensor-parallel plan, if there is one, to the module in place."""
         if self.tp_config.plan:
-            tp = self.mesh.axis("tp")
-            apply_tensor_parallel(module, self.tp_config.plan, tp, spread_output=self.tp_config.spread_output)
+            plan, spread, shard = self.tp_config.plan, self.tp_config.spread_output, self.mesh.layout.shard
+            apply_tensor_parallel(
+                module, plan, self.mesh.axis("tp"), spread_output=spread, skipped=skipped, even_rows=shard
+            )
 
     def recompute(self, block: nn.Module, randomness: BlockRandomness) -> None:
         """Apply activation checkpointing to the block if ``cluster.recompute`` is set."""
@@ -68,7 +70,7 @@ class Blueprint:
             yield
 
     def _dropout(self, block: Callable[[], int]) -> AbstractContextManager[Any]:
-        if not self.tp_config.dims:
+        if not self.tp_config.dims or is_gathering.get():
             return nullcontext()
         return TensorParallelDropout(self.tp_config.dims, self.mesh.rank("tp"), self.mesh.layout.tp, block)
 

@@ -6,6 +6,8 @@ degrees (``dp``, ``tp``, ``pp``); ``shard`` enables FSDP2.
 
 from __future__ import annotations
 
+import copy
+import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -25,27 +27,27 @@ from ...training.precision import needs_loss_scale
 from ..mesh import Mesh
 from ..model.blocks import find_tied_aliases, find_units, infer_blocks
 from ..model.meta_init import FrozenTensors, materialize
-from ..model.partial_forward import PartialForward
+from ..model.partial_forward import StagePlan
 from ..model.precision import half_dtype
 from ..model.randomness import BlockRandomness
 from ..model.split import split_model
-from .all_reduce import GradientReducer
 from .blueprint import Blueprint
-from .compression import PowerSGD, apply_powersgd, reduce_dtype
+from .compression import PowerSGD, reduce_dtype
 from .fsdp import apply_fsdp
 from .optimizers import add_optimizers
-from .pipeline import SPLIT_BACKWARD, Pipeline, assign_stages, num_stages
+from .pipeline import SPLIT_BACKWARD, Pipeline, assign_stages, count_values, num_stages
+from .replicas import Exchange, Replicas
 from .sharded import Engine, ShardedModel
 from .single_stage import SingleStageEngine
-from .stage import Stage, release_parameters, stage_parameters, untie_stages
+from .stage import Stage, list_foreign
 from .tensor_check import TensorParallelConfig, find_tp_config
 from .tied import TiedWeight, TiedWeights
 
 TiedNames = list[list[tuple[int, str]]]  # for each tied weight, its (stage, parameter name) pairs
 
 
-def build_single_stage(model: nn.Module, blueprint: Blueprint) -> tuple[SingleStageEngine, PowerSGD | None]:
-    """Parallelise a model without pipeline stages in place. Return its engine and the PowerSGD state, if any."""
+def build_single_stage(model: nn.Module, blueprint: Blueprint, replicas: Replicas | None) -> SingleStageEngine:
+    """Parallelise a model without pipeline stages in place. Return its engine."""
     mesh, settings, layout = blueprint.mesh, blueprint.settings, blueprint.mesh.layout
     blueprint.apply_tp(model)
     if not layout.shard:
@@ -54,27 +56,18 @@ def build_single_stage(model: nn.Module, blueprint: Blueprint) -> tuple[SingleSt
     randomness = BlockRandomness(units, 0, blueprint.device)
     for unit in units:
         blueprint.recompute(unit, randomness)
-    wrapped: nn.Module = model
-    reducer, low_rank = None, None
     if layout.shard:
         apply_fsdp(model, units, mesh, reduce_dtype(settings), half_dtype(settings), blueprint.frozen)
-    elif layout.dp > 1 and settings.compression == "powersgd":
-        wrapped, low_rank = apply_powersgd(model, mesh.dp_group)
-    elif layout.dp > 1:
-        parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        reducer = GradientReducer(parameters, mesh.dp_group, reduce_dtype(settings))
-    engine = SingleStageEngine(
-        module=wrapped,
+    return SingleStageEngine(
+        module=model,
         loss=blueprint.task.loss,
         randomness=randomness,
         step_context=blueprint.step_context,
         forward_context=partial(blueprint.forward_context, randomness),
-        num_averaged=1 if reducer is not None else layout.dp,
         mesh=mesh,
         device=blueprint.device,
-        reducer=reducer,
+        replicas=replicas,
     )
-    return engine, low_rank
 
 
 def parallelize_model(
@@ -119,12 +112,15 @@ def parallelize_model(
     scales_loss = needs_loss_scale(settings.precision, model)
     engine: Engine
     parts: tuple[nn.Module, ...] = (model,)
-    tied, low_rank = TiedWeights(), None
+    tied, low_rank, replicas = TiedWeights(), None, None
+    if mesh.layout.dp > 1 and not mesh.layout.shard:
+        low_rank = PowerSGD(mesh.dp_group, device) if settings.compression == "powersgd" else None
+        replicas = Replicas(Exchange(mesh.dp_group, settings.compression, low_rank))
     if mesh.layout.pp == 1:
-        engine, low_rank = build_single_stage(model, blueprint)
+        engine = build_single_stage(model, blueprint, replicas)
     else:
-        engine = pipeline = build_pipeline(model, blueprint, costs)
-        parts, tied = tuple(stage.module for stage in pipeline.stages.values()), pipeline.tied
+        engine = pipeline = build_pipeline(model, blueprint, replicas, costs)
+        parts, tied = tuple(stage.model for stage in pipeline.stages.values()), pipeline.tied
     sharded = ShardedModel(
         mesh=mesh,
         device=device,
@@ -154,7 +150,9 @@ def _validate_settings(settings: ClusterSettings, mesh: Mesh) -> None:
         )
 
 
-def build_pipeline(model: nn.Module, blueprint: Blueprint, costs: Sequence[float] | None) -> Pipeline:
+def build_pipeline(
+    model: nn.Module, blueprint: Blueprint, replicas: Replicas | None, costs: Sequence[float] | None
+) -> Pipeline:
     """Split a model into balanced stages and return the engine that runs this rank's stages. Collective.
 
     The model's parameters may be on the meta device. It keeps only those of this rank's stages.
@@ -164,66 +162,59 @@ def build_pipeline(model: nn.Module, blueprint: Blueprint, costs: Sequence[float
     """
     mesh, settings, device, loss = blueprint.mesh, blueprint.settings, blueprint.device, blueprint.task.loss
     pp, schedule = mesh.layout.pp, settings.schedule
-    trace, spans = split_model(model, blueprint.blocks, loss, blueprint.sample, device, num_stages(schedule, pp), costs)
-    agreed: list[Any] = [spans]
+    plans = split_model(model, blueprint.blocks, loss, blueprint.sample, device, num_stages(schedule, pp), costs)
     if costs is None:  # different devices may choose kernels with different FLOPs
+        agreed = [plans]
         dist.broadcast_object_list(agreed, src=0)
-    parts = [PartialForward(model, trace, span) for span in agreed[0]]
-    for rank in range(pp):
-        _require_separate_modules([parts[number] for number in assign_stages(schedule, rank, pp)])
-    tied_names, units = _find_tied_names(parts), find_units(model, blueprint.blocks)
-    stages = {
-        number: Stage(parts[number], units, loss, blueprint.forward_context, device)
-        for number in assign_stages(schedule, mesh.rank("pp"), pp)
-    }
-    release_parameters(model, stages.values(), device)
-    untie_stages(stage.module for stage in stages.values())
-    for stage in stages.values():
-        blueprint.apply_tp(stage.module)
-        for unit in stage.units:
+        (plans,) = agreed
+    tied_names, half = _find_tied_names(model, plans), half_dtype(settings)
+    numbers, stages = assign_stages(schedule, mesh.rank("pp"), pp), {}
+    frozen = {f"model.{name}": tensors for name, tensors in (blueprint.frozen or {}).items()}
+    for number, part in zip(numbers, [model, *(copy.deepcopy(model) for _ in numbers[1:])], strict=True):
+        plan, units = plans[number], find_units(part, blueprint.blocks)
+        stage = stages[number] = Stage(part, plan, number, units, loss, blueprint.forward_context, device)
+        own = {module for name in plan.blocks for module in part.get_submodule(name).modules()}
+        others = {module for name in plan.skipped for module in part.get_submodule(name).modules()} - own
+        blueprint.apply_tp(part, skipped={module for module in others if not list(module.parameters())})
+        for unit in own.intersection(units):
             blueprint.recompute(unit, stage.randomness)
         if mesh.layout.shard:
-            apply_fsdp(
-                stage.module, stage.fsdp_units, mesh, reduce_dtype(settings), half_dtype(settings), blueprint.frozen
-            )
+            apply_fsdp(stage, stage.fsdp_units, mesh, reduce_dtype(settings), half, frozen)
         else:
-            materialize(stage.module, device, blueprint.frozen)
-    reducer = None
-    if mesh.layout.dp > 1 and not mesh.layout.shard:
-        parameters = [p for stage in stages.values() for p in stage.module.parameters() if p.requires_grad]
-        reducer = GradientReducer(parameters, mesh.dp_group, reduce_dtype(settings))
+            materialize(stage, device, frozen)
+    buffers = {
+        # Under autocast, the dtypes differ from those of the trial.
+        (number, index): torch.empty(
+            math.prod(spec.shape),
+            dtype=torch.float32 if half and spec.dtype.is_floating_point else spec.dtype,
+            device="meta",
+        )
+        for number, plan in enumerate(plans)
+        for index, spec in enumerate(plan.start.arguments.values() if plan.start else ())
+    }
     return Pipeline(
         mesh=mesh,
         schedule=schedule,
         stages=stages,
         device=device,
-        num_averaged=mesh.layout.dp if mesh.layout.shard else 1,
-        reducer=reducer,
+        sample_buffers=buffers,
+        sample_size=count_values(blueprint.sample),
+        replicas=replicas,
         tied=_build_tied_weights(tied_names, stages, blueprint),
         step_context=blueprint.step_context,
     )
 
 
-def _require_separate_modules(parts: Sequence[PartialForward]) -> None:
-    """Reject a module with weights that belongs to two stages of one rank, which cannot have a copy each."""
-    first: dict[nn.Module, range] = {}
-    for part in parts:
-        for block in (part.trace.blocks[index] for index in part.span):
-            for name, module in part.model.get_submodule(block.name).named_modules(prefix=block.name):
-                if first.setdefault(module, part.span) != part.span and list(module.parameters(recurse=False)):
-                    raise ConfigError(
-                        f"the module {name!r} belongs to two pipeline stages of one rank",
-                        hint='choose schedule = "1f1b", or tie the weight instead of sharing the module',
-                    )
-
-
-def _find_tied_names(parts: Sequence[PartialForward]) -> TiedNames:
-    """List the (stage, parameter name) pairs of each weight that several stages use."""
-    uses: dict[nn.Parameter, list[tuple[int, str]]] = {}
-    for number, part in enumerate(parts):
-        for parameter, name in stage_parameters(part).items():
-            uses.setdefault(parameter, []).append((number, name))
-    return [users for users in uses.values() if len(users) > 1]
+def _find_tied_names(model: nn.Module, plans: Sequence[StagePlan]) -> TiedNames:
+    """List the (stage, parameter name) pairs of each weight that several stages hold."""
+    uses: dict[nn.Parameter, dict[int, str]] = {parameter: {} for parameter in model.parameters()}
+    for number, plan in enumerate(plans):
+        foreign = {(module, key) for module, key, _ in list_foreign(model, plan)}
+        for path, module in model.named_modules():
+            for name, parameter in module.named_parameters(path, recurse=False):
+                if (module, name.rpartition(".")[2]) not in foreign:
+                    uses[parameter].setdefault(number, name)
+    return [list(users.items()) for users in uses.values() if len(users) > 1]
 
 
 def _build_tied_weights(names: TiedNames, stages: Mapping[int, Stage], blueprint: Blueprint) -> TiedWeights:
@@ -236,7 +227,7 @@ def _build_tied_weights(names: TiedNames, stages: Mapping[int, Stage], blueprint
         ranks = sorted({owner[number] for number, _ in users})
         pipelines = blueprint.mesh.devices.mesh.movedim(2, -1).reshape(-1, pp)[:, ranks].tolist()
         group = blueprint.mesh.subgroup(pipelines, timeout) if len(ranks) > 1 else None
-        copies = tuple(stages[number].module.get_parameter(name) for number, name in users if number in stages)
+        copies = tuple(stages[number].model.get_parameter(name) for number, name in users if number in stages)
         if copies and copies[0].requires_grad:
             own_pipeline = next(pipeline for pipeline in pipelines if dist.get_rank() in pipeline)
             weights.append(TiedWeight(copies, len(users), group, own_pipeline[ranks.index(owner[users[0][0]])]))

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
-from torch._C._distributed_c10d import GradBucket
+from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
-from torch.nn.parallel import DistributedDataParallel
 
 from ...config.cluster import ClusterSettings
 
@@ -59,37 +56,6 @@ class CastingReduceScatter:
         output_tensor.copy_(received)
 
 
-class _Caller(nn.Module):
-    """Module whose forward pass applies a function to the model, so that DDP sees every use of the model."""
-
-    def __init__(self, model: nn.Module) -> None:
-        super().__init__()
-        self.model = model
-
-    def forward(self, function: Callable[[nn.Module], Any]) -> Any:
-        return function(self.model)
-
-
-def apply_powersgd(module: nn.Module, group: dist.ProcessGroup) -> tuple[DistributedDataParallel, PowerSGD]:
-    """Return a DDP wrapper with the PowerSGD hook, which calls ``function(module)``, and the compression state."""
-    known = inspect.signature(DistributedDataParallel.__init__).parameters
-    # torch 2.6 always broadcasts the initial weights, and 2.13 renamed the option for buffers.
-    unsynced = ("init_sync", "forward_sync_buffers" if "forward_sync_buffers" in known else "broadcast_buffers")
-    options: dict[str, Any] = {name: False for name in unsynced if name in known}
-    replica = DistributedDataParallel(
-        _Caller(module),
-        process_group=group,
-        gradient_as_bucket_view=True,
-        # This also stops DDP from rebuilding its buckets, by which the PowerSGD state is indexed.
-        find_unused_parameters=True,
-        **options,
-    )
-    low_rank = PowerSGD(group, next(module.parameters()).device)
-    # torch checks the hook's annotations, which are strings in this module, so pass a lambda.
-    replica.register_comm_hook(low_rank.state, lambda state, bucket: _reduce_bucket(state, bucket))
-    return replica, low_rank
-
-
 class PowerSGD:
     """PowerSGD state with error feedback (Vogels et al. 2019). Each rank keeps and checkpoints its own errors."""
 
@@ -103,6 +69,17 @@ class PowerSGD:
             min_compression_rate=1,
             orthogonalization_epsilon=POWERSGD_EPSILON,
         )
+
+    def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        """Reduce one bucket at a time, since ranks could otherwise interleave its collectives differently."""
+        directions = self.state.q_memory_dict.get(bucket.index())
+        if directions is not None:
+            generator = torch.Generator().manual_seed(self.state.iter)
+            noise = torch.randn(directions.shape, generator=generator, dtype=directions.dtype)
+            directions.add_(noise.to(directions.device), alpha=POWERSGD_JITTER)
+        exchanged: torch.futures.Future[Tensor] = powerSGD_hook(self.state, bucket)
+        exchanged.wait()
+        return exchanged
 
     @torch.no_grad()
     def rescale(self, factor: float) -> None:
@@ -130,18 +107,3 @@ class PowerSGD:
 
     def _memories(self) -> tuple[dict[int, Tensor], ...]:
         return self.state.error_dict, self.state.p_memory_dict, self.state.q_memory_dict
-
-
-def _reduce_bucket(state: PowerSGDState, bucket: GradBucket) -> torch.futures.Future[Tensor]:
-    """Reduce one bucket at a time.
-
-    Each needs several collectives, which ranks could otherwise interleave differently.
-    """
-    directions = state.q_memory_dict.get(bucket.index())
-    if directions is not None:
-        generator = torch.Generator().manual_seed(state.iter)
-        noise = torch.randn(directions.shape, generator=generator, dtype=directions.dtype)
-        directions.add_(noise.to(directions.device), alpha=POWERSGD_JITTER)
-    exchanged: torch.futures.Future[Tensor] = powerSGD_hook(state, bucket)
-    exchanged.wait()
-    return exchanged

@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
@@ -92,7 +91,7 @@ class ShardedVmapClipper(VmapClipper):
         self._engine.randomness.begin(None)  # each example draws from its own seed, whatever the layout
         if get_group() is None:
             return self._sharded.capture(losses, size)
-        with _keep_in_step(self._model, self._engine.mesh):
+        with _keep_in_step(self._sharded.model, self._engine.mesh):
             # FSDP gathers the root's weights in this call, which therefore encloses vmap. It warns about views.
             return super().capture(lambda: self._engine.call(lambda _model: losses().clone()), size)
 
@@ -176,7 +175,8 @@ def _local_part(tensor: Tensor, dim: int | None) -> Tensor:
 
 
 def _wait(tensor: Tensor) -> Tensor:
-    return tensor.wait() if isinstance(tensor, AsyncCollectiveTensor) else tensor
+    """Finish the collective whose result DTensor has returned early, if any."""
+    return tensor.wait() if hasattr(tensor, "wait") else tensor
 
 
 def tp_shard_dim(parameter: Tensor | None) -> int | None:

@@ -11,9 +11,9 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
-from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError
+from ...training.batch_types import map_batch
 from ...training.standardize import list_layers
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
@@ -55,7 +55,7 @@ def apply_fsdp(
             casting.update(unit.modules())
         policy = MixedPrecisionPolicy(half, reduce, cast_forward_inputs=not may_get_raw_inputs)
         with hooks_outside_vmap(unit):
-            unit.register_forward_hook(_clone_views)
+            unit.register_forward_hook(_clone_outputs)
             fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
 
     for unit in units:
@@ -76,7 +76,7 @@ def apply_fsdp(
 
 def _cast_inputs(dtype: torch.dtype | None, _layer: nn.Module, args: Any, kwargs: Any) -> Any:
     """Give a layer its inputs in the dtype of its gathered weights, since autocast does not cover every operation."""
-    return tree_map_only(Tensor, lambda one: one.to(dtype) if one.is_floating_point() else one, (args, kwargs))
+    return map_batch(lambda x: x.to(dtype) if isinstance(x, Tensor) and x.is_floating_point() else x, (args, kwargs))
 
 
 def _find_other_dtypes(unit: nn.Module, users: Mapping[nn.Parameter, int]) -> list[nn.Module]:
@@ -144,9 +144,6 @@ def _list_sharded(roots: Iterable[nn.Module]) -> list[FSDPModule]:
     return [module for root in roots for module in root.modules() if isinstance(module, FSDPModule)]
 
 
-def _clone_views(_module: nn.Module, _inputs: Any, output: Any) -> Any:
-    """Clone output views.
-
-    After an in-place change to a view, FSDP would not gather the weights for the backward pass.
-    """
-    return tree_map_only(Tensor, lambda tensor: tensor.clone() if tensor._is_view() else tensor, output)
+def _clone_outputs(_module: nn.Module, _inputs: Any, output: Any) -> Any:
+    """Clone the outputs. If a view is changed in place, FSDP does not gather the weights for the backward pass."""
+    return map_batch(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) and leaf.requires_grad else leaf, output)

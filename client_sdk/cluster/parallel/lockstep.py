@@ -6,16 +6,15 @@ therefore compare their positions, on the host, before every all-gather and at t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.fsdp._fully_shard import _fsdp_collectives  # torch 2.6 lacks DefaultAllGather
 
 from ....core.memory import is_out_of_memory
 
@@ -52,7 +51,7 @@ class Lockstep:
             raise
         finally:
             for unit in self._units:
-                unit.set_custom_all_gather(_fsdp_collectives.DefaultAllGather())
+                unit.set_custom_all_gather(_CheckedAllGather(lambda: None))  # type: ignore[arg-type]
         self._require(_FINISHED)
 
     def _require(self, position: int) -> None:
@@ -62,17 +61,24 @@ class Lockstep:
 
     def _meet(self, position: int) -> None:
         if not self._is_abandoned:  # the task's code may have caught the exception and carried on
-            with torch._C._DisableTorchDispatch():  # the rehearsal would take this for a branch of the task
-                extremes = torch.tensor([position, -position])
-                dist.all_reduce(extremes, dist.ReduceOp.MAX, group=self._replicas)
-                self._is_abandoned = bool(extremes.sum())
+            extremes = np.array([position, -position])  # the rehearsal would take a tensor for a branch of the task
+            dist.all_reduce(torch.from_numpy(extremes), dist.ReduceOp.MAX, group=self._replicas)
+            self._is_abandoned = bool(extremes.sum())
 
 
 class _CheckedAllGather:
-    def __init__(self, check: Callable[[], None]) -> None:
-        self._check, self._default = check, _fsdp_collectives.DefaultAllGather()
-        self.allocate = self._default.allocate
+    """An all-gather for FSDP2's ``set_custom_all_gather`` that calls ``check`` first."""
 
-    def __call__(self, *args: Any, **kwargs: Any) -> dist.Work | None:
+    def __init__(self, check: Callable[[], None]) -> None:
+        self._check = check
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: dist.ProcessGroup, async_op: bool = False
+    ) -> dist.Work | None:
         self._check()
-        return self._default(*args, **kwargs)
+        # torch 2.13 renamed this function.
+        all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+        return all_gather(output_tensor, input_tensor, group=group, async_op=async_op)  # type: ignore[no-any-return]

@@ -3,66 +3,56 @@
 from __future__ import annotations
 
 import inspect
+import math
 import pickle
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.pipelining import schedules
+from torch.distributed.pipelining import PipelineStage, schedules
 from torch.distributed.pipelining.schedules import PipelineScheduleMulti, PipelineScheduleSingle
-from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError, FoedusError
 from ...config.cluster import MULTI_STAGE_SCHEDULES, PipelineSchedule
+from ...training.batch_types import map_batch
 from ...training.loss_weights import BatchMean
+from ...training.precision import snapshot_buffers
 from ...training.trainer import Loss
 from ..collective_errors import is_system_fault
 from ..communication import Communication
 from ..mesh import Mesh
-from ..model.partial_forward import Activations
-from ..model.proxy import clone_batch, to_scalar_loss
-from .all_reduce import GradientReducer
+from ..model.blocks import flatten_tensors
+from ..model.partial_forward import Activations, TensorSpec
+from ..model.proxy import clone_batch
 from .fsdp import compress_reduce_scatter
-from .gradient_norm import local_gradients
+from .gradient_norm import local_gradients, redistribute_gradients, to_local
+from .replicas import Replicas
 from .sharded import LoadedMicroBatch
-from .stage import PipelinePass, Stage
-from .stage_link import HookedPipelineStage
+from .stage import PipelineStep, Slot, Stage
+from .tensor import gather_activations
 from .tied import TiedWeights
 
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class _TensorMeta:
-    """Placeholder for a tensor that is about to be broadcast."""
-
-    shape: tuple[int, ...]
-    dtype: torch.dtype
-
-
 def broadcast_tree(value: Any, source: int, group: dist.ProcessGroup, device: torch.device) -> Any:
-    """Broadcast a nested value from group rank ``source``. Tensors are received on ``device``."""
+    """Broadcast a nested value from group rank ``source``. Tensors on a GPU are received on ``device``."""
     rank = dist.get_global_rank(group, source)
 
-    def send(tensor: Tensor) -> Tensor:
-        dist.broadcast(tensor.contiguous(), src=rank, group=group)
-        return tensor
-
-    def receive(meta: _TensorMeta) -> Tensor:
-        tensor = torch.empty(meta.shape, dtype=meta.dtype, device=device)
-        dist.broadcast(tensor, src=rank, group=group)
-        return tensor
-
-    header = [tree_map_only(Tensor, lambda tensor: _TensorMeta(tuple(tensor.shape), tensor.dtype), value)]
+    header = [map_batch(lambda leaf: TensorSpec(leaf) if isinstance(leaf, Tensor) else leaf, value)]
     dist.broadcast_object_list(header, src=rank, group=group)
-    if dist.get_rank() == rank:
-        return tree_map_only(Tensor, send, value)
-    return tree_map_only(_TensorMeta, receive, header[0])
+    if dist.get_rank() != rank:
+        value = map_batch(
+            lambda leaf: leaf.make_placeholder(device) if isinstance(leaf, TensorSpec) else leaf, header[0]
+        )
+    for tensor in flatten_tensors(value):
+        dist.broadcast(tensor.contiguous(), src=rank, group=group)
+    return value
 
 
 # These schedules compute input gradients and weight gradients in separate passes.
@@ -78,10 +68,9 @@ _SCHEDULES: dict[PipelineSchedule, str] = {
     "dualpipe-v": "ScheduleDualPipeV",
 }
 
+GROWTH = 1.25  # of a receive buffer that was too small, so that steps are rarely repeated
 # Outputs that transformers collects from all layers, of which each stage sees only its own.
 _COLLECTED_OUTPUTS = ("hidden_states", "attentions", "router_logits", "cache", "past_key_values")
-
-Runner = tuple[PipelineScheduleSingle | PipelineScheduleMulti, list[HookedPipelineStage]]
 
 
 def assign_stages(schedule: PipelineSchedule, rank: int, num_ranks: int) -> tuple[int, ...]:
@@ -111,14 +100,14 @@ def plan_passes(count: int, schedule: PipelineSchedule, num_ranks: int) -> tuple
     return ((schedule, count),)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Pipeline:
     """An ``Engine`` that runs micro-batches through this rank's pipeline stages.
 
     Attributes:
         stages: This rank's stages by index.
-        num_averaged: Number of ranks over which FSDP averages gradients, or 1 without FSDP.
-        reducer: Gradient reducer for replicated data parallelism, if used.
+        sample_buffers: The receive buffers of all stages for a batch of ``sample_size`` values, as meta tensors.
+        replicas: DDP, in a layout with dp but without shard.
         tied: Weights with copies in several stages.
         step_context: Context for all forward and backward passes of a step.
     """
@@ -127,141 +116,205 @@ class Pipeline:
     schedule: PipelineSchedule
     stages: dict[int, Stage]
     device: torch.device
-    num_averaged: int
-    reducer: GradientReducer | None
+    sample_buffers: dict[Slot, Tensor]
+    sample_size: int
+    replicas: Replicas | None
     tied: TiedWeights
     step_context: Callable[[], AbstractContextManager[Any]]
-    _schedules: dict[tuple[PipelineSchedule, int], Runner] = field(default_factory=dict)
+    _buffers: dict[Slot, Tensor] = field(default_factory=dict)
+    _unsplittable: set[int] = field(default_factory=set)
+    _schedules: dict[tuple[PipelineSchedule, int], PipelineScheduleSingle | PipelineScheduleMulti] = field(
+        default_factory=dict
+    )
 
     @property
-    def num_stages(self) -> int:
-        """Total number of stages across all ranks."""
-        return num_stages(self.schedule, self.mesh.layout.pp)
+    def owners(self) -> list[int]:
+        """The pipeline rank of each stage."""
+        pp = self.mesh.layout.pp
+        owner = {number: rank for rank in range(pp) for number in assign_stages(self.schedule, rank, pp)}
+        return [owner[number] for number in sorted(owner)]
 
     def run(self, batches: Iterable[LoadedMicroBatch], scale: float, communication: Communication) -> Tensor:
-        """Run a step's passes (see ``Engine.run``).
+        """Run a step's passes (see ``Engine.run``), and repeat them if the stages had to be rebuilt.
 
         Only ``communication.compress`` matters, because a pipeline always defers reduction.
         """
-        layout, waiting = self.mesh.layout, list(batches)
-        mean = BatchMean(self.device, partial(dist.all_reduce, group=self.mesh.dp_group) if layout.dp > 1 else None)
-        parts = [stage.module for stage in self.stages.values()]
-        if self.reducer is not None:
-            self.reducer.compress = communication.compress
-        for schedule, count in plan_passes(len(waiting), self.schedule, layout.pp):
-            current = PipelinePass(waiting[:count], mean, scale * self.num_averaged, is_last=count == len(waiting))
-            del waiting[:count]
-            with self.step_context(), compress_reduce_scatter(parts, communication.compress):
-                self._run_pass(schedule, current)
-        if self.reducer is not None:
-            self.reducer.finish()
+        loaded, stages = list(batches), list(self.stages.values())
+        ratio = max(count_values(each.batch) for each in loaded) / self.sample_size
+        self._reserve({slot: math.ceil(len(buffer) * ratio) for slot, buffer in self.sample_buffers.items()})
+        restore_buffers = snapshot_buffers(stages)
+        while True:
+            with self.step_context(), compress_reduce_scatter(stages, communication.compress):
+                step = self._attempt(loaded, scale)
+            num_detached, must_repeat = self._agree(step)
+            if not must_repeat:
+                break
+            restore_buffers()
+            for stage in stages:
+                stage.zero_grad()
+        parameters = [parameter for stage in stages for parameter in stage.parameters()]
+        if self.replicas is not None:
+            self.replicas.exchange.compress = communication.compress
+            self.replicas.average(parameters, self.device)
+        self._drop_zero_gradients([p for stage in stages if stage.number < num_detached for p in stage.parameters()])
         self.tied.reduce_gradients()
-        gradients = local_gradients(p for part in parts for p in part.parameters())
-        return mean.finish(gradients, self._sum_over_ranks) / layout.num_ranks
+        return step.mean.finish(local_gradients(parameters), self._sum_over_ranks) / self.mesh.layout.num_ranks
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Run the stages in order and return the model's output on every rank."""
-        return self.apply(lambda model: model(*args, **kwargs))
+        return self.evaluate(lambda model, _loss: model(*args, **kwargs))
 
     def evaluate(self, measure: Callable[[Any, Loss], T]) -> T:
         """Call ``measure`` with a proxy of the model (see ``Engine.evaluate``)."""
         stage = next(iter(self.stages.values()))
 
         def loss(_model: Any, batch: Any) -> Tensor:
-            return self.apply(lambda model: to_scalar_loss(stage.loss(model, clone_batch(batch))))  # type: ignore[no-any-return]
+            return self.apply(lambda model: stage.loss(model, batch))  # type: ignore[no-any-return]
 
-        return measure(_PipelineProxy(self, stage.part.model), loss)
+        with gather_activations():
+            return measure(_PipelineProxy(self, stage), loss)
 
     def apply(self, function: Callable[[nn.Module], Any]) -> Any:
         """Run ``function(model)`` stage by stage, without gradients, and return its result on every rank."""
-        pp, received = self.mesh.layout.pp, None
-        for number in range(self.num_stages):
-            owner = next(rank for rank in range(pp) if number in assign_stages(self.schedule, rank, pp))
+        received = None
+        for number, owner in enumerate(self.owners):
             message: tuple[str, Any] | None = None
             raised: Exception | None = None
             if number in self.stages:
                 try:
-                    result = self.stages[number].apply(function, received)
+                    result = self.stages[number].run_function(function, received)
                 except Exception as error:
                     if is_system_fault(error):
                         raise
                     raised, message = error, ("error", _to_picklable(error))
                 else:
-                    is_partial = isinstance(result, Activations)
-                    message = (
-                        ("cut", (result.tensors, result.shapes)) if is_partial else ("result", _drop_collected(result))
-                    )
+                    if isinstance(result, Activations):  # the handover contains specs that must stay specs
+                        message = "cut", (result.tensors, pickle.dumps(result.handover))
+                    else:
+                        message = "result", _drop_collected(result)
             kind, value = broadcast_tree(message, owner, self.mesh.group("pp"), self.device)
             if kind == "error":  # on every stage, since evaluation may continue without the loss
                 raise raised or value
             if kind == "result":
                 break
-            received = Activations(*value)
+            received = Activations(value[0], pickle.loads(value[1]))  # noqa: S301
         return value
 
     def _sum_over_ranks(self, totals: Tensor) -> None:
         dist.all_reduce(totals)
         totals /= self.mesh.layout.tp  # the ranks of a tp group have the same loss
 
-    def _run_pass(self, schedule: PipelineSchedule, current: PipelinePass) -> None:
-        key, earlier = (schedule, len(current.batches)), {}
+    def _reserve(self, sizes: Mapping[Slot, int]) -> None:
+        """Enlarge the receive buffers that are smaller than ``sizes``."""
+        for slot, size in sizes.items():
+            if slot not in self._buffers or size > len(self._buffers[slot]):
+                like = self.sample_buffers[slot]
+                self._buffers[slot] = like.new_empty(max(1, size), requires_grad=like.is_floating_point())
+                self._schedules.clear()
+
+    def _attempt(self, loaded: Sequence[LoadedMicroBatch], scale: float) -> PipelineStep:
+        layout, group = self.mesh.layout, self.mesh.group("pp")
+        mean = BatchMean(self.device, partial(dist.all_reduce, group=self.mesh.dp_group) if layout.dp > 1 else None)
+        ranks = [dist.get_global_rank(group, owner) for owner in self.owners]
+        splitting = set(range(1, len(ranks))) - self._unsplittable if self.schedule in SPLIT_BACKWARD else set()
+        # DDP and FSDP divide by dp.
+        step = PipelineStep(loaded, mean, scale * layout.dp, group, ranks, self._buffers, splitting)
+        for stage in self.stages.values():
+            stage.step = step
+        first = 0
+        for schedule, count in plan_passes(len(loaded), self.schedule, layout.pp):
+            self._run_pass(schedule, torch.arange(first, first + count))
+            first += count
+        step.finish()
+        for stage in self.stages.values():
+            stage.step = None
+        return step
+
+    def _agree(self, step: PipelineStep) -> tuple[int, bool]:
+        """Return the last stage with an input that got no gradient, and whether to repeat the step. Collective."""
+        slots, numbers = list(self._buffers), range(len(step.ranks))
+        last = max((stage for stage, _, _ in step.unreached), default=0)
+        found = torch.tensor(
+            [last, *(step.overflows.get(s, 0) for s in slots), *(n in step.unsplittable for n in numbers)]
+        )
+        dist.all_reduce(found, dist.ReduceOp.MAX)  # on the host, so that no GPU is waited for
+        last, *needs = found.tolist()
+        if any(needs):
+            self._reserve({slot: math.ceil(size * GROWTH) for slot, size in zip(slots, needs, strict=False)})
+            self._unsplittable |= {number for number in numbers if needs[len(slots) + number]}
+            self._schedules.clear()
+        return last, any(needs)
+
+    def _drop_zero_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Clear the gradients that are zero in all shards. Collective.
+
+        ``PipelineStage`` sends zeros for an input that the model has detached, with which weight decay would move the
+        earlier stages' weights.
+        """
+        if parameters := [parameter for parameter in parameters if parameter.grad is not None]:
+            redistribute_gradients(parameters)
+            counts = torch.stack([to_local(cast("Tensor", parameter.grad)).count_nonzero() for parameter in parameters])
+            for group in (self.mesh.group("tp"), self.mesh.dp_group):
+                dist.all_reduce(counts, group=group)
+            for parameter, count in zip(parameters, counts.tolist(), strict=True):
+                parameter.grad = parameter.grad if count else None
+
+    def _run_pass(self, schedule: PipelineSchedule, numbers: Tensor) -> None:
+        key, earlier = (schedule, len(numbers)), {}
         if key not in self._schedules:
             # A new schedule's first step clears the gradients of FSDP stages, including those from the previous pass.
             earlier = self._take_gradients() if self.mesh.layout.shard else {}
             self._schedules[key] = self._build_schedule(*key)
-        runner, links = self._schedules[key]
-        numbers = torch.arange(len(current.batches))
-        target = numbers if self.num_stages - 1 in self.stages else None
-        for stage in self.stages.values():
-            stage.current = current
+        target = numbers if len(self.owners) - 1 in self.stages else None
         try:
-            runner.step(micro_batch=numbers, target=target, return_outputs=False)
+            self._schedules[key].step(micro_batch=numbers, target=target, return_outputs=False)
         except RuntimeError as error:
             if isinstance(error.__cause__, FoedusError):
                 raise error.__cause__ from None
             raise
-        for link in links:
-            link.finish()
-        for stage in self.stages.values():
-            stage.current = None
         for parameter, gradient in earlier.items():
             parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient
 
     def _take_gradients(self) -> dict[nn.Parameter, Tensor]:
         taken = {}
-        for parameter in (parameter for stage in self.stages.values() for parameter in stage.module.parameters()):
+        for parameter in (parameter for stage in self.stages.values() for parameter in stage.parameters()):
             if parameter.grad is not None:
                 taken[parameter], parameter.grad = parameter.grad, None
         return taken
 
-    def _build_schedule(self, schedule: PipelineSchedule, count: int) -> Runner:
-        group = self.mesh.group("pp")
-        links = [
-            HookedPipelineStage(stage, number, self.num_stages, self.device, group, partial(self._last_backward, stage))
+    def _build_schedule(self, schedule: PipelineSchedule, count: int) -> Any:
+        def list_buffers(number: int) -> tuple[Tensor, ...]:
+            return tuple(buffer for (stage, _), buffer in self._buffers.items() if stage == number)
+
+        stages = [
+            PipelineStage(
+                stage,
+                number,
+                len(self.owners),
+                self.device,
+                input_args=list_buffers(number),
+                output_args=list_buffers(number + 1) or torch.empty((), device="meta", requires_grad=True),
+                group=self.mesh.group("pp"),
+                # With a dw_builder, torch computes all gradients in the first half of a split backward pass.
+                dw_builder=(lambda: lambda: None) if number in self._unsplittable else None,
+            )
             for number, stage in sorted(self.stages.items())
         ]
         kind = getattr(schedules, _SCHEDULES[schedule])
         arguments = {"n_microbatches": count, "loss_fn": _identity_loss, "scale_grads": False}
-        return kind(links if issubclass(kind, PipelineScheduleMulti) else links[0], **arguments), links
+        return kind(stages if issubclass(kind, PipelineScheduleMulti) else stages[0], **arguments)
 
-    @contextmanager
-    def _last_backward(self, stage: Stage) -> Iterator[None]:
-        """Wrap a stage's last backward pass, so that its gradient reduction overlaps with the other stages' work."""
-        parameters = [parameter for parameter in stage.module.parameters() if parameter.requires_grad]
-        reducer = self.reducer if stage.current and stage.current.is_last else None
-        if reducer is not None:
-            reducer.arm(parameters)
-        yield
-        if reducer is not None:
-            # Mark in bucket order the parameters that got no gradient or whose autograd hook did not fire.
-            reducer.mark_ready(reversed(parameters))
+
+def count_values(batch: Any) -> int:
+    """Return the number of values in a batch, to which the activations are taken to be proportional."""
+    return max(1, sum(tensor.numel() for tensor in flatten_tensors(batch)))
 
 
 class _PipelineProxy:
     """Replaces the model in the task's metrics. Calls of the model and of its methods run through the stages."""
 
-    def __init__(self, pipeline: Pipeline, model: nn.Module) -> None:
-        self._pipeline, self._model = pipeline, model
+    def __init__(self, pipeline: Pipeline, stage: Stage) -> None:
+        self._pipeline, self._stage = pipeline, stage
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._call("__call__", *args, **kwargs)
@@ -273,7 +326,8 @@ class _PipelineProxy:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        value = getattr(self._model, name)
+        with self._stage.whole_model() as model:
+            value = getattr(model, name)
         if name == "forward":
             return self
         if name == "generate" or isinstance(value, nn.Module | Tensor) or hasattr(nn.Module, name):

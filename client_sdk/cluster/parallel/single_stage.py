@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
-from torch.nn.parallel import DistributedDataParallel
 
 from ...training.loss_weights import BatchMean
 from ...training.trainer import Loss
@@ -21,10 +20,11 @@ from ..mesh import Mesh
 from ..model.buffers import preserve_buffers
 from ..model.proxy import to_scalar_loss
 from ..model.randomness import BlockRandomness
-from .all_reduce import GradientReducer
 from .fsdp import compress_reduce_scatter, keep_weights_gathered
 from .gradient_norm import local_gradients
+from .replicas import Replicas
 from .sharded import LoadedMicroBatch
+from .tensor import gather_activations
 
 T = TypeVar("T")
 
@@ -34,11 +34,9 @@ class SingleStageEngine:
     """An ``Engine`` that accumulates gradients over micro-batches, one at a time.
 
     Attributes:
-        module: The model, which is wrapped in DDP only for PowerSGD.
         step_context: Context for all forward and backward passes of a step.
         forward_context: Context for one forward pass.
-        num_averaged: Number of ranks over which DDP or FSDP averages gradients, or 1 if neither is used.
-        reducer: Gradient reducer for replicated data parallelism, if used.
+        replicas: DDP, in a layout with dp but without shard.
     """
 
     module: nn.Module
@@ -46,10 +44,9 @@ class SingleStageEngine:
     randomness: BlockRandomness
     step_context: Callable[[], AbstractContextManager[Any]]
     forward_context: Callable[[], AbstractContextManager[Any]]
-    num_averaged: int
     mesh: Mesh
     device: torch.device
-    reducer: GradientReducer | None
+    replicas: Replicas | None
 
     def __post_init__(self) -> None:
         if isinstance(self.module, FSDPModule):
@@ -63,8 +60,8 @@ class SingleStageEngine:
         mean = BatchMean(self.device, sum_over_replicas)
         remaining = iter(batches)
         loaded: LoadedMicroBatch | None = next(remaining)
-        if self.reducer is not None:
-            self.reducer.compress = communication.compress
+        if self.replicas is not None:
+            self.replicas.exchange.compress = communication.compress
         with (
             self.step_context(),
             keep_weights_gathered(self.module, communication.keep_weights),
@@ -74,8 +71,8 @@ class SingleStageEngine:
                 following = next(remaining, None)
                 self._forward_backward(loaded, mean, scale, following is None, communication)
                 loaded = following
-        if self.reducer is not None:
-            self.reducer.finish()
+        if self.replicas is not None and layout.tp > 1:
+            self.replicas.average(list(self.module.parameters()), self.device)
         return mean.finish(local_gradients(self.module.parameters()), sum_over_replicas) / layout.num_ranks
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -85,33 +82,30 @@ class SingleStageEngine:
     def evaluate(self, measure: Callable[[Any, Loss], T]) -> T:
         """Call ``measure`` with the model itself. See ``Engine.evaluate``."""
         self.randomness.begin(None)
-        with self.forward_context():
+        with gather_activations(), self.forward_context():
             return self.call(lambda model: measure(model, self.loss))
 
     def call(self, function: Callable[[nn.Module], T]) -> T:
-        """Return ``function(model)``, which FSDP and DDP treat as a forward pass, whatever methods it calls."""
-        if isinstance(self.module, DistributedDataParallel):
-            return self.module(function)  # type: ignore[no-any-return]
+        """Return ``function(model)``, which FSDP treats as a forward pass, whatever methods it calls."""
         return vars(self.module).get("_foedus_call", lambda _: function(self.module))(function)  # type: ignore[no-any-return]
 
     def _forward_backward(
         self, loaded: LoadedMicroBatch, mean: BatchMean, scale: float, is_last: bool, communication: Communication
     ) -> None:
         size, fraction = loaded.micro_batch.size, loaded.micro_batch.weight
-        if is_last and self.reducer is not None:
-            self.reducer.arm()
-        self.randomness.begin(loaded.seed)
-        keep = nullcontext() if fraction else preserve_buffers(self.module)
-        with self._sync_context(is_last, communication), keep:
-            with self.forward_context():
-                value = self.call(lambda model: to_scalar_loss(self.loss(model, loaded.batch)))
-            (mean.weigh(value, size, fraction) * (scale * self.num_averaged)).backward()  # type: ignore[no-untyped-call]
 
-    def _sync_context(self, is_last: bool, communication: Communication) -> AbstractContextManager[Any]:
-        if isinstance(self.module, DistributedDataParallel) and not is_last:
-            return self.module.no_sync()
+        def weighted_loss(model: nn.Module) -> Tensor:
+            with self.forward_context():
+                value = to_scalar_loss(self.loss(model, loaded.batch))
+            return mean.weigh(value, size, fraction) * (scale * self.mesh.layout.dp)  # DDP and FSDP divide by dp
+
         if isinstance(self.module, FSDPModule):
             self.module.set_requires_gradient_sync(is_last or not communication.once_per_step)
             self.module.set_reshard_after_backward(is_last or not communication.keep_weights)
             self.module.set_is_last_backward(is_last)
-        return nullcontext()
+        self.randomness.begin(loaded.seed)
+        with nullcontext() if fraction else preserve_buffers(self.module):
+            if self.replicas is not None and self.mesh.layout.tp == 1:
+                self.replicas.differentiate(self.module, weighted_loss, is_last=is_last)
+            else:
+                self.call(weighted_loss).backward()  # type: ignore[no-untyped-call]

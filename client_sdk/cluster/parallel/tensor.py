@@ -1,27 +1,42 @@
 """Apply a tensor-parallel plan with DTensor.
 
-The layers follow torch's ``ColwiseParallel`` and ``RowwiseParallel``. Those classes are not used because they reject
-GPT-2's ``Conv1D`` and untie shared weights.
+The layers follow torch's ``ColwiseParallel`` and ``RowwiseParallel``. Those classes reject GPT-2's ``Conv1D``, untie
+shared weights and fix the placements of the activations, which evaluation and ``vmap`` have to change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
-from torch.distributed.tensor.parallel import PrepareModuleOutput, SequenceParallel, parallelize_module
+from torch.distributed.tensor.parallel import SequenceParallel, parallelize_module
 
 from ....errors import ConfigError
 from ...dpsgd.vmap.group import get_mapping_group
 from ..model.meta_init import is_placeholder
-from .tensor_plan import COLWISE, HEAD_COUNTS, Style, TensorPlan, output_dim, unwrap_adapter
+from .tensor_plan import COLWISE, Style, TensorPlan, output_dim, unwrap_adapter
 from .vmap_hooks import call_outside_vmap
 
 SEQUENCE_DIM = 1
+
+is_gathering = ContextVar("foedus_gathering_activations", default=False)
+
+
+@contextmanager
+def gather_activations() -> Iterator[None]:
+    """Replicate the activations between all layers, since a task's metrics may read any of them."""
+    token = is_gathering.set(True)
+    try:
+        yield
+    finally:
+        is_gathering.reset(token)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,28 +65,39 @@ class _LayerSharding:
 
     def prepare_output(self, layer: nn.Module, _args: Any, output: DTensor) -> Tensor:
         # loss_parallel does not know the operations to which vmap reduces the cross-entropy.
-        if self.spread and layer.training and get_mapping_group() is None:
+        if self.spread and layer.training and not is_gathering.get() and get_mapping_group() is None:
             return output.redistribute(placements=[Shard(-1)])
         local: Tensor = call_outside_vmap(self._localise_output, output)
         return local
 
     def _distribute_input(self, x: Tensor) -> Tensor:
+        given = Replicate() if is_gathering.get() else self.given
         if not isinstance(x, DTensor):
-            x = DTensor.from_local(x, self.mesh, [self.given], run_check=False)
-        return x if self.given == self.needed else x.redistribute(placements=[self.needed])
+            x = DTensor.from_local(x, self.mesh, [given], run_check=False)
+        return x if given == self.needed else x.redistribute(placements=[self.needed])
 
     def _localise_output(self, output: DTensor) -> Tensor:
-        local = output.redistribute(placements=[self.output]).to_local().contiguous()
+        local = output.redistribute(placements=[Replicate() if is_gathering.get() else self.output]).to_local()
         # Autograd forbids in-place changes to this view, and FSDP2 cannot hook it.
-        return local.clone() if local._is_view() else local
+        return local.clone(memory_format=torch.contiguous_format)
 
 
-def apply_tensor_parallel(module: nn.Module, plan: TensorPlan, mesh: DeviceMesh, *, spread_output: bool) -> None:
-    """Shard in place the layers that ``plan`` names and ``module`` contains. Tied weights stay tied.
+def apply_tensor_parallel(
+    module: nn.Module,
+    plan: TensorPlan,
+    mesh: DeviceMesh,
+    *,
+    spread_output: bool,
+    skipped: Collection[nn.Module] = (),
+    even_rows: bool = False,
+) -> None:
+    """Shard in place the layers that ``plan`` names, except those in ``skipped``. Tied weights stay tied.
 
     Args:
-        module: The model or one pipeline stage, identical on all ranks of ``mesh``.
+        module: The model, identical on all ranks of ``mesh``.
         spread_output: In training mode, leave the logits sharded over the vocabulary, for ``loss_parallel``.
+        even_rows: Replicate weights whose rows do not divide evenly. If FSDP shards such rows again,
+            ``torch.distributed.checkpoint`` computes wrong offsets.
 
     Raises:
         ConfigError: If tied weights would be sharded differently.
@@ -80,14 +106,10 @@ def apply_tensor_parallel(module: nn.Module, plan: TensorPlan, mesh: DeviceMesh,
     sequence_modules = [name for name, style in plan.items() if style == "sequence"]
     shardings: dict[nn.Module, _LayerSharding] = {}
     for name, style in plan.items():
-        if name not in modules:
-            continue
         target = modules[name]
-        if style == "heads":
-            target.__dict__.update(
-                {key: n // mesh.size() for key, n in vars(target).items() if key in HEAD_COUNTS and n}
-            )
-        elif style in ("sequence", "replicated_with_grad_allreduce"):
+        if target in skipped:
+            continue
+        if style in ("sequence", "replicated_with_grad_allreduce"):
             _shard_activations(target, style, mesh)
         else:
             # Layers inside a module whose output is sequence-sharded still see the full sequence.
@@ -95,7 +117,7 @@ def apply_tensor_parallel(module: nn.Module, plan: TensorPlan, mesh: DeviceMesh,
             outside = Shard(SEQUENCE_DIM) if by_sequence else Replicate()
             for layer in sharded_layers(target, style):
                 shardings[layer] = _resolve_style(layer, style, mesh, outside, spread_output)
-    _shard_parameters(module, shardings, mesh)
+    _shard_parameters(module, shardings, mesh, even_rows)
     for layer, sharding in shardings.items():
         layer.register_forward_pre_hook(sharding.prepare_input)
         layer.register_forward_hook(sharding.prepare_output)
@@ -103,7 +125,7 @@ def apply_tensor_parallel(module: nn.Module, plan: TensorPlan, mesh: DeviceMesh,
 
 def sharded_layers(module: nn.Module, style: Style) -> Iterator[nn.Module]:
     """Yield the layers whose weights a plan entry shards: the base layer, and LoRA matrices on sharded features."""
-    if style not in ("sequence", "heads", "replicated_with_grad_allreduce"):
+    if style not in ("sequence", "replicated_with_grad_allreduce"):
         yield unwrap_adapter(module)
     if style in ("colwise", "rowwise"):
         matrix = "lora_B" if style == "colwise" else "lora_A"
@@ -123,19 +145,26 @@ def _resolve_style(
     return _LayerSharding(mesh, 1 - dim, features if style == "rowwise" else whole, features, outside)
 
 
-def _shard_parameters(module: nn.Module, shardings: dict[nn.Module, _LayerSharding], mesh: DeviceMesh) -> None:
+def _shard_parameters(
+    module: nn.Module, shardings: dict[nn.Module, _LayerSharding], mesh: DeviceMesh, even_rows: bool
+) -> None:
     """Replace the parameters of the sharded layers with DTensors, in every module that holds them."""
+
+    def place(parameter: Tensor, dim: int) -> Placement:
+        return Replicate() if even_rows and dim == 0 and len(parameter) % mesh.size() else Shard(dim)
+
     sharded: dict[Tensor, nn.Parameter] = {}
     for layer, sharding in shardings.items():
         for name, parameter in layer.named_parameters(recurse=False):
-            bias = Shard(0) if sharding.dim == output_dim(layer) else Replicate()
+            bias = place(parameter, 0) if sharding.dim == output_dim(layer) else Replicate()
             if parameter not in sharded:
-                sharded[parameter] = _distribute(parameter, Shard(sharding.dim) if name == "weight" else bias, mesh)
+                placement = place(parameter, sharding.dim) if name == "weight" else bias
+                sharded[parameter] = _distribute(parameter, placement, mesh)
     for path, owner in module.named_modules():
         for name, parameter in list(owner.named_parameters(recurse=False, remove_duplicate=False)):
             if parameter not in sharded:
                 continue
-            own = (Shard(shardings[owner].dim),) if owner in shardings else None
+            own = (place(parameter, shardings[owner].dim),) if owner in shardings else None
             if name == "weight" and sharded[parameter].placements != own:  # type: ignore[attr-defined]
                 raise ConfigError(
                     f"the weight of {path!r} is tied to a weight that would be sharded in a different way",
@@ -161,17 +190,19 @@ def _distribute(parameter: nn.Parameter, placement: Placement, mesh: DeviceMesh)
 def _shard_activations(module: nn.Module, style: Style, mesh: DeviceMesh) -> None:
     """Run a norm layer on each rank's own activations, or shard another module's output along the sequence."""
 
-    def check(_module: nn.Module, _args: Any, output: Tensor) -> None:
+    def split(_module: nn.Module, _args: Any, output: Tensor) -> Tensor:
+        if is_gathering.get():
+            return output
         if output.dim() <= SEQUENCE_DIM or output.shape[SEQUENCE_DIM] % mesh.size():  # torch would hang
             raise ConfigError(
                 f"the sequence dimension of shape {tuple(output.shape)} is not divisible by tp = {mesh.size()}",
                 hint="pad sequences to a multiple of tp, or leave 'sequence' out of tensor_parallel",
             )
+        whole = DTensor.from_local(output, mesh, [Replicate()], run_check=False)
+        return whole.redistribute(placements=[Shard(SEQUENCE_DIM)]).to_local()
 
     if style == "sequence" and "Norm" not in type(module).__name__:
-        module.register_forward_hook(check)
-        split = PrepareModuleOutput(output_layouts=Replicate(), desired_output_layouts=Shard(SEQUENCE_DIM))
-        parallelize_module(module, mesh, split)
+        module.register_forward_hook(split)
         return
     frozen = {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
     # A norm layer treats all leading dimensions alike, so local heads can be declared as a shard of any of them.

@@ -1,11 +1,11 @@
-"""Choose a tensor-parallel plan by comparing it with the unsharded model on one batch, and summarise it.
+"""Compare a tensor-parallel plan with the unsharded model on one batch, and summarise it.
 
 The trial runs on placeholder weights and keeps only a sample of each gradient, so no rank holds the whole model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,19 +25,15 @@ from ...tasks.torch_task import TorchTask
 from ...training.batch_types import map_batch, to_device
 from ...training.conversion import HALF
 from ...training.trainer import module_mode
-from ..mesh import make_device_mesh
 from ..model.blocks import find_units, tolerance
 from ..model.meta_init import build_on_meta, placeholder_weights
 from ..model.parallel_dropout import DropoutKey, TensorParallelDropout
 from ..model.proxy import clone_batch
 from ..model.randomness import BlockRandomness, seed_process
-from ..torch_versions import SHARDING_VERSION, TORCH_VERSION
 from .tensor import apply_tensor_parallel, sharded_layers
-from .tensor_flow import LinearFlow
-from .tensor_plan import Style, TensorPlan, infer_tp_plans, resolve_tp_plan, unwrap_adapter
+from .tensor_plan import Style, TensorPlan, infer_tp_plan, resolve_tp_plan, suggest_plan, unwrap_adapter
 
 TRIAL_SEED = 1
-CPU = torch.device("cpu")
 GRADIENT_VALUES = 4096  # compared per parameter
 GRADIENT_TOLERANCE = 0.01  # rounding may flip a ReLU, whereas a wrong plan loses a rank's whole contribution
 
@@ -60,25 +56,22 @@ class TensorParallelConfig:
 def find_tp_config(
     task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, mesh: DeviceMesh
 ) -> TensorParallelConfig:
-    """Return the declared plan, or the fastest inferred one, that reproduces the loss and gradients on ``sample``.
+    """Return the declared or inferred plan, if it reproduces the loss and gradients on ``sample``.
 
-    Collective over all ranks. The trial runs on the device of ``mesh``. Raises ``ConfigError`` if no plan matches.
+    Collective over all ranks. The trial runs on the device of ``mesh``. Raises ``ConfigError`` otherwise.
     """
-    trial = _Trial(task, blocks, sample, mesh)
-    model, tp = build_on_meta(task), mesh.size()
-    declared = task.tensor_parallel
-    parts = infer_tp_plans(model, tp, trial.trace) if declared is None else [[resolve_tp_plan(model, declared, tp)]]
+    model, tp, declared = build_on_meta(task), mesh.size(), task.tensor_parallel
+    plan = infer_tp_plan(model, tp) if declared is None else resolve_tp_plan(model, declared, tp)
     linear = {name for name, module in model.named_modules() if isinstance(unwrap_adapter(module), nn.Linear)}
     del model
-    config = trial.check({name: style for plans in parts for name, style in plans[0].items()}) if parts else None
-    if config is None and declared is None:
-        for plans in parts:  # add the first working alternative of each part
-            accepted: TensorPlan = config.plan if config else {}
-            config = next(filter(None, (trial.check({**accepted, **plan}) for plan in plans)), config)
-    if config is None:
+    trial = _Trial(task, blocks, sample, mesh)
+    if not plan or (config := trial.check(plan)) is None:
+        fix = (
+            f"set tensor_parallel={suggest_plan(plan)} in the task, without the layers whose weights it reads directly"
+        )
         raise ConfigError(
             f"the layers of task {task.name!r} cannot be sharded over tp = {tp}: {trial.reason}",
-            hint="set the task's tensor_parallel, or choose a layout with shard = true instead of tp",
+            hint=f"{fix if plan else 'set tensor_parallel in the task'}, or use shard = true instead of tp",
         )
     has_head = any(style == "vocabulary" and name in linear for name, style in config.plan.items())
     return (trial.check(config.plan, spread_output=True) if has_head else None) or config
@@ -88,7 +81,7 @@ class _Trial:
     """Comparison of sharded models with the unsharded one. ``reason`` describes the latest mismatch."""
 
     def __init__(self, task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, mesh: DeviceMesh) -> None:
-        self.reason = "the model calls no nn.Linear with weights of its own that can be divided"
+        self.reason = "the model has no nn.Linear with weights of its own that can be divided"
         self._task, self._blocks, self._mesh = task, blocks, mesh
         self._device = torch.device(mesh.device_type)
         self._sample = to_device(sample, self._device)
@@ -114,20 +107,6 @@ class _Trial:
         if failed:
             self.reason = reason or "it fails on another rank"
         return None if failed else config
-
-    def trace(self, skipped: TensorPlan) -> TensorPlan:
-        """Return the plan that the data flow allows both in training and in evaluation mode."""
-        with self._open_model() as (model, sample):
-            flow = LinearFlow(model, skipped)
-            seed_process(TRIAL_SEED, self._device)
-            for training in (True, False):
-                for loss in filter(None, (self._task.loss, self._task.example_losses)):
-                    try:
-                        with module_mode(model, training=training), check_indices(self._device), flow:
-                            loss(model, clone_batch(sample))
-                    except Exception:  # noqa: BLE001  (the training loss need not work in evaluation mode)
-                        flow.is_complete = False
-            return flow.plan(self._mesh.size())
 
     def _run(self, config: TensorParallelConfig) -> dict[str, Tensor]:
         """Return the losses and a sample of each gradient, by description. Record the sharded dropout calls."""
@@ -210,48 +189,16 @@ def _full_tensor(tensor: Tensor) -> Tensor:
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
-# Styles that end with a collective.
-REDUCING_STYLES = frozenset({"rowwise", "rowwise_split_input", "colwise_gather_output", "vocabulary"})
-
-
 @dataclass(frozen=True, slots=True)
 class BlockSharding:
-    """Fraction of a block's weights that tensor parallelism shards, and its collectives per forward pass."""
+    """Fraction of a model's weights that tensor parallelism shards."""
 
     share: float = 0.0
-    exchanges: int = 0
 
 
-def probe_tp_degrees(
-    task: TorchTask, names: Sequence[str] | None, sample: Any, per_machine: int, device: torch.device = CPU
-) -> tuple[tuple[int, ...], tuple[BlockSharding, ...]]:
-    """Return the valid tensor-parallel degrees within one machine, and how each block is sharded. Collective.
-
-    ``names`` are the block names, or None to treat the model as one block.
-    """
-    blocks = tuple(names) if names else None
-    degrees: list[int] = []
-    plan: TensorPlan = {}
-    largest = per_machine if TORCH_VERSION >= SHARDING_VERSION else 1
-    for tp in (degree for degree in range(2, largest + 1) if per_machine % degree == 0):
-        groups = make_device_mesh(device.type, (dist.get_world_size() // tp, tp), ("groups", "tp"))
-        try:
-            config = find_tp_config(task, blocks, sample, groups["tp"])
-        except ConfigError:
-            continue
-        degrees.append(tp)
-        plan = plan or config.plan
-    model = build_on_meta(task)
-    return tuple(degrees), tuple(summarise_sharding(model, plan, name) for name in names or ("",))
-
-
-def summarise_sharding(model: nn.Module, plan: TensorPlan, block: str = "") -> BlockSharding:
-    """Summarise a plan for one block of an unsharded model, or for the whole model."""
-    inside = {name: style for name, style in plan.items() if not block or name == block or name.startswith(f"{block}.")}
-    total = sum(parameter.numel() for parameter in model.get_submodule(block).parameters())
-    layers = [layer for name, style in inside.items() for layer in sharded_layers(model.get_submodule(name), style)]
+def summarise_sharding(model: nn.Module, plan: TensorPlan) -> BlockSharding:
+    """Summarise a plan for an unsharded model."""
+    total = sum(parameter.numel() for parameter in model.parameters())
+    layers = [layer for name, style in plan.items() for layer in sharded_layers(model.get_submodule(name), style)]
     sharded = {parameter for layer in layers for parameter in layer.parameters()}
-    return BlockSharding(
-        share=sum(parameter.numel() for parameter in sharded) / total if total else 0.0,
-        exchanges=sum(style in REDUCING_STYLES for style in inside.values()),
-    )
+    return BlockSharding(sum(parameter.numel() for parameter in sharded) / total if total else 0.0)

@@ -6,15 +6,17 @@ works on its own heads or hidden units (Megatron-LM, Shoeybi et al. 2019). ``col
 and any number of heads. ``vocabulary`` shards an embedding or output head over the vocabulary. ``sequence`` makes a
 norm layer sequence-parallel, or shards any other module's output along the sequence (Korthikanti et al. 2022).
 
-Two styles occur only in inferred plans. ``heads`` divides an attention module's head count by the number of ranks, and
-``replicated_with_grad_allreduce`` sums the gradients of a norm layer that each rank applies to its own heads.
+``replicated_with_grad_allreduce`` occurs only in a Hugging Face model's own plan. It sums the gradients of a norm layer
+that each rank applies to its own heads.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from itertools import pairwise, product
 from typing import Literal
 
 from torch import nn
@@ -22,11 +24,10 @@ from torch import nn
 from ....errors import ConfigError
 from ...tasks.torch_task import TensorStyle
 
-Style = TensorStyle | Literal["heads", "replicated_with_grad_allreduce"]
+Style = TensorStyle | Literal["replicated_with_grad_allreduce"]
 TensorPlan = Mapping[str, Style]
 
 COLWISE, ROWWISE = ("colwise", "colwise_gather_output"), ("rowwise", "rowwise_split_input")
-HEAD_COUNTS = ("num_heads", "n_heads", "n_head", "num_attention_heads", "num_key_value_heads")
 
 # (colwise paths, rowwise paths): a parent module must have all of the first and one of the second.
 _ATTENTION = (
@@ -57,6 +58,10 @@ _FEED_FORWARD = (
     (("lin1",), ("lin2",)),
     (("intermediate.dense",), ("output.dense",)),
     (("dense_h_to_4h",), ("dense_4h_to_h",)),
+)
+_ELEMENTWISE = (
+    *(nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.ELU, nn.SELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus),
+    *(nn.Tanh, nn.Hardtanh, nn.Sigmoid, nn.Dropout, nn.Identity),
 )
 _EMBEDDINGS = frozenset(
     {"embed_in", "embed_tokens", "tok_embeddings", "token_embedding", "token", "tokens", "wte", "word_embeddings"}
@@ -95,38 +100,24 @@ def resolve_tp_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: i
     return plan
 
 
-def infer_tp_plans(
-    model: nn.Module, tp: int, trace: Callable[[TensorPlan], TensorPlan] | None = None
-) -> list[list[TensorPlan]]:
-    """Return alternative plans, fastest first, for each of the vocabulary, the feed-forward layers and attention.
-
-    The model's own plan takes precedence over layer names. A part that the model lacks is left out. In a model
-    without known attention layers, ``trace`` plans the linear layers, except for those that it is given.
-    """
+def infer_tp_plan(model: nn.Module, tp: int) -> TensorPlan:
+    """Return the model's own plan, completed by known layer names. Without attention, plan every ``nn.Linear``."""
     modules = dict(model.named_modules())
-    vocabulary = _match_vocabulary(modules, tp)
-    feed_forward: dict[str, Style] = {}
-    attention: dict[str, Style] = {}
-    heads: dict[str, Style] = {}
-    own = [(parent, bool(re.search("att(n|ention)", parent, re.I)), group) for parent, group in _own_plan(modules)]
-    for parent, is_attention, group in (*own, *_match_names(modules)):
-        is_new = not any(name in plan for name in group for plan in (vocabulary, feed_forward, attention))
-        if is_new and not any(_check_style(modules[name], style, tp) for name, style in group.items()):
-            (attention if is_attention else feed_forward).update(group)
-            heads |= _match_heads(parent, modules[parent], tp) if is_attention else {}
-    alternatives = [feed_forward, _gathered(feed_forward)]
-    if trace is not None and not attention:
-        has_embedding = any(isinstance(layer, nn.Embedding) for layer in modules.values())
-        kept = vocabulary if has_embedding else {}
-        if traced := trace(kept):
-            alternatives = [traced, _gathered(traced), {**vocabulary, **_gathered(feed_forward)}]
-            vocabulary = kept
-    parts: list[list[TensorPlan]] = [
-        [vocabulary],
-        alternatives,
-        [attention, *([attention | heads] if heads else []), _gathered(attention)],
-    ]
-    return [list(filter(None, plans)) for plans in parts if plans[0]]
+    plan: dict[str, Style] = {}
+    if any(isinstance(layer, nn.Embedding) for layer in modules.values()):
+        plan |= _match_vocabulary(modules, tp)
+    groups = [*_own_plan(modules, tp), *_match_names(modules, _ATTENTION, gather=True)]
+    is_transformer = bool(groups) or any(isinstance(layer, nn.MultiheadAttention) for layer in modules.values())
+    for group in (*groups, *_match_names(modules, _FEED_FORWARD)) if is_transformer else _match_linear(model, tp):
+        if plan.keys().isdisjoint(group) and not any(_check_style(modules[name], group[name], tp) for name in group):
+            plan |= group
+    return plan
+
+
+def suggest_plan(plan: TensorPlan) -> str:
+    """Return a value for ``tensor_parallel`` in which the plan's linear layers gather their activations."""
+    patterns = {re.sub(r"(?<=\.)\d+(?=\.)", "*", name): style for name, style in _gathered(plan).items()}
+    return repr(patterns).replace("'", '"')
 
 
 def unwrap_adapter(module: nn.Module) -> nn.Module:
@@ -142,7 +133,7 @@ def output_dim(layer: nn.Module) -> int | None:
     return 1 if isinstance(layer, nn.Embedding) or type(layer).__name__ == "Conv1D" else None  # GPT-2's linear layer
 
 
-def _own_plan(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, dict[str, Style]]]:
+def _own_plan(modules: Mapping[str, nn.Module], tp: int) -> Iterator[TensorPlan]:
     """Yield the entries of a Hugging Face model's ``tp_plan`` by parent module, unless one has an unknown style."""
     groups: dict[str, dict[str, Style]] = {}
     for prefix, owner in modules.items():
@@ -151,29 +142,43 @@ def _own_plan(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, dict[str,
             if patterns and (style := patterns.get(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name))):
                 path = _join(prefix, name)
                 groups.setdefault(path.rpartition(".")[0], {})[path] = style
-    return ((parent, group) for parent, group in groups.items() if _OWN_STYLES.issuperset(group.values()))
+    for parent, group in groups.items():
+        if _OWN_STYLES.issuperset(group.values()):
+            width = getattr(modules[parent], "head_dim", None) or getattr(modules[parent], "head_size", 1)
+            layers = [unwrap_adapter(modules[name]) for name, style in group.items() if style == "colwise"]
+            splits_heads = any(getattr(layer, "out_features", 0) % (width * tp) for layer in layers)
+            yield _gathered(group) if splits_heads else group
 
 
-def _match_names(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, bool, dict[str, Style]]]:
-    """Yield each parent of known layer names, whether it is an attention module, and the layers' styles."""
-    for parent in modules:
-        for colwise, rowwise in (*_ATTENTION, *_FEED_FORWARD):
-            group: dict[str, Style] = {_join(parent, name): "colwise" for name in colwise}
-            for last in (_join(parent, name) for name in rowwise):
-                if last in modules and group.keys() <= modules.keys():
-                    yield parent, (colwise, rowwise) in _ATTENTION, group | {last: "rowwise"}
+def _match_names(
+    modules: Mapping[str, nn.Module], known: Iterable[tuple[Sequence[str], Sequence[str]]], *, gather: bool = False
+) -> Iterator[TensorPlan]:
+    """Yield the styles of each group of known layer names.
+
+    Attention needs ``gather``: its code may reshape by the number of heads, or split a fused projection.
+    """
+    for parent, (colwise, rowwise) in product(modules, known):
+        group: dict[str, Style] = {_join(parent, name): "colwise" for name in colwise}
+        for last in (_join(parent, name) for name in rowwise):
+            if last in modules and group.keys() <= modules.keys():
+                yield _gathered(group | {last: "rowwise"}) if gather else group | {last: "rowwise"}
 
 
-def _match_heads(name: str, attention: nn.Module, tp: int) -> dict[str, Style]:
-    """Return the entries for an attention module that reshapes by its head count, and for T5's per-head bias."""
-    counts = [count for key in HEAD_COUNTS if isinstance(count := vars(attention).get(key), int)]
-    if not counts or any(count % tp for count in counts):
-        return {}
-    plan: dict[str, Style] = {name: "heads"}
-    for child, layer in attention.named_children():
-        if isinstance(layer, nn.Embedding) and layer.embedding_dim in counts:
-            plan[_join(name, child)] = "colwise"
-    return plan
+def _match_linear(model: nn.Module, tp: int) -> Iterator[TensorPlan]:
+    """Yield the pairs of linear layers in each ``nn.Sequential``, and then each layer alone. Skip tied layers."""
+    uses = Counter(parameter for _, parameter in model.named_parameters(remove_duplicate=False))
+    names = {
+        layer: name
+        for name, layer in model.named_modules()
+        if type(layer) is nn.Linear and all(uses[parameter] == 1 for parameter in layer.parameters())
+    }
+    for parent in model.modules():
+        if isinstance(parent, nn.Sequential) and type(parent).forward is nn.Sequential.forward:
+            for first, second in pairwise(layer for layer in parent if type(layer) not in _ELEMENTWISE):
+                if first in names and second in names and first.out_features % tp == 0:
+                    yield {names[first]: "colwise", names[second]: "rowwise"}
+    for layer, name in names.items():
+        yield {name: "colwise_gather_output" if layer.out_features >= tp else "rowwise_split_input"}
 
 
 def _match_vocabulary(modules: Mapping[str, nn.Module], tp: int) -> dict[str, Style]:
@@ -208,4 +213,9 @@ def _check_style(module: nn.Module, style: Style, tp: int) -> str | None:
     if dim is None or isinstance(layer, nn.Embedding):
         return f"it is a {type(layer).__name__}, not a linear layer"
     features = layer.weight.shape[dim if style in COLWISE else 1 - dim]  # type: ignore[index]
-    return None if features % tp == 0 else f"{features} features cannot be divided evenly"
+    is_gathered = _GATHERED[style] == style  # uneven parts then suffice
+    return (
+        None
+        if features % tp == 0 or (is_gathered and features >= tp)
+        else f"{features} features cannot be divided evenly"
+    )

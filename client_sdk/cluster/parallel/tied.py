@@ -54,8 +54,13 @@ class TiedWeights:
 
     @torch.no_grad()
     def reduce_gradients(self) -> None:
-        """Sum the gradients across all copies."""
+        """Sum the gradients across all copies. A weight that no stage has used keeps ``grad = None``."""
         for weight in self.weights:
+            is_used = torch.tensor(sum(copy.grad is not None for copy in weight.local_copies))  # on the host
+            if weight.group is not None:
+                dist.all_reduce(is_used, group=weight.group)
+            if not is_used:
+                continue
             for copy in weight.local_copies:
                 if copy.grad is None:
                     copy.grad = torch.zeros_like(copy)

@@ -7,8 +7,7 @@ under ``vmap``, where they see one example.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import nn
@@ -22,36 +21,39 @@ def call_outside_vmap(function: Callable[[Any], Any], values: Any) -> Any:
 
     Under ``vmap``, each batched tensor that the function gets has an additional first dimension for the examples.
     """
-    group = get_mapping_group()
-    if group is None:
-        return function(values)
-
-    def unwrap(leaf: Any) -> Any:
-        return group.unwrap(leaf) if is_batched(leaf) else leaf
-
-    def wrap(before: Any, after: Any) -> Any:
-        return group.wrap(after) if is_batched(before) else after
-
-    with group.suspend():
-        return map_batch(wrap, values, function(map_batch(unwrap, values)))
+    detour = _Detour()
+    with detour:
+        return detour.wrap(function(detour.unwrap(values)))
 
 
 @contextmanager
 def hooks_outside_vmap(module: nn.Module) -> Iterator[None]:
-    """Make the forward hooks that the block registers run outside ``vmap``. Its pre-hooks must take ``kwargs``."""
-    pre_hooks = module._forward_pre_hooks
-    hooks = module._forward_hooks
-    earlier = {*pre_hooks, *hooks}
+    """Run outside ``vmap`` the pre-hooks that the block prepends and the forward hooks that it appends."""
+    detour = _Detour()
+    module.register_forward_pre_hook(lambda _, *inputs: detour.wrap(inputs), prepend=True, with_kwargs=True)
+    module.register_forward_hook(lambda _, _args, output: detour.unwrap(output))
     yield
-    for key in pre_hooks.keys() - earlier:
-        pre_hooks[key] = partial(_call_pre_hook, pre_hooks[key])
-    for key in hooks.keys() - earlier:
-        hooks[key] = partial(_call_hook, hooks[key])
+    module.register_forward_pre_hook(lambda _, *inputs: detour.unwrap(inputs), prepend=True, with_kwargs=True)
+    module.register_forward_hook(lambda _, _args, output: detour.wrap(output))
+    module.register_forward_hook(lambda *_: detour.close(), always_call=True)  # if a hook in between has raised
 
 
-def _call_pre_hook(hook: Callable[..., Any], module: nn.Module, args: Any, kwargs: Any) -> Any:
-    return call_outside_vmap(lambda inputs: hook(module, *inputs), (args, kwargs))
+class _Detour(ExitStack):
+    """Suspends ``vmap``, if it is running, from ``unwrap`` until ``wrap`` or ``close``."""
 
+    _before: tuple[Any, Any] | None = None
 
-def _call_hook(hook: Callable[..., Any], module: nn.Module, args: Any, output: Any) -> Any:
-    return call_outside_vmap(partial(hook, module, args), output)
+    def unwrap(self, values: Any) -> Any:
+        if (group := get_mapping_group()) is None:
+            return values
+        self.enter_context(group.suspend())
+        self._before = group, values
+        self.callback(setattr, self, "_before", None)
+        return map_batch(lambda leaf: group.unwrap(leaf) if is_batched(leaf) else leaf, values)
+
+    def wrap(self, values: Any) -> Any:
+        if self._before is None:
+            return values
+        group, before = self._before
+        with self:
+            return map_batch(lambda old, new: group.wrap(new) if is_batched(old) else new, before, values)

@@ -11,7 +11,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
-from torch.utils._pytree import tree_leaves
 
 from ....core.memory import is_out_of_memory
 from ...task import Measurement, never_stop
@@ -104,8 +103,7 @@ class _MeshReplicas(Replicas):
         return broadcast_tree(sent, owner, self._group, self._model.device)  # type: ignore[no-any-return]
 
     def _can_send(self, call: Call) -> bool:
-        """Return whether the receivers would get an equal call: they see only containers that torch knows."""
+        """Return whether the receivers would get an equal call."""
         tensors = [leaf for leaf in batch_leaves(call) if isinstance(leaf, Tensor)]
-        is_known = len(tensors) == sum(isinstance(leaf, Tensor) for leaf in tree_leaves(call))
         kind = self._model.device.type
-        return is_plain(call) and is_known and all(type(one) is Tensor and one.device.type == kind for one in tensors)
+        return is_plain(call) and all(type(one) is Tensor and one.device.type == kind for one in tensors)

@@ -45,6 +45,7 @@ BY_SEQUENCE: dict[str, Any] = {
     "layers.*.down": "rowwise",
     "head": "vocabulary",
 }
+BY_HEADS = {pattern: style for pattern, style in BY_SEQUENCE.items() if style != "sequence"}
 
 
 @dataclass(frozen=True)
@@ -89,6 +90,8 @@ def job(training: LocalTraining = TRAINING, **changes: Any) -> TrainingJob:
 def trained(case: Case) -> Trained:
     """Train a case on the ranks of this launch."""
     work = task(case.model)
+    if case.model == "attention-dropout":
+        work = replace(work, tensor_parallel=BY_HEADS)
     return trained_task(replace(work, tensor_parallel=BY_SEQUENCE) if case.by_sequence else work, case)
 
 
@@ -205,7 +208,7 @@ def wrongly_trained(case: Case, how: str) -> Trained:
         training = training.model_copy(update={"max_gradient_norm": None})
     model = parallelize_model(work, mesh, case.settings, training, CPU, sample, [1.0] * NUM_BLOCKS)
     if how == "no gradient exchange":
-        model = replace(model, engine=replace(model.engine, reducer=None))
+        model = replace(model, engine=replace(model.engine, replicas=None))
     elif how == "pipeline without 1/m":
         model = replace(model, engine=_Unweighted(model.engine))
     elif how == "stage-local clipping":

@@ -13,15 +13,14 @@ import torch.distributed as dist
 from cluster_cases import BY_SEQUENCE, CPU, TRAINING, job
 from cluster_models import LAYERS, NUM_BLOCKS, task, token_loss
 from foedus.client_sdk.cluster.mesh import AXES, make_mesh
-from foedus.client_sdk.cluster.parallel.all_reduce import GradientReducer
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.fsdp import apply_fsdp
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.parallel.tensor import apply_tensor_parallel
-from foedus.client_sdk.cluster.parallel.tensor_plan import infer_tp_plans
+from foedus.client_sdk.cluster.parallel.tensor_plan import infer_tp_plan
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import NullSaver, train
-from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout, PipelineSchedule
+from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.client_sdk.training.loss_scale import LossScale
@@ -124,25 +123,6 @@ def engine_facts() -> dict[str, Any]:
     return facts
 
 
-def _sent_while_running(schedule: PipelineSchedule) -> list[int]:
-    """How many sums of gradients a pipeline has sent off in each step before it waits for them."""
-    sent, counts = [0], []
-    all_reduce, finish = dist.all_reduce, GradientReducer.finish
-
-    def sending(*args: Any, **options: Any) -> Any:
-        sent[0] += bool(options.get("async_op"))
-        return all_reduce(*args, **options)
-
-    def finishing(exchange: GradientReducer) -> None:
-        counts.append(sent[0])
-        finish(exchange)
-        sent[0] = 0
-
-    with patch.object(dist, "all_reduce", sending), patch.object(GradientReducer, "finish", finishing):
-        ran(task("transformer"), L(pp=2, dp=2), schedule=schedule)
-    return counts
-
-
 def _moved_whole(work: TorchTask) -> list[str]:
     """The modules that are moved as a whole where a model is sharded, which may be larger than the device."""
     moved: list[str] = []
@@ -209,7 +189,6 @@ def engine_refusals() -> dict[str, Any]:
         "odd sequence": told(lambda: made(replace(work, tensor_parallel=BY_SEQUENCE), L(tp=4))),
         "too many stages": told(lambda: made(work, L(pp=4), schedule="interleaved-1f1b")),
     }
-    facts["sent"] = _sent_while_running("1f1b") + _sent_while_running("zbv-zero-bubble")
     model, data = made(work, L(tp=2, dp=2))
     train(model, data, job(ONE_STEP), 2)
     facts["names"] = sorted(model.parts[0].state_dict())
@@ -244,7 +223,7 @@ def layer_shapes(layout: ParallelLayout, rank: int) -> dict[str, tuple[int, ...]
     """The shapes of what one rank of shared and sharded layers holds."""
     with one_of(layout.num_ranks, rank):
         mesh, model = make_mesh(layout, "cpu"), task("transformer").fresh()
-        plan = {name: style for plans in infer_tp_plans(model, layout.tp) for name, style in plans[0].items()}
+        plan = infer_tp_plan(model, layout.tp)
         apply_tensor_parallel(model, plan, mesh.axis("tp"), spread_output=False)
         apply_fsdp(model, [model.get_submodule(f"layers.{number}") for number in range(LAYERS)], mesh)
         return {name: tuple(_here(parameter).shape) for name, parameter in model.named_parameters()}

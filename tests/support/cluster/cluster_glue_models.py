@@ -51,17 +51,12 @@ class HostValue(Glued):
         return super().run_layers(x, mask) * scale
 
 
-class Collected(Glued):
-    """Hooks collect one entry per layer that ran, as transformers does for hidden states."""
+class Branching(Glued):
+    """The embeddings decide on the scale of the result. The trial batch and NaN take the same branch."""
 
     def run_layers(self, x, mask):
-        outputs = []
-        handles = [layer.register_forward_hook(lambda *_: outputs.append(None)) for layer in self.layers]
-        try:
-            return super().run_layers(x, mask) ** len(outputs)
-        finally:
-            for handle in handles:
-                handle.remove()
+        scale = 2.0 if x.max() > 100 else 1.0
+        return super().run_layers(x, mask) * scale
 
 
 class Counting(Glued):
@@ -92,7 +87,7 @@ TASKS = {
     "demanding loss": (Glued, demanding_loss),
     "long skip": (LongSkip, token_loss),
     "host value": (HostValue, token_loss),
-    "collected": (Collected, token_loss),
+    "branching": (Branching, token_loss),
     "counting": (Counting, token_loss),
     "two calls": (Glued, twice),
 }

@@ -1,5 +1,9 @@
 """Stacks of linear layers with their expected tensor-parallel styles, and per-rank functions that train them."""
 
+import json
+from dataclasses import replace
+
+import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812
 from foedus.client_sdk.cluster.mesh import make_mesh
@@ -8,6 +12,7 @@ from foedus.client_sdk.cluster.parallel.tensor import apply_tensor_parallel
 from foedus.client_sdk.cluster.parallel.tensor_check import find_tp_config
 from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.errors import ConfigError
 from torch import nn
 from torch.distributed.tensor import DTensor
 
@@ -55,15 +60,15 @@ STACKS = {
     "norm": (stack(10, 8, 5, between=lambda: nn.LayerNorm(8)), [GATHER, GATHER]),
     "softmax": (stack(10, 8, 5, between=lambda: nn.Softmax(-1)), [GATHER, GATHER]),
     "shared weight": (tie, [None, None, GATHER]),
-    "reversed": (wire(lambda m, x: m.fc1(m.fc2(x).relu())), [GATHER, COL, ROW]),
-    "gated": (wire(lambda m, x: F.silu(m.fc1(x)) * m.fc2(x)), [ROW, COL, COL]),
-    "outer residual": (wire(lambda m, x: x + m.fc2(F.gelu(m.fc1(x)))), [GATHER, ROW, COL]),
+    "reversed": (wire(lambda m, x: m.fc1(m.fc2(x).relu())), [GATHER] * 3),
+    "gated": (wire(lambda m, x: F.silu(m.fc1(x)) * m.fc2(x)), [GATHER] * 3),
+    "outer residual": (wire(lambda m, x: x + m.fc2(F.gelu(m.fc1(x)))), [GATHER] * 3),
     "inner residual": (wire(lambda m, x: (h := m.fc1(x)) + m.fc2(h.tanh())), [GATHER] * 3),
     "called twice": (wire(lambda m, x: m.fc2(m.fc2(m.fc1(x)))), [GATHER] * 3),
-    "read weight": (wire(lambda m, x: m.fc2(m.fc1(x) @ m.fc1.weight)), [ROW, COL, None]),
+    "read weight": (wire(lambda m, x: m.fc2(m.fc1(x) @ m.fc1.weight)), [GATHER, GATHER, None]),
     # A numerical trial alone would accept fc1 and fc2 as a pair in these three.
-    "faint": (wire(lambda m, x: m.fc2((h := m.fc1(x)) + 1e-4 * h.softmax(-1))), [ROW, COL, GATHER]),
-    "evaluation": (wire(lambda m, x: m.fc2(m.fc1(x) if m.training else m.fc1(x).softmax(-1))), [ROW, COL, GATHER]),
+    "faint": (wire(lambda m, x: m.fc2((h := m.fc1(x)) + 1e-4 * h.softmax(-1))), [GATHER] * 3),
+    "evaluation": (wire(lambda m, x: m.fc2(m.fc1(x) if m.training else m.fc1(x).softmax(-1))), [GATHER] * 3),
     "branch": (wire(lambda m, x: m.fc2(m.fc1(x) if x.abs().sum() < 40 else m.fc1(x).softmax(-1))), [GATHER] * 3),
 }
 
@@ -85,6 +90,10 @@ def compare_stacks():
 
     for name, (build, _) in STACKS.items():
         task = TorchTask(name="stack", model=build, loss=compute_loss, train_data=list)
+        if name == "read weight":
+            with pytest.raises(ConfigError, match="cannot be sharded"):
+                find_tp_config(task, None, (x[:2], y[:2]), mesh)
+            task = replace(task, tensor_parallel={"head": GATHER, "fc2": GATHER})
         config = find_tp_config(task, None, (x[:2], y[:2]), mesh)
         expected, model = differentiate(task.fresh().double()), task.fresh().double()
         apply_tensor_parallel(model, config.plan, mesh, spread_output=False)
@@ -93,3 +102,15 @@ def compare_stacks():
         layers = [path for path, layer in model.named_modules() if isinstance(layer, nn.Linear)]
         results[name] = [config.plan.get(path) for path in layers], error
     return results
+
+
+def follow_refusal():
+    """Return the refusal of a pair with a softmax between its layers, and the plan that its hint gives."""
+    mesh, sample = make_mesh(ParallelLayout(tp=2), "cpu").axis("tp"), (torch.eye(2, 10), torch.arange(2))
+    build, pair = stack(10, 8, 5, between=lambda: nn.Softmax(-1)), {"0": COL, "2": ROW}
+    task = TorchTask(name="stack", model=build, loss=compute_loss, train_data=list, tensor_parallel=pair)
+    with pytest.raises(ConfigError) as refusal:
+        find_tp_config(task, None, sample, mesh)
+    hint = refusal.value.hint
+    printed = json.loads(hint[hint.index("{") : hint.index("}") + 1])
+    return hint, find_tp_config(replace(task, tensor_parallel=printed), None, sample, mesh).plan

@@ -89,9 +89,6 @@ def test_unsupported_layouts_are_rejected_and_names_are_preserved() -> None:
         assert "not shard, tp or pp" in refused["powersgd"]
         assert "is not divisible by tp = 4" in refused["odd sequence"]
         assert "5 blocks cannot be split into 8 pipeline stages" in refused["too many stages"]
-        # Each pipeline's gradients are on their way to the other's before all of its ranks are done.
-        assert refused["sent"] == [1] * 20
-        # Replicated shared layers lose their names under DDP (pytorch#152712), not here.
         assert refused["names"] == sorted(task("transformer").fresh().state_dict())
 
 

@@ -7,7 +7,17 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster_cases import TRAINING, Case, Trained, all_trained, by_hand, count_gathers, sharing, wrongly_trained
+from cluster_cases import (
+    BY_HEADS,
+    TRAINING,
+    Case,
+    Trained,
+    all_trained,
+    by_hand,
+    count_gathers,
+    sharing,
+    wrongly_trained,
+)
 from cluster_glue_models import train_glued
 from cluster_launching import launch
 from foedus.client_sdk.cluster.communication import Communication
@@ -72,8 +82,8 @@ def test_replicas_shards_and_shared_layers(layout: ParallelLayout) -> None:
 
 
 def test_layers_shared_by_four_and_dropout_inside_their_attention() -> None:
-    plan, *_ = launch(sharing, 4, "attention-dropout")[0]
-    assert any(name.endswith(".q") for name in plan)
+    plan, *_ = launch(sharing, 4, "attention-dropout", BY_HEADS)[0]
+    assert plan["layers.0.q"] == "colwise"
     check(L(tp=4), models=("attention-dropout",))
 
 

@@ -1,8 +1,9 @@
-"""Trace a task's loss to find where a pipeline can cut the model.
+"""Trace a task's loss to find where split learning can cut the model.
 
-A *block* is a submodule that runs on one stage only. All other code of the model and the loss is *glue*, which every
-stage runs up to its last block. A *cut* before a block is valid if everything that earlier blocks computed reaches the
-rest of the loss only through that block's arguments. The trace follows every tensor operation to establish this.
+A *block* is a submodule that runs on one stage only: the site or the worker. All other code of the model and the loss
+is *glue*, which every stage runs up to its last block. A *cut* before a block is valid if everything that earlier
+blocks computed reaches the rest of the loss only through that block's arguments. The trace follows every tensor
+operation to establish this.
 """
 
 from __future__ import annotations
@@ -16,17 +17,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils.flop_counter import flop_registry
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ...training.batch_types import batch_leaves, map_batch
-from .blocks import flatten_tensors
-from .proxy import clone_batch
-
-FLOPS_PER_VALUE = 8  # cost of writing one value, so that element-wise blocks are not free
+from ...client_sdk.cluster.model.blocks import flatten_tensors
+from ...client_sdk.cluster.model.partial_forward import ArgumentKey, is_plain_value, replace_leaves
+from ...client_sdk.cluster.model.proxy import clone_batch
+from ...client_sdk.training.batch_types import batch_leaves, map_batch
 
 Call = Callable[..., Any]
-ArgumentKey = tuple[int | str, int]  # position or keyword of an argument, and index of a leaf within it
 
 
 @dataclass(slots=True)
@@ -35,18 +33,14 @@ class TracedBlock:
 
     Attributes:
         inputs: The arguments that cross a cut before this block, and whether each is floating point.
-        first_unit: Number of calls to seeded units before this block.
         output: The block's output, with empty tensors.
-        flops: Estimated cost of the block and of the glue that follows it.
-        reads: Names of the parameters that the block and that glue read.
+        reads: Names of the parameters that the block and the glue that follows it read.
         obstacle: Reason why the model cannot be cut before this block, if any.
     """
 
     name: str
     inputs: dict[ArgumentKey, bool] = field(default_factory=dict)
-    first_unit: int = 0
     output: Any = None
-    flops: float = 0.0
     reads: set[str] = field(default_factory=set)
     obstacle: str | None = None
 
@@ -86,7 +80,7 @@ def trace_model(
     before = {name: buffer.clone() for name, buffer in model.named_buffers() if buffer not in in_blocks}
     with ExitStack() as stack:
         for unit in units:
-            stack.enter_context(unit.register_forward_pre_hook(tracer.count_unit))
+            stack.enter_context(unit.register_forward_pre_hook(tracer.note_unit))
         with intercept_blocks(model, candidates, tracer.call_block), tracer:
             tracer.read(flatten_tensors(run()))
     persistent = model.state_dict().keys()
@@ -132,22 +126,11 @@ def intercept_blocks(model: nn.Module, names: Sequence[str], handler: Call) -> I
             del vars(module)["_call_impl"]
 
 
-def replace_leaves(value: Any, leaves: Sequence[Any]) -> Any:
-    """Return a copy of a nested value with other leaves, given in the order of ``batch_leaves``."""
-    remaining = iter(leaves)
-    return map_batch(lambda _: next(remaining), value)
-
-
 def fills_storage(tensor: Tensor) -> bool:
     """Return True if writing to the tensor overwrites its whole storage, and therefore all its views."""
     return tensor.untyped_storage().nbytes() == tensor.nbytes and all(
         stride or size <= 1 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
     )
-
-
-def is_plain_value(leaf: Any) -> bool:
-    """Return True for the leaves other than tensors that can pass between stages."""
-    return leaf is None or type(leaf) in (bool, int, float, str)
 
 
 class _Origin(NamedTuple):
@@ -170,7 +153,6 @@ class _Tracer(TorchDispatchMode):
         self._origins = WeakIdKeyDictionary()
         self._current = TracedBlock("")  # the first block also takes the glue before it
         self._in_block = False
-        self._num_units = 0
         self._last_seeded = 0
         self._final: str | None = None  # an obstacle to all later cuts
 
@@ -186,8 +168,7 @@ class _Tracer(TorchDispatchMode):
         for block in self.blocks[after + 1 : through + 1]:
             block.obstacle = block.obstacle or reason
 
-    def count_unit(self, _unit: nn.Module, _args: Any) -> None:
-        self._num_units += 1
+    def note_unit(self, _unit: nn.Module, _args: Any) -> None:
         self._last_seeded = self._index
 
     def read(self, tensors: Sequence[Tensor]) -> list[_Origin]:
@@ -241,7 +222,7 @@ class _Tracer(TorchDispatchMode):
         if self.blocks:
             obstacle = self._final or (None if inputs else f"{name!r} takes no result of the blocks before it")
             floats = {key: tensor.is_floating_point() for key, tensor in inputs.items()}
-            self._current = TracedBlock(name, floats, self._num_units, obstacle=obstacle)
+            self._current = TracedBlock(name, floats, obstacle=obstacle)
         self._current.name, self.indices[name] = name, len(self.blocks)
         self.blocks.append(self._current)
         for tensor in inputs.values():
@@ -265,9 +246,6 @@ class _Tracer(TorchDispatchMode):
         if origins or self._in_block:
             for tensor in created + list_written(func, args, kwargs):
                 self._origins[get_storage(tensor)] = _Origin(self._index, only_random)
-        self._current.flops += FLOPS_PER_VALUE * sum(tensor.numel() for tensor in created)
-        if formula := flop_registry.get(func.overloadpacket):
-            self._current.flops += formula(*args, **kwargs, out_val=result)
         return result
 
 
