@@ -21,6 +21,24 @@ class JobCancelled(Exception):
     """Raised on all ranks when one was asked to stop and the job ends without a result."""
 
 
+def get_rank(group: dist.ProcessGroup | None = None) -> int:
+    """Return this process's rank, which is 0 without a process group."""
+    return dist.get_rank(group) if dist.is_initialized() else 0
+
+
+def get_world_size(group: dist.ProcessGroup | None = None) -> int:
+    """Return the number of ranks, which is 1 without a process group."""
+    return dist.get_world_size(group) if dist.is_initialized() else 1
+
+
+def gather_from_all_ranks(own: T, group: dist.ProcessGroup | None = None) -> list[T]:
+    """Return every rank's object in rank order. Collective."""
+    gathered = [own] * get_world_size(group)
+    if len(gathered) > 1:
+        dist.all_gather_object(gathered, own, group=group)
+    return gathered
+
+
 def check_cancelled(asked_to_stop: bool) -> None:
     """Raise ``JobCancelled`` on every rank if any rank was asked to stop. Collective, on the CPU."""
     asked = torch.tensor(float(asked_to_stop))
@@ -37,9 +55,7 @@ def is_system_fault(error: Exception) -> bool:
 
 def raise_on_all_ranks(error: FoedusError | None, group: dist.ProcessGroup | None = None) -> None:
     """Raise the lowest failing rank's error on every rank of ``group``; return if none failed. Collective."""
-    errors: list[FoedusError | None] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(errors, error, group=group)
-    for rank_error in errors:
+    for rank_error in gather_from_all_ranks(error, group):
         if rank_error is not None:
             raise rank_error
 
@@ -58,10 +74,8 @@ def run_on_all_ranks(action: Callable[[], T], doing: str, group: dist.ProcessGro
 
 def run_on_rank_0(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
     """Run ``action`` on rank 0 and broadcast its result. Collective; errors propagate as in ``run_on_all_ranks``."""
-    own = _attempt(action, doing) if dist.get_rank(group) == 0 else (None, None)
-    outcomes = [own] * dist.get_world_size(group)
-    dist.all_gather_object(outcomes, own, group=group)  # unlike a broadcast, this also makes rank 0 wait
-    result, error = outcomes[0]
+    own = _attempt(action, doing) if get_rank(group) == 0 else (None, None)
+    result, error = gather_from_all_ranks(own, group)[0]  # unlike a broadcast, this also makes rank 0 wait
     if error is not None:
         raise error
     return cast("T", result)

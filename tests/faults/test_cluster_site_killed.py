@@ -48,7 +48,7 @@ def test_a_site_on_a_cluster_goes_on_where_it_was(tmp_path: Path) -> None:
         federation.start_site(SITE)
 
         def saved() -> int:
-            steps = [int(path.name.split("-")[1]) for path in home.checkpoints.rglob("step-*") if not path.suffix]
+            steps = [int(path.parent.name.split("-")[1]) for path in home.checkpoints.rglob("step-*/manifest")]
             return max(steps, default=0)
 
         def ranks() -> list[int]:

@@ -9,7 +9,7 @@ import numpy as np
 import psutil
 import pytest
 from foedus.client_sdk.cluster.elastic import job_folder as jobs
-from foedus.client_sdk.cluster.state.local_storage import LocalFolder
+from foedus.client_sdk.cluster.state.storage import LocalFolder
 from foedus.client_sdk.storage.bases import BaseStore
 from foedus.core.files import remove_path
 

@@ -17,7 +17,7 @@ from ..elastic.job_folder import JobCorrection, JobFolder
 from ..parallel.sharded import ShardedModel
 from ..state.model_io import load_into_shards
 from ..state.shard_map import ShardMap
-from ..state.shards import LocalShard, iter_named_tensors, to_shard
+from ..state.shards import iter_named_tensors
 from ..training.step import copy_weights, list_trainable
 
 
@@ -55,10 +55,10 @@ def _load_vector(folder: JobFolder, name: str, model: ShardedModel, holdings: Sh
     file = run_on_all_ranks(lambda: None if dist.get_rank() else ModelFile.open(path), "reading the correction")
     names = {named.value: named.name for named in iter_named_tensors(model.parts, model.aliases)}
     tensors: list[Tensor] = []
-    shards: dict[str, tuple[LocalShard, ...]] = {}
+    shards: dict[str, tuple[Tensor, ...]] = {}
     for parameter in list_trainable(model):
         tensors.append(torch.zeros_like(model.masters.of(parameter).detach()))
-        shards[names[parameter]] = (*shards.get(names[parameter], ()), to_shard(names[parameter], tensors[-1]))
+        shards[names[parameter]] = (*shards.get(names[parameter], ()), tensors[-1])
     load_into_shards(replace(holdings, layout=_keep_trainable(holdings.layout), shards=shards), file)
     return tensors
 

@@ -14,9 +14,8 @@ from ...training.precision import MasterWeights
 from ..collective_errors import raise_on_all_ranks
 from ..state.model_io import load_into_shards
 from ..state.resident_base import ResidentBase
-from ..state.shard_map import ShardMap, build_shard_map, with_masters
-from ..state.shards import iter_named_tensors
-from .sharded import NO_MASTERS, ShardedModel
+from ..state.shard_map import ShardMap, build_shard_map
+from .sharded import ShardedModel
 
 
 def add_optimizers(
@@ -67,9 +66,7 @@ def load_weights(
     Returns:
         The shards from which to export the trained model.
     """
-    shard_map = build_shard_map(model.parts, layout, model.aliases)
-    if model.masters is not NO_MASTERS:
-        shard_map = with_masters(shard_map, iter_named_tensors(model.parts, model.aliases), model.masters)
+    shard_map = build_shard_map(model.parts, layout, model.aliases, model.masters)
     intact = base.find_intact(shard_map) if base else set()
     load_into_shards(shard_map, received, intact)
     if base:

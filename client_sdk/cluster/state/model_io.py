@@ -1,12 +1,13 @@
 """Load a model file into the ranks' shards, and gather the shards back into a file.
 
-Only rank 0 accesses files. It broadcasts blocks of rows and gathers one tensor at a time, so no rank holds a second
-copy of the model.
+Only rank 0 accesses files, and it sends or receives one tensor at a time. The state-dict functions of torch do not
+serve here: ``set_model_state_dict`` holds a second copy of every unsharded tensor and skips master weights, and
+``get_model_state_dict`` gathers the whole model at once and omits other ranks' pipeline stages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
@@ -14,18 +15,18 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.tensor import DTensor, distribute_tensor
 
 from ....core.files import atomic_write, read_exactly
 from ....errors import FoedusError
-from ....models.layout import Role, TensorSpec
+from ....models.layout import Role, TensorSpec, drop_frozen
 from ....models.modelfile import ModelFile, header, stored_bytes, stored_dtype
 from ...training.conversion import HALF, export_values
-from ..collective_errors import raise_on_all_ranks
-from .result_file import drop_frozen
-from .shard_map import ShardMap, as_bytes, gather_tensors
-from .shards import LocalShard
+from ..collective_errors import get_rank, get_world_size, raise_on_all_ranks, run_on_all_ranks
+from .shard_map import ShardMap
+from .shards import as_bytes, get_local
 
-BLOCK = 1 << 20  # values broadcast, or converted and written, at a time
+BLOCK = 1 << 20  # values that are converted and written at a time
 
 
 @torch.no_grad()
@@ -39,42 +40,47 @@ def load_into_shards(holdings: ShardMap, received: ModelFile | None, skip: Colle
         LayoutMismatch: On every rank, if the file does not match the task's model.
         StoreError: On every rank, if the file cannot be read.
     """
-    error: FoedusError | None = None
-    try:
-        if received is not None:
-            received.layout.require(holdings.layout, "the task at this site")
-    except FoedusError as exc:
-        error = exc
-    raise_on_all_ranks(error)
+    layout, error = holdings.layout, None
+    run_on_all_ranks(lambda: received and received.layout.require(layout, "the task at this site"), "loading a model")
+    wanted = [tensor for tensor in layout.tensors if tensor.size and tensor.name not in skip]
     # Reuse one buffer, because gloo releases sent tensors with a delay.
-    buffer = torch.empty(0, dtype=torch.uint8)
-    for tensor in (tensor for tensor in holdings.layout.tensors if tensor.size and tensor.name not in skip):
-        num_rows, *row_shape = tensor.shape or (1,)
-        row_bytes, step = stored_bytes(tensor) // num_rows, max(1, BLOCK * num_rows // tensor.size)
-        for first in range(0, num_rows, step):
-            size = min(step, num_rows - first) * row_bytes
-            buffer = buffer if len(buffer) >= size else torch.empty(size, dtype=torch.uint8)
-            content = buffer[:size]
-            if received is not None and error is None:
-                try:
-                    path, offset = received.locate(tensor.name)
-                    read_exactly(path, offset + first * row_bytes, content.numpy().data)
-                except FoedusError as exc:
-                    error = exc  # keep broadcasting: the other ranks are waiting for the remaining tensors
+    buffer = torch.empty(max(map(stored_bytes, wanted), default=0), dtype=torch.uint8)
+    for tensor in wanted:
+        content = buffer[: stored_bytes(tensor)]
+        if received is not None and error is None:
+            try:
+                read_exactly(*received.locate(tensor.name), content.numpy().data)
+            except FoedusError as exc:
+                error = exc  # keep broadcasting: the other ranks are waiting for the remaining tensors
+        if get_world_size() > 1:
             dist.broadcast(content, src=0)
-            rows = content.view(getattr(torch, stored_dtype(tensor))).reshape(-1, *row_shape)
-            for shard in holdings.shards.get(tensor.name, ()):
-                _copy_rows(shard, rows, first)
+        full = content.view(getattr(torch, stored_dtype(tensor))).view(tensor.shape)
+        for target in holdings.shards.get(tensor.name, ()):
+            value = full
+            if isinstance(target, DTensor):
+                value = distribute_tensor(full, target.device_mesh, target.placements, src_data_rank=None)
+            get_local(target).copy_(get_local(value).view_as(get_local(target)))
     raise_on_all_ranks(error)
 
 
-def _copy_rows(shard: LocalShard, rows: Tensor, first: int) -> None:
-    """Copy the shard's part of ``rows``, which start at row ``first`` of the full tensor. A scalar is one row."""
-    held, *columns = shard.region.slices or (slice(0, 1),)
-    start, stop = max(first, held.start), min(first + len(rows), held.stop)
-    if start < stop:
-        target = (shard.tensor if shard.shape else shard.tensor[None])[start - held.start : stop - held.start]
-        target.copy_(rows[(slice(start - first, stop - first), *columns)])
+def gather_tensors(holdings: ShardMap) -> Iterator[tuple[TensorSpec, Tensor]]:
+    """Yield each tensor that is not frozen in full on rank 0, on the CPU and in layout order.
+
+    Collective: every rank must exhaust the iterator. Do not modify a yielded tensor, which may be the live one.
+    """
+    rank = get_rank()
+    for tensor in drop_frozen(holdings.layout).tensors:
+        source, dtype = holdings.sources[tensor.name]
+        if held := holdings.shards.get(tensor.name):
+            full = held[0].full_tensor() if isinstance(held[0], DTensor) else held[0]
+        if rank == source == 0:
+            yield tensor, full.cpu()
+        elif rank == source:
+            dist.send(as_bytes(full.cpu().contiguous()), dst=0)
+        elif rank == 0:
+            full = torch.empty(tensor.shape, dtype=dtype)
+            dist.recv(as_bytes(full), src=source)
+            yield tensor, full
 
 
 @torch.no_grad()
@@ -91,7 +97,7 @@ def write_trained(path: Path, holdings: ShardMap, received: ModelFile | None) ->
     """
     error: FoedusError | None = None
     tensors = gather_tensors(holdings)
-    if dist.get_rank() == 0:
+    if get_rank() == 0:
         try:
             with atomic_write(path) as file:
                 file.write(header(drop_frozen(holdings.layout)))

@@ -8,19 +8,19 @@ from dataclasses import dataclass, field
 from functools import cache
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from ....core.files import storage_errors
 from ....models.layout import Role
 from ....models.modelfile import ModelFile
+from ..collective_errors import gather_from_all_ranks
 from ..model.meta_init import FrozenTensors
-from .shard_map import ShardMap, as_bytes
-from .shards import LocalShard, Region, to_shard
+from .shard_map import ShardMap
+from .shards import as_bytes, get_local
 
 BLOCK = 1 << 20  # words per checksum
 
-Fingerprint = list[tuple[Region, list[int]]]
+Fingerprint = list[tuple[str, list[int]]]
 
 
 @dataclass(slots=True)
@@ -59,9 +59,8 @@ class ResidentBase:
             return set()
         names = list(self._fingerprints)
         found = _take_fingerprints(shard_map.shards, names)
-        differs = torch.tensor([found[name] != self._fingerprints[name] for name in names], dtype=torch.uint8)
-        dist.all_reduce(differs, dist.ReduceOp.MAX)
-        return {name for name, flag in zip(names, differs.tolist(), strict=True) if not flag}
+        intact = {name for name in names if found[name] == self._fingerprints[name]}
+        return intact.intersection(*gather_from_all_ranks(intact))
 
     def keep(self, parts: Sequence[nn.Module], shard_map: ShardMap, intact: set[str]) -> None:
         """Hold on to the frozen tensors of a model that has just been loaded, apart from the ``intact`` ones."""
@@ -71,7 +70,7 @@ class ResidentBase:
         for part in parts:
             for name, parameter in part.named_parameters():
                 if not parameter.requires_grad:
-                    self.tensors.setdefault(name, []).append(to_shard(name, parameter).tensor)
+                    self.tensors.setdefault(name, []).append(get_local(parameter))
 
     def offload(self) -> None:
         """Move the tensors to host memory. The next model moves them back."""
@@ -92,18 +91,22 @@ def identify_base(file: ModelFile) -> str:
     return digest.hexdigest()
 
 
-def _take_fingerprints(shards: Mapping[str, Sequence[LocalShard]], names: Sequence[str]) -> dict[str, Fingerprint]:
-    """Return the region and checksums of each local shard of these tensors, waiting for the device only once."""
+def _take_fingerprints(shards: Mapping[str, Sequence[Tensor]], names: Sequence[str]) -> dict[str, Fingerprint]:
+    """Return the placements and checksums of each local shard of these tensors, waiting for the device only once."""
     # Reuse one buffer. Otherwise each small sum can split a freed block, and the heap grows by twice the shards' size.
     get_buffer = cache(lambda device: torch.empty(BLOCK, dtype=torch.int64, device=device))
     sums = {
-        name: [(one.region, _checksums(one.tensor, get_buffer(one.tensor.device))) for one in shards.get(name, ())]
+        name: [
+            (str(getattr(one, "placements", "")), _checksums(get_local(one), get_buffer(one.device)))
+            for one in shards.get(name, ())
+        ]
         for name in names
     }
     flat = [value for copies in sums.values() for _, values in copies for value in values]
     numbers = iter(torch.stack(flat).tolist() if flat else ())
     return {
-        name: [(region, [next(numbers) for _ in values]) for region, values in copies] for name, copies in sums.items()
+        name: [(placements, [next(numbers) for _ in values]) for placements, values in copies]
+        for name, copies in sums.items()
     }
 
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ....models.layout import Role
-from ....models.layout import drop_frozen as drop_frozen
+from ....models.layout import Role, drop_frozen
 from ....models.modelfile import Model, ModelFile
 
 

@@ -1,93 +1,18 @@
-"""Represent a rank's part of any tensor as a rectangular shard, independent of the type of parallelism."""
+"""The tensors of a parallelised model under their names in the full model, and this rank's shards of them."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 
+import torch
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Placement, Replicate, distribute_tensor
 
-from ....errors import ConfigError
 from ....models.layout import Role
-
-
-@dataclass(frozen=True, slots=True)
-class Region:
-    """A rectangular region of a tensor, given by an offset and a size per dimension."""
-
-    offsets: tuple[int, ...]
-    sizes: tuple[int, ...]
-
-    @property
-    def size(self) -> int:
-        """Number of values."""
-        return math.prod(self.sizes)
-
-    @property
-    def slices(self) -> tuple[slice, ...]:
-        """Index that selects the region from the full tensor."""
-        return tuple(slice(at, at + size) for at, size in zip(self.offsets, self.sizes, strict=True))
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class LocalShard:
-    """This rank's shard of a tensor.
-
-    Attributes:
-        tensor: Local values, which share memory with the live tensor unless the shard is a snapshot.
-        region: Position within the full tensor.
-        shape: Shape of the full tensor.
-    """
-
-    tensor: Tensor
-    region: Region
-    shape: tuple[int, ...]
-
-
-def to_shard(name: str, value: Tensor) -> LocalShard:
-    """Return the local shard of a DTensor, or a plain tensor as a single full shard.
-
-    Raises:
-        ConfigError: If a DTensor is ``Partial`` or its local shape contradicts its placements.
-    """
-    value = value.detach()
-    shape = tuple(value.shape)
-    if not isinstance(value, DTensor):
-        return LocalShard(value, Region((0,) * len(shape), shape), shape)
-    local = value.to_local()
-    region = _local_region(name, value)
-    if tuple(local.shape) != region.sizes:
-        raise ConfigError(
-            f"the local shard of {name!r} has shape {tuple(local.shape)}, but its placements imply {region.sizes}"
-        )
-    return LocalShard(local, region, shape)
-
-
-def _local_region(name: str, value: DTensor) -> Region:
-    """Compute the local region by applying ``torch.chunk`` along each mesh axis.
-
-    Axes apply from left to right, except that a strided shard (FSDP2 over TP) applies after the axes to its right.
-    """
-    offsets, sizes = [0] * value.dim(), list(value.shape)
-    coordinate = value.device_mesh.get_coordinate()
-    if coordinate is None:
-        return Region(tuple(offsets), (0,) * len(sizes))
-    plain: list[int] = []
-    strided: list[int] = []
-    for axis, placement in enumerate(value.placements):
-        if placement.is_partial():
-            raise ConfigError(f"tensor {name!r} holds unreduced partial sums and cannot be saved or loaded")
-        if not placement.is_replicate():
-            (strided if hasattr(placement, "split_factor") else plain).append(axis)
-    for axis in [*plain, *reversed(strided)]:
-        dim = value.placements[axis].dim  # type: ignore[attr-defined]
-        chunk = -(-sizes[dim] // value.device_mesh.size(axis))
-        start = min(coordinate[axis] * chunk, sizes[dim])
-        offsets[dim] += start
-        sizes[dim] = min(chunk, sizes[dim] - start)
-    return Region(tuple(offsets), tuple(sizes))
+from ...training.precision import MasterWeights
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -100,18 +25,47 @@ class NamedTensor:
     persistent: bool = True
 
 
-def iter_named_tensors(parts: Sequence[nn.Module], aliases: Mapping[str, str]) -> Iterator[NamedTensor]:
-    """Yield every parameter and buffer of this rank's parts.
+def iter_named_tensors(
+    parts: Sequence[nn.Module], aliases: Mapping[str, str], masters: MasterWeights | None = None
+) -> Iterator[NamedTensor]:
+    """Yield every parameter and buffer of this rank's parts. A master copy takes the place of its parameter.
 
     A tied weight is yielded once per part, under the name that ``aliases`` maps it to. For example, the last stage's
     ``head.weight`` may become ``embed.weight``.
     """
+    copies = masters.copies if masters else {}
     for part in parts:
         # Calling state_dict() also reshards any weights that FSDP2 has gathered.
         persistent = part.state_dict().keys()
         for name, parameter in part.named_parameters():
             role = Role.TRAINABLE if parameter.requires_grad else Role.FROZEN
-            yield NamedTensor(aliases.get(name, name), parameter, role)
+            yield NamedTensor(aliases.get(name, name), copies.get(parameter, parameter), role)
         for name, buffer in part.named_buffers():
             role = Role.BUFFER if buffer.is_floating_point() else Role.COUNTER
             yield NamedTensor(aliases.get(name, name), buffer, role, name in persistent)
+
+
+def get_local(tensor: Tensor) -> Tensor:
+    """Return a detached view of this rank's values."""
+    return tensor.detach().to_local() if isinstance(tensor, DTensor) else tensor.detach()  # type: ignore[attr-defined]
+
+
+def as_bytes(value: Tensor) -> Tensor:
+    """View a contiguous tensor as flat bytes, so that any backend can transfer any dtype."""
+    return value.reshape(-1).view(torch.uint8)
+
+
+def find_offsets(tensor: Tensor) -> tuple[int, ...]:
+    """Return the position of this rank's shard in the full tensor."""
+    if not isinstance(tensor, DTensor):
+        return (0,) * tensor.dim()
+    return tuple(_find_offset(tensor.device_mesh, tensor.placements, tensor.shape, dim) for dim in range(tensor.dim()))
+
+
+@cache
+def _find_offset(mesh: DeviceMesh, placements: tuple[Placement, ...], shape: torch.Size, dim: int) -> int:
+    """Shard the indices of one dimension like the tensor, because torch has no public function for offsets."""
+    indices = torch.arange(shape[dim]).view([-1 if other == dim else 1 for other in range(len(shape))])
+    along = [one if getattr(one, "dim", None) == dim else Replicate() for one in placements]
+    own = distribute_tensor(indices, mesh, along, src_data_rank=None).to_local().flatten()
+    return int(own[0]) if len(own) else shape[dim]

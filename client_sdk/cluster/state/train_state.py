@@ -1,4 +1,7 @@
-"""Convert training state to and from the named shards of a checkpoint.
+"""Convert training state to and from the named tensors of a checkpoint.
+
+torch's ``get_optimizer_state_dict`` and ``set_optimizer_state_dict`` do not serve here. They need an optimizer over the
+model's own parameters and not over master weights, and they take a step to create the state of a new optimizer.
 
 Keys:
     ``model/TENSOR``: Trainable weights and buffers. Frozen weights come from the received model instead.
@@ -12,24 +15,21 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from ....errors import ConfigError, Corrupt, FoedusError
+from ....errors import ConfigError, Corrupt
 from ....models.layout import Role
 from ...training.optimizer import is_custom_group
 from ...training.precision import MasterWeights
 from ...training.rng import random_state, set_random_state
-from ..collective_errors import raise_on_all_ranks
-from .shards import LocalShard, NamedTensor, iter_named_tensors, to_shard
-
-ShardDict = dict[str, LocalShard]
+from ..collective_errors import get_rank, run_on_all_ranks
+from .shards import NamedTensor, get_local, iter_named_tensors
 
 
 class Stateful(Protocol):
@@ -38,14 +38,6 @@ class Stateful(Protocol):
     def state_dict(self) -> dict[str, Any]: ...
 
     def load_state_dict(self, state: dict[str, Any], /) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class StoredTensor:
-    """Shape and dtype of a tensor in a checkpoint."""
-
-    shape: tuple[int, ...]
-    dtype: torch.dtype
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,61 +57,59 @@ class TrainState:
     shared: Mapping[str, Stateful] = field(default_factory=dict)
     own: Mapping[str, Stateful] = field(default_factory=dict)
 
-    def to_shards(self) -> ShardDict:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the live state by key. Raise ``ConfigError`` if optimizer state cannot be sharded like its weight."""
-        rank = dist.get_rank()
+        rank = get_rank()
         tensors = self._list_tensors()
-        shards = dict(_model_shards(tensors, lambda name: f"local/{rank}/{name}"))
+        entries = dict(_list_model_entries(tensors, lambda name: f"local/{rank}/{name}"))
         for name, parameter, group, optimizer in self._list_optimized(tensors):
-            rate = torch.tensor(float(group.get("lr") or 0), dtype=torch.float64)
-            shards[f"rate/{name}"] = to_shard(name, rate)
+            entries[f"rate/{name}"] = torch.tensor(float(group.get("lr") or 0), dtype=torch.float64)
             for key, value in optimizer.state.get(parameter, {}).items():
                 if isinstance(value, Tensor):
-                    shards[f"optimizer/{name}/{key}"] = _shard_moment(name, key, value, parameter)
+                    entries[f"optimizer/{name}/{key}"] = _check_moment(name, key, value, parameter)
             if is_custom_group(group):
                 rest = {k: v for k, v in optimizer.state.get(parameter, {}).items() if not isinstance(v, Tensor)}
                 settings = {k: v for k, v in group.items() if v is None or isinstance(v, (int, float))}
-                shards[f"custom/{name}"] = _pack({"state": rest, "group": settings})
+                entries[f"custom/{name}"] = _pack({"state": rest, "group": settings})
         if rank == 0:
-            shards["shared"] = _pack({name: item.state_dict() for name, item in self.shared.items()})
+            entries["shared"] = _pack({name: item.state_dict() for name, item in self.shared.items()})
         own = {name: item.state_dict() for name, item in self.own.items()}
-        shards[f"own/{rank}"] = _pack({"random": random_state(), "own": own})
-        return shards
+        entries[f"own/{rank}"] = _pack({"random": random_state(), "own": own})
+        return entries
 
     def restore(
-        self, stored: Mapping[str, StoredTensor], same_arrangement: bool, read: Callable[[ShardDict], None]
+        self, stored: Mapping[str, Any], same_arrangement: bool, read: Callable[[dict[str, Tensor]], None]
     ) -> None:
         """Replace the live state with a checkpoint's. Collective.
 
         Args:
-            stored: Shapes and dtypes of the checkpoint's tensors.
+            stored: torch's metadata of the checkpoint's tensors, by key.
             same_arrangement: The layout is unchanged, so RNG and other per-rank state can be restored.
-            read: A collective that fills shards from the checkpoint, resharding as needed.
+            read: A collective that fills tensors from the checkpoint, resharding as needed.
 
         Raises:
             Corrupt: On every rank, if a key is missing or a tensor has the wrong shape.
         """
-        rank = dist.get_rank()
-        error: FoedusError | None = None
+        rank = get_rank()
         tensors = self._list_tensors()
         optimized = self._list_optimized(tensors)
         packed = ["shared", f"own/{rank}"] if same_arrangement else ["shared"]
         packed += [f"custom/{item.name}" for item in optimized if is_custom_group(item.group)]
-        try:
-            model = _model_shards(tensors, _local_buffer_keys(stored, rank if same_arrangement else None))
-            memory = _allocate_state(stored, optimized)
-            memory |= {key: torch.zeros(_lookup(stored, key).shape, dtype=torch.uint8) for key in packed}
-            wanted = dict(model) | {key: to_shard(key, value) for key, value in memory.items()}
-            for key, shard in wanted.items():
-                if _lookup(stored, key).shape != shard.shape:
-                    raise Corrupt(f"the checkpoint holds {key!r} as {_lookup(stored, key).shape}, not as {shard.shape}")
-        except FoedusError as exc:
-            error = exc
-        raise_on_all_ranks(error)
-        read(wanted)
+        model = _list_model_entries(tensors, _local_buffer_keys(stored, rank if same_arrangement else None))
+
+        def allocate() -> dict[str, Tensor]:
+            memory = dict(model) | _allocate_state(stored, optimized)
+            memory |= {key: torch.zeros(_lookup(stored, key).size, dtype=torch.uint8) for key in packed}
+            for key, value in memory.items():
+                if (size := _lookup(stored, key).size) != value.shape:
+                    raise Corrupt(f"the checkpoint holds {key!r} as {tuple(size)}, not as {tuple(value.shape)}")
+            return memory
+
+        memory = run_on_all_ranks(allocate, "reading a checkpoint")
+        read(dict(memory))
         for key, twin in model:
-            if twin is not wanted[key]:
-                twin.tensor.copy_(wanted[key].tensor)
+            if twin is not memory[key]:
+                get_local(twin).copy_(get_local(memory[key]))
         self.masters.publish()
         self._load_optimizers(memory, optimized)
         _load_states(self.shared, _unpack(memory["shared"]))
@@ -129,8 +119,7 @@ class TrainState:
             set_random_state(rank_state["random"])
 
     def _list_tensors(self) -> tuple[NamedTensor, ...]:
-        tensors = iter_named_tensors(self.parts, self.aliases)
-        return tuple(replace(item, value=self.masters.copies.get(item.value, item.value)) for item in tensors)
+        return tuple(iter_named_tensors(self.parts, self.aliases, self.masters))
 
     def _list_optimized(self, tensors: Sequence[NamedTensor]) -> list[OptimizedParameter]:
         names = {item.value: item.name for item in tensors}
@@ -179,13 +168,13 @@ class OptimizedParameter(NamedTuple):
     optimizer: Optimizer
 
 
-def _model_shards(tensors: Sequence[NamedTensor], local: Callable[[str], str | None]) -> list[tuple[str, LocalShard]]:
-    """List (key, shard) pairs for weights and buffers. A weight tied across two parts appears twice."""
+def _list_model_entries(tensors: Sequence[NamedTensor], local: Callable[[str], str | None]) -> list[tuple[str, Tensor]]:
+    """List (key, tensor) pairs for weights and buffers. A weight tied across two parts appears twice."""
     keyed = [(f"model/{item.name}" if item.persistent else local(item.name), item) for item in tensors]
-    return [(key, to_shard(item.name, item.value)) for key, item in keyed if key and item.role is not Role.FROZEN]
+    return [(key, item.value.detach()) for key, item in keyed if key and item.role is not Role.FROZEN]
 
 
-def _local_buffer_keys(stored: Mapping[str, StoredTensor], rank: int | None) -> Callable[[str], str | None]:
+def _local_buffer_keys(stored: Mapping[str, Any], rank: int | None) -> Callable[[str], str | None]:
     """Return a key lookup for the non-persistent buffers of ``rank``, or if None, of the lowest rank with each."""
     keys: dict[str, str] = {}
     split_keys = [key.split("/", 2) for key in stored if key.startswith("local/")]
@@ -201,7 +190,7 @@ def _load_states(objects: Mapping[str, Stateful], states: Mapping[str, dict[str,
             item.load_state_dict(states[name])
 
 
-def _allocate_state(stored: Mapping[str, StoredTensor], optimized: Sequence[OptimizedParameter]) -> dict[str, Tensor]:
+def _allocate_state(stored: Mapping[str, Any], optimized: Sequence[OptimizedParameter]) -> dict[str, Tensor]:
     """Allocate tensors for each parameter's learning rate and optimizer state, sharded like the parameter."""
     kept = _group_moments(stored)
     kinds = sorted(set().union(*kept.values()))
@@ -211,11 +200,11 @@ def _allocate_state(stored: Mapping[str, StoredTensor], optimized: Sequence[Opti
         # Parameters that never had a gradient have no state, and a custom optimizer's may differ by parameter.
         for kind in () if name not in kept else kept[name] if is_custom_group(group) else kinds:
             like = _lookup(stored, f"optimizer/{name}/{kind}")
-            sharded = like.shape == tuple(parameter.shape) and kind != "step"
+            sharded = like.size == parameter.shape and kind != "step"
             memory[f"optimizer/{name}/{kind}"] = (
-                torch.zeros_like(parameter.detach(), dtype=like.dtype)
+                torch.zeros_like(parameter.detach(), dtype=like.properties.dtype)
                 if sharded
-                else torch.zeros(like.shape, dtype=like.dtype)
+                else torch.zeros(like.size, dtype=like.properties.dtype)
             )
     return memory
 
@@ -234,27 +223,28 @@ def _group_moments(by_key: Mapping[str, T]) -> dict[str, dict[str, T]]:
     return grouped
 
 
-def _shard_moment(name: str, key: str, value: Tensor, parameter: Tensor) -> LocalShard:
-    shard = to_shard(name, value)
+def _check_moment(name: str, key: str, value: Tensor, parameter: Tensor) -> Tensor:
+    if isinstance(value, DTensor) and any(placement.is_partial() for placement in value.placements):
+        raise ConfigError(f"optimizer state {key!r} of {name!r} holds unreduced partial sums and cannot be saved")
     if value.numel() > 1 and tuple(value.shape) != tuple(parameter.shape) and isinstance(parameter, DTensor):
         raise ConfigError(
             f"optimizer state {key!r} of the sharded weight {name!r} has shape {tuple(value.shape)}, which differs "
             "from the weight's",
             hint="train this task without shard and tp, or with another optimizer",
         )
-    return shard
+    return value.detach()
 
 
-def _lookup(stored: Mapping[str, StoredTensor], key: str) -> StoredTensor:
+def _lookup(stored: Mapping[str, Any], key: str) -> Any:
     if key not in stored:
         raise Corrupt(f"the checkpoint lacks {key!r}")
     return stored[key]
 
 
-def _pack(state: dict[str, Any]) -> LocalShard:
+def _pack(state: dict[str, Any]) -> Tensor:
     buffer = io.BytesIO()
     torch.save(state, buffer)
-    return to_shard("", torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8))
+    return torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8)
 
 
 def _unpack(packed: Tensor) -> dict[str, Any]:

@@ -44,7 +44,7 @@ from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..parallel.single_stage import SingleStageEngine
-from ..state.shards import to_shard
+from ..state.shards import find_offsets
 from .step import any_rank
 
 
@@ -129,7 +129,7 @@ class MeshRanks(Ranks):
         return to_local(parameter)
 
     def zero_values(self, parameter: Tensor, local: Tensor, coordinates: Tensor) -> None:
-        shifted = coordinates - torch.tensor(to_shard("parameter", parameter).region.offsets)
+        shifted = coordinates - torch.tensor(find_offsets(parameter))
         is_local = ((shifted >= 0) & (shifted < torch.tensor(local.shape))).all(1)
         super().zero_values(parameter, local, shifted[is_local])
 

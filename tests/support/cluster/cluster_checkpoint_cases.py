@@ -15,10 +15,12 @@ import torch
 import torch.distributed as dist
 from cluster_launching import group_of
 from cluster_parts import Spread, classifier, fill, spread
+from cluster_shards import to_shard
+from foedus.client_sdk.cluster.collective_errors import get_rank
 from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
-from foedus.client_sdk.cluster.state.shard_map import build_shard_map, gather_tensors
-from foedus.client_sdk.cluster.state.shards import to_shard
-from foedus.client_sdk.cluster.state.storage import open_storage
+from foedus.client_sdk.cluster.state.model_io import gather_tensors
+from foedus.client_sdk.cluster.state.shard_map import build_shard_map
+from foedus.client_sdk.cluster.state.storage import CommittingWriter, open_storage
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.training.checkpoint import Progress
 from foedus.client_sdk.training.conversion import module_to_layout
@@ -76,7 +78,7 @@ class Trainee:
         self.shared.value += 0.1
         # A rank's own numbers, drawn as a site's code may draw them.
         self.own.value += random.random() + float(np.random.rand()) + float(torch.rand(()))
-        self.own.memory[number] = torch.full((2,), float(dist.get_rank()))
+        self.own.memory[number] = torch.full((2,), float(get_rank()))
 
     def whole(self) -> dict[str, np.ndarray]:
         """Everything by key, whole, on rank 0: tensors, moments, rates, and what is beside."""
@@ -165,19 +167,19 @@ def goes_on(folder: str) -> dict[str, bool]:
     trainee.step(0)
     expected = trainee.whole()
     checkpoints = opened(folder)
-    may_commit, was_under_way = threading.Event(), []
-    commit, wait = CheckpointManager._commit, CheckpointManager.wait
+    may_write, was_under_way = threading.Event(), []
+    write, wait = CommittingWriter.write_data, CheckpointManager.wait
 
-    def held(*arguments: Any) -> None:
-        may_commit.wait(30)
-        commit(*arguments)
+    def held(*arguments: Any) -> Any:
+        may_write.wait(30)
+        return write(*arguments)
 
     def waiting(one: CheckpointManager) -> None:
         was_under_way.append(one.is_saving)
-        may_commit.set()
+        may_write.set()
         wait(one)
 
-    with patch.object(CheckpointManager, "_commit", held):
+    with patch.object(CommittingWriter, "write_data", held):
         checkpoints.save(trainee.state, progress(1))
         for number in range(1, 30):
             trainee.step(number)
@@ -360,10 +362,9 @@ def indivisible(folder: str) -> list[str]:
     if dist.get_rank() == 1:
         optimizer.state[trainee.parts[0].get_parameter("embed.weight")]["rows"] = torch.ones(5)
     checkpoints = opened(folder)
-    checkpoints.save(trainee.state, progress(1))
     told = []
     try:
-        checkpoints.close()
+        checkpoints.save(trainee.state, progress(1))
     except FoedusError as error:
         told.append(f"{error.code}: {error}")
     return told

@@ -5,68 +5,44 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch.distributed as dist
 from cluster_checkpoint_cases import EVERY, JOB, KEY, LAST, Trainee, opened, progress, seed
 from cluster_parts import Spread
 from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
-from foedus.client_sdk.cluster.state.storage import Storage, open_storage
+from foedus.client_sdk.cluster.state.storage import CommittingWriter, LocalFolder, open_storage
 from foedus.errors import StoreError
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
+PHASES = {
+    "before any shard": (FileSystemWriter, "write_data", False),
+    "after its shards": (FileSystemWriter, "write_data", True),
+    "before the vote": (CommittingWriter, "write_data", True),
+    "before the index": (FileSystemWriter, "finish", False),
+    "after the index": (FileSystemWriter, "finish", True),
+    "before the manifest": (LocalFolder, "commit", False),
+    "after the manifest": (LocalFolder, "commit", True),
+}
 
-@dataclass
-class Dying:
-    """A storage in which this rank is killed in one phase of the save of one step."""
 
-    storage: Storage
-    phase: str
-    step: int
+def die_in_second_save(phase: str) -> None:
+    """Kill this process when it reaches the phase for the second time."""
+    owner, method, afterwards = PHASES[phase]
+    original, calls = getattr(owner, method), count(1)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.storage, name)
+    def dying(*arguments: Any) -> Any:
+        if next(calls) == 1:
+            return original(*arguments)
+        if afterwards:
+            original(*arguments)
+        return os.kill(os.getpid(), signal.SIGKILL)
 
-    def _die(self, phase: str, name: str) -> None:
-        if phase == self.phase and name.startswith(f"step-{self.step:010d}"):
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    def writer(self, name: str) -> Any:
-        die = self._die
-
-        class Writer(FileSystemWriter):
-            def write_data(self, plan: Any, planner: Any) -> Any:
-                die("before any shard", name)
-                written = super().write_data(plan, planner)
-                die("after its shards", name)
-                return written
-
-            def finish(self, metadata: Any, results: Any) -> None:
-                die("before the index", name)
-                super().finish(metadata, results)
-                die("after the index", name)
-
-        return Writer(self.storage.writer(name).path)
-
-    def seal(self, name: str, prefix: str) -> Any:
-        found = self.storage.seal(name, prefix)
-        self._die("before the vote" if prefix != ".metadata" else "before the manifest", name)
-        return found
-
-    def commit(self, name: str, manifest: bytes) -> None:
-        rename = Path.rename
-
-        def killed(path: Path, target: Path) -> Path:
-            self._die("before the rename", name)
-            renamed = rename(path, target)
-            self._die("after the rename", name)
-            return renamed
-
-        Path.rename = killed  # type: ignore[method-assign]
-        self.storage.commit(name, manifest)
+    setattr(owner, method, dying)
 
 
 def train_dying(folder: str, how: Spread, phase: str, victim: int) -> None:
@@ -75,7 +51,7 @@ def train_dying(folder: str, how: Spread, phase: str, victim: int) -> None:
     trainee = Trainee(how)
     storage: Any = open_storage(folder, "training")
     if dist.get_rank() == victim:
-        storage = Dying(storage, phase, 2 * EVERY)
+        die_in_second_save(phase)
     # One is kept: were it removed before the next has committed, nothing would be left to go on from.
     arrangement = f"{how} x {dist.get_world_size()}"
     checkpoints = CheckpointManager(storage, job=JOB, arrangement=arrangement, key=KEY, keep=1)
@@ -169,23 +145,10 @@ def failing(folder: str) -> dict[str, str]:
     trainee = Trainee("shards")
     storage: Any = open_storage(folder, "training")
 
-    class Full:
-        broken = True
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(storage, name)
-
-        def writer(self, name: str) -> Any:
-            class Writer(FileSystemWriter):
-                def write_data(writer, plan: Any, planner: Any) -> Any:  # noqa: N805
-                    if self.broken:
-                        raise OSError(28, "No space left on device")
-                    return super().write_data(plan, planner)
-
-            return Writer(storage.writer(name).path)
-
-    full: Any = Full() if dist.get_rank() == 1 else storage
-    checkpoints = CheckpointManager(full, job=JOB, arrangement="", key=KEY)
+    full = patch.object(FileSystemWriter, "write_data", side_effect=OSError(28, "No space left on device"))
+    if dist.get_rank() == 1:
+        full.start()
+    checkpoints = CheckpointManager(storage, job=JOB, arrangement="", key=KEY)
     checkpoints.save(trainee.state, progress(1))
     for name, what in (
         ("the next save", lambda: checkpoints.save(trainee.state, progress(2))),
@@ -197,8 +160,8 @@ def failing(folder: str) -> dict[str, str]:
         except StoreError as error:
             told[name] = f"{error.code}: {error}"
     if dist.get_rank() == 1:
-        full.broken = False
+        full.stop()
     checkpoints.save(trainee.state, progress(3))
     checkpoints.close()
-    told["there is"] = str(sorted(int(name[5:15]) for name in storage.committed()) + storage.unfinished())
+    told["there is"] = str(sorted(int(name[5:15]) for name in storage.names()))
     return told

@@ -10,10 +10,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from cluster_parts import Classifier, Spread, classifier, fill, spread, stage, wanted
+from cluster_shards import to_shard
 from foedus.client_sdk.cluster.state.model_io import load_into_shards, write_trained
 from foedus.client_sdk.cluster.state.result_file import read_trained
 from foedus.client_sdk.cluster.state.shard_map import build_shard_map
-from foedus.client_sdk.cluster.state.shards import to_shard
+from foedus.client_sdk.cluster.state.shards import find_offsets
 from foedus.client_sdk.training.conversion import load_model, module_to_layout, module_to_model
 from foedus.errors import FoedusError
 from foedus.models.layout import Layout, Role
@@ -197,7 +198,7 @@ def half_computed(folder: Path) -> dict[str, bool]:
 
 def peaks(folder: Path, how: Spread) -> dict[str, float]:
     """By how much the process grows in each direction, in copies of a 64 MiB model."""
-    model = nn.Sequential(*(nn.Linear(1024, 1024, bias=False) for _ in range(16)))
+    model = nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(64)))
     layout, _, file = received_model(folder, model)
     if how == "shards":
         mesh = init_device_mesh("cpu", (dist.get_world_size(),))
@@ -233,7 +234,9 @@ def boxes(shapes: list[tuple[int, int]]) -> list[tuple[slice, ...]]:
         layer = nn.Linear(columns, rows, bias=False)
         parallelize_module(layer, mesh["tp"], ColwiseParallel())
         fully_shard(layer, mesh=mesh["shard"])
-        found.append(to_shard("weight", layer.weight).region.slices)
+        corner, sizes = find_offsets(layer.weight), layer.weight.to_local().shape
+        found.append(tuple(slice(at, at + size) for at, size in zip(corner, sizes, strict=True)))
+        assert not all(sizes) or corner == to_shard("weight", layer.weight).region.offsets
     return found
 
 

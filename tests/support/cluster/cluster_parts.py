@@ -11,7 +11,8 @@ from typing import Literal
 
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster.state.shards import iter_named_tensors, to_shard
+from cluster_shards import to_shard
+from foedus.client_sdk.cluster.state.shards import iter_named_tensors
 from foedus.models.layout import Role
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -50,9 +51,9 @@ def classifier(seed: int = 0, dtype: torch.dtype = torch.float32) -> Classifier:
 
 def spread(model: Classifier, how: Spread) -> list[nn.Module]:
     """This rank's parts of the model, spread over all ranks; of the axes of a product the last has two ranks."""
-    ranks = dist.get_world_size()
     if how == "replicas":
         return [model]
+    ranks = dist.get_world_size()
     if how == "shards":
         return [_sharded(model, init_device_mesh("cpu", (ranks,)))]
     if how == "tensor":

@@ -12,12 +12,12 @@ import torch
 import torch.distributed as dist
 from cluster_cases import BY_SEQUENCE, CPU, TRAINING, job, whole_state
 from cluster_models import ModelName, task
+from cluster_shards import to_shard
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.dp_clipping import ShardedClipper, TensorParallelView
 from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
-from foedus.client_sdk.cluster.state.shards import to_shard
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout

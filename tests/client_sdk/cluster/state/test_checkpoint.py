@@ -93,8 +93,7 @@ def test_other_ranks_and_layouts_go_on_with_the_same_bits(stations: list[Any], t
         ("after the index", 0, 2),
         ("before the vote", 1, 2),
         ("before the manifest", 0, 2),
-        ("before the rename", 0, 2),
-        ("after the rename", 0, 4),
+        ("after the manifest", 0, 4),
     ],
 )
 def test_a_rank_killed_in_a_save_leaves_it_whole_or_not_at_all(
@@ -106,7 +105,7 @@ def test_a_rank_killed_in_a_save_leaves_it_whole_or_not_at_all(
     resumed = launch(cases.train, 2, str(tmp_path), "shards")
     assert [start.num_steps for start, *_ in resumed] == [resumes, resumes]
     assert_equal(resumed[0][1], undisturbed("shards", 2)[0][1])
-    assert not list((tmp_path / "training").glob("*.partial"))
+    assert all((folder / "manifest").exists() for folder in (tmp_path / "training").iterdir())
 
 
 @pytest.mark.adversarial

@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 import torch
 from cluster_launching import launch
-from foedus.client_sdk.cluster.state.result_file import drop_frozen, read_trained
+from foedus.client_sdk.cluster.state.result_file import read_trained
 from foedus.client_sdk.training.conversion import module_to_layout, module_to_model
 from foedus.errors import ConfigError, LayoutMismatch
+from foedus.models.layout import drop_frozen
 from foedus.models.modelfile import ModelFile, write_model
 from torch import nn
 
@@ -89,7 +90,6 @@ def test_no_rank_ever_holds_a_second_model(how: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("num_ranks", [4, 6])
 def test_boxes_tile_a_tensor_that_two_axes_divide_unevenly(num_ranks: int) -> None:
-    # Over 3 x 2 ranks torch 2.13's own arithmetic leaves gaps (pytorch#168134).
     shapes = [(67, 36), (7, 3), (2, 2), (64, 8)]
     counts = [np.zeros(shape) for shape in shapes]
     for boxes in launch(cases.boxes, num_ranks, shapes):

@@ -24,23 +24,22 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
 
 
 def put(storage: Storage, name: str, **files: bytes) -> None:
-    writer = storage.writer(name)
-    writer.fs.mkdir(writer.path)
+    storage.mkdir(storage.locate(name))
     for file, content in files.items():
-        with writer.fs.create_stream(writer.fs.concat_path(writer.path, file), "wb") as stream:
+        with storage.create_stream(storage.locate(name, file), "wb") as stream:
             stream.write(content)
 
 
 def test_a_folder_counts_once_it_is_committed(storage: Storage) -> None:
-    assert storage.committed() == storage.unfinished() == []
+    assert storage.committed() == storage.names() == []
     put(storage, "step-2", a_1=CONTENT, a_2=b"", b_1=b"x")
     put(storage, "step-1", a_1=b"y")
     assert storage.committed() == []
-    assert storage.unfinished() == ["step-1", "step-2"]
-    assert storage.seal("step-2", "a_") == {"a_1": STORED, "a_2": StoredFile.from_file(io.BytesIO())}
+    assert storage.names() == ["step-1", "step-2"]
+    assert storage.seal("step-2", "a_1") == STORED
     storage.commit("step-2", b"manifest")
     assert storage.committed() == ["step-2"]
-    assert storage.unfinished() == ["step-1"]
+    assert storage.names() == ["step-1", "step-2"]
     assert storage.manifest("step-2") == b"manifest"
     storage.commit("step-1", b"")
     assert storage.committed() == ["step-1", "step-2"]
@@ -64,7 +63,7 @@ def test_what_is_removed_is_gone_committed_or_not(storage: Storage) -> None:
     storage.commit("step-1", b"manifest")
     for name in ("step-1", "step-2", "step-3"):
         storage.remove(name)
-    assert storage.committed() == storage.unfinished() == []
+    assert storage.committed() == storage.names() == []
 
 
 def test_a_folder_is_its_owners_alone(tmp_path: Path) -> None:
