@@ -24,17 +24,10 @@ def initial_advice(num_replicas: int) -> Advice:
 
 @dataclass(frozen=True, slots=True)
 class MeasuredStep:
-    """A profiled step.
-
-    Attributes:
-        num_micro_batches: Number of micro-batches of all replicas.
-        ranks: Each rank's measurements.
-        compression_saving: Seconds that bfloat16 saves in one reduction of the gradients, or 0 if it is not considered.
-    """
+    """A profiled step: the number of micro-batches of all replicas, and each rank's measurements."""
 
     num_micro_batches: int
     ranks: Sequence[RankStep]
-    compression_saving: float = 0.0
 
 
 def advise(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice) -> Advice | None:

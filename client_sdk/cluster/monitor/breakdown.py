@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -60,7 +60,8 @@ def profile_step(device: torch.device) -> Iterator[StepProfile]:
     result = StepProfile()
     started = time.perf_counter()
     with profile(activities=activities) as profiler:
-        host_barrier()
+        if dist.is_initialized():
+            dist.all_reduce(torch.zeros(()))  # on the host, whatever the device
         with record_function(STEP_LABEL):
             yield result
             if device.type == "cuda":
@@ -69,11 +70,6 @@ def profile_step(device: torch.device) -> Iterator[StepProfile]:
     whole, computing, communicating = classify_events(events, on_gpu=device.type == "cuda")
     waiting, hidden = (nanoseconds / 1e9 for nanoseconds in split_by_overlap(communicating, computing))
     result.breakdown = Breakdown(whole, waiting, hidden, time.perf_counter() - started - whole)
-
-
-def host_barrier() -> None:
-    """Wait for all ranks, using a CPU collective regardless of the training device."""
-    dist.all_reduce(torch.zeros(()))
 
 
 def split_by_overlap(spans: Iterable[Span], cover: Iterable[Span]) -> tuple[int, int]:
@@ -100,23 +96,7 @@ def _union(spans: Iterable[Span]) -> list[Span]:
     return merged
 
 
-class ProfilerEvent(Protocol):
-    """An event recorded by ``torch.profiler``."""
-
-    def name(self) -> str: ...
-
-    def activity_type(self) -> str:
-        """Return the Kineto activity type, such as cpu_op, user_annotation, kernel or gpu_user_annotation."""
-        ...
-
-    def is_async(self) -> bool: ...
-
-    def start_ns(self) -> int: ...
-
-    def duration_ns(self) -> int: ...
-
-
-def classify_events(events: Iterable[ProfilerEvent], *, on_gpu: bool) -> tuple[float, list[Span], list[Span]]:
+def classify_events(events: Iterable[Any], *, on_gpu: bool) -> tuple[float, list[Span], list[Span]]:
     """Return the step's duration in seconds, its computation spans and its communication spans.
 
     On a GPU, device activity is counted; on a CPU, operators and gloo collectives. User annotations are ignored: they

@@ -40,11 +40,6 @@ class RankStep:
         return [float(getattr(self, name)) for name in self.names()]
 
     @staticmethod
-    def from_numbers(numbers: Sequence[float]) -> RankStep:
-        """Rebuild an instance from the output of ``numbers``."""
-        return RankStep(**dict(zip(RankStep.names(), numbers, strict=True)))
-
-    @staticmethod
     def names() -> tuple[str, ...]:
         """Return the field names in order."""
         return tuple(field.name for field in fields(RankStep))

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import copy
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map
 from torch.utils.flop_counter import FlopCounterMode
 
 from ...tasks.torch_task import TorchTask
+from ...training.batch_types import map_batch
 
 
 def step_flops(task: TorchTask, sample: Any, num_examples: int) -> float | None:
@@ -23,7 +22,7 @@ def step_flops(task: TorchTask, sample: Any, num_examples: int) -> float | None:
         with torch.device("meta"):
             model = task.model().eval()  # in training mode, BatchNorm may read its batch counter's value
         with FlopCounterMode(display=False) as counter, torch.no_grad():
-            task.loss(model, tree_map(_to_meta, copy.copy(sample)))
+            task.loss(model, map_batch(_to_meta, sample))
     except Exception:  # noqa: BLE001  (task code may raise anything on meta tensors)
         return None
     return float(counter.get_total_flops()) * (2 + _trainable_fraction(model)) / num_examples

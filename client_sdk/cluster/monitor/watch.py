@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from math import ceil
 from statistics import median
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from ....core.logs import log_event
 from ....errors import FoedusError
 from ...config.cluster import ObserveSettings, ParallelLayout
 from ...config.devices.memory import free_bytes
+from ..collective_errors import gather_from_all_ranks, get_rank
 from .adapt import MeasuredStep, advise, initial_advice
 from .breakdown import Breakdown, profile_step
 from .comparison import Alert, RankStep, data_share, find_alerts, imbalance, waiting_share
-from .congestion import CONGESTED_SHARE, Footprint, propose_change
+from .congestion import USUAL, Footprint, choose_communication
 from .devices import gpu_share, memory_bytes
 from .history import MonitorHistory
 from .observe import Advice, StepReport
@@ -43,8 +42,7 @@ class Workload:
         flops_per_example: Forward plus backward FLOPs, if known.
         peak_flops: Peak FLOP/s of one device, if known.
         tokens_per_example: Sequence length, if the examples are token sequences.
-        probe_link: Collective that returns the seconds that compression would save in one reduction of the gradients.
-            None rules out compression.
+        may_compress: Whether congestion may be answered with gradients in bfloat16.
     """
 
     layout: ParallelLayout
@@ -54,7 +52,7 @@ class Workload:
     flops_per_example: float | None = None
     peak_flops: float | None = None
     tokens_per_example: float | None = None
-    probe_link: Callable[[], float] | None = None
+    may_compress: bool = False
 
 
 @dataclass(slots=True)
@@ -102,7 +100,7 @@ class TrainingMonitor:
             self.history.count_step(report.seconds)
             self._record(Observation(step=report.step, numbers=numbers))
             return None
-        ranks = _all_gather(self._measure_rank(self._breakdown, report))
+        ranks = tuple(gather_from_all_ranks(self._measure_rank(self._breakdown, report)))
         self.history.count_profile(self._breakdown.whole, self._breakdown.overhead)
         self._breakdown = None
         self._comparison = {
@@ -162,27 +160,16 @@ class TrainingMonitor:
             return True
         if (history.num_steps + 1) % self.settings.every_steps:
             return False
-        is_affordable = torch.tensor(int(history.overhead_seconds <= self.settings.max_overhead * history.seconds))
-        dist.all_reduce(is_affordable, dist.ReduceOp.MIN)
-        return bool(is_affordable)
+        return all(gather_from_all_ranks(history.overhead_seconds <= self.settings.max_overhead * history.seconds))
 
     def _advise(self, ranks: tuple[RankStep, ...], report: StepReport) -> Advice | None:
         """Return new advice, if any. All ranks agree, because it depends only on gathered values."""
         before = self.advice
         num_micro_batches = ceil(report.num_examples / self.workload.micro_batch_size)
-        step = MeasuredStep(num_micro_batches, ranks, self._probe_link(ranks))
+        step = MeasuredStep(num_micro_batches, ranks)
         self._rebalance(step, report.step)
         self._adapt_to_link(step, report.step)
         return self.advice if self.advice != before else None
-
-    def _probe_link(self, ranks: Sequence[RankStep]) -> float:
-        is_relevant = self.advice.communication.compress or waiting_share(ranks) >= CONGESTED_SHARE
-        if self.workload.probe_link is None or not is_relevant:
-            return 0.0
-        started = time.perf_counter()
-        saving = self.workload.probe_link()
-        self.history.overhead_seconds += time.perf_counter() - started
-        return saving
 
     def _rebalance(self, step: MeasuredStep, number: int) -> None:
         steps = self.history.balance_steps
@@ -193,32 +180,33 @@ class TrainingMonitor:
         steps.clear()
         if advice is not None:
             self.history.advice = advice
-            if _is_rank_0():
+            if get_rank() == 0:
                 log_event(log, "work_divided_anew", step=number, reason=advice.reason)
 
     def _adapt_to_link(self, step: MeasuredStep, number: int) -> None:
         """Change the communication once several consecutive steps have called for it."""
         steps = self.history.link_steps
         steps.append(step)
-        change = propose_change(steps, self.workload.layout, self.workload.footprint, self.advice.communication)
-        # The step after a change is profiled too, since a further change may be needed.
-        self.history.is_confirming = change is not None
-        if change is not None and len(steps) < MEASURED_STEPS:
+        work, present = self.workload, self.advice.communication
+        wanted = choose_communication(steps, work.layout, work.footprint, present, work.may_compress)
+        self.history.is_confirming = wanted != present and len(steps) < MEASURED_STEPS
+        if self.history.is_confirming:
             return
         steps.clear()
-        if change is None:
+        if wanted == present:
             return
-        self.history.advice = replace(self.advice, communication=change.communication, reason=change.reason)
-        if _is_rank_0() and change.is_recovery:
-            log_event(log, "interconnect_recovered", step=number, reason=change.reason)
-        elif _is_rank_0():
-            log_event(log, "interconnect_congested", logging.WARNING, step=number, reason=change.reason)
+        reason = f"every rank waits at least {waiting_share(step.ranks):.0%} of a step for communication"
+        self.history.advice = replace(self.advice, communication=wanted, reason=reason)
+        if get_rank() == 0 and wanted == USUAL:
+            log_event(log, "interconnect_recovered", step=number)
+        elif get_rank() == 0:
+            log_event(log, "interconnect_congested", logging.WARNING, step=number, reason=reason, **asdict(wanted))
 
     def _alert(self, alerts: Sequence[Alert], step: int) -> None:
         """Log the alerts that were absent from the previous profiled step."""
-        could_compress = self.settings.adapt and self.workload.layout.dp > 1 and self.workload.probe_link is None
+        could_compress = self.settings.adapt and self.workload.layout.dp > 1 and not self.workload.may_compress
         for alert in alerts:
-            if alert.kind in self.history.alerts or not _is_rank_0():
+            if alert.kind in self.history.alerts or get_rank() != 0:
                 continue
             fields: dict[str, Any] = {"step": step, "reason": alert.text}
             if alert.kind == "links" and could_compress:
@@ -238,15 +226,3 @@ def _try_write(write: Callable[[], None]) -> bool:
         log_event(log, "observation_lost", logging.WARNING, error)
         return False
     return True
-
-
-def _is_rank_0() -> bool:
-    return dist.get_rank() == 0
-
-
-def _all_gather(own: RankStep) -> tuple[RankStep, ...]:
-    """Gather every rank's measurements in rank order. Collective."""
-    table = torch.zeros(dist.get_world_size(), len(own.numbers()), dtype=torch.float64)
-    table[dist.get_rank()] = torch.tensor(own.numbers(), dtype=torch.float64)
-    dist.all_reduce(table)
-    return tuple(RankStep.from_numbers(numbers) for numbers in table.tolist())

@@ -38,15 +38,15 @@ def run_site(home, kind):
 @pytest.mark.parametrize(
     ("kind", "expected"),
     [
-        ("dp", ["in bfloat16", "in float32 again"]),
-        ("shard", ["accumulating gradients over 2 micro-batches", "in bfloat16", "in float32 again", "sharded again"]),
+        ("dp", ["once_per_step=False keep_weights=False compress=True", "interconnect_recovered"]),
+        ("shard", ["once_per_step=True keep_weights=True compress=True", "interconnect_recovered"]),
     ],
     ids=["dp", "shard"],
 )
 def test_ranks_adapt_to_congestion_and_return_to_full_precision(tmp_path, kind, expected):
     rounds, events = run_site(tmp_path, kind)
     assert len(events) == len(expected), events
-    assert all(text in event for text, event in zip(expected, events, strict=True)), events
+    assert all(text.lower() in event.lower() for text, event in zip(expected, events, strict=True)), events
     assert all(each["counts"] == [[2, 64], [2, 64]] for each in rounds)
     assert max(each["error"] for each in rounds) < BFLOAT16
     congested = [each["error"] for each in rounds if each["phase"] == "congested"]

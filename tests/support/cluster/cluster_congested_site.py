@@ -89,10 +89,10 @@ def main(home, kind):
         for _ in range(4):
             train_round("congested")
         return
-    train_until("congested", "in bfloat16")
+    train_until("congested", "interconnect_congested")
     train_round("compressed")
     subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], check=True)
-    train_until("recovering", "sharded again" if layout.shard else "in float32 again")
+    train_until("recovering", "interconnect_recovered")
     train_round("recovered")
 
 

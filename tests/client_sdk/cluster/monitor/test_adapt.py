@@ -92,8 +92,3 @@ def test_alerts_describe_the_bottleneck() -> None:
     ]
     slow_links = find_alerts(ranks(1.0, 1.0, waiting_seconds=3.0), 1.3)
     assert [alert.kind for alert in slow_links] == ["links"]
-
-
-def test_numbers_are_sent_and_received() -> None:
-    sent = replace(IDLE, gpu_share=0.5, data_seconds=0.25)
-    assert RankStep.from_numbers(sent.numbers()) == sent

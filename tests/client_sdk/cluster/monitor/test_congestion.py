@@ -6,7 +6,7 @@ import pytest
 from foedus.client_sdk.cluster.communication import Communication
 from foedus.client_sdk.cluster.monitor.adapt import MeasuredStep
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
-from foedus.client_sdk.cluster.monitor.congestion import Footprint, propose_change
+from foedus.client_sdk.cluster.monitor.congestion import Footprint, choose_communication
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout, adapt_for_dpsgd
 
 REPLICATED, SHARDED = ParallelLayout(dp=2), ParallelLayout(dp=2, shard=True)
@@ -14,7 +14,7 @@ MODEL = Footprint(weight_bytes=1e9, gradient_bytes=1e9)
 PLAIN, LOSSLESS = Communication(), Communication(once_per_step=True, keep_weights=True)
 
 
-def measure(waiting, saving=0.0, free=8e9, micro_batches=8):
+def measure(waiting, free=8e9, micro_batches=8):
     """Return a step of two ranks that compute for one second."""
     rank = RankStep(
         own_seconds=1.0,
@@ -25,22 +25,17 @@ def measure(waiting, saving=0.0, free=8e9, micro_batches=8):
         memory_bytes=1e9,
         free_bytes=free,
     )
-    return MeasuredStep(micro_batches, (rank, rank), saving)
+    return MeasuredStep(micro_batches, (rank, rank))
 
 
-def decide(steps, layout=SHARDED, present=PLAIN, footprint=MODEL):
-    change = propose_change(steps, layout, footprint, present)
-    return change.communication if change else present
+def decide(steps, layout=SHARDED, present=PLAIN, footprint=MODEL, may_compress=False):
+    return choose_communication(steps, layout, footprint, present, may_compress)
 
 
-def test_lossless_measures_come_before_compression():
-    change = propose_change([measure(3.0, saving=0.5)], SHARDED, MODEL, PLAIN)
-    assert change.communication == LOSSLESS
-    assert change.reason == (
-        "every rank waits at least 75% of a step for communication, and has 8 GB free: accumulating gradients over 4 "
-        "micro-batches before reducing them and gathering the weights once per step"
-    )
-    assert decide([measure(1.0, saving=0.4)], present=LOSSLESS) == replace(LOSSLESS, compress=True)
+def test_gradients_are_compressed_only_if_the_site_allows_it():
+    assert decide([measure(3.0)]) == LOSSLESS
+    assert decide([measure(3.0)], may_compress=True) == replace(LOSSLESS, compress=True)
+    assert decide([measure(3.0)], ParallelLayout(tp=2), may_compress=True) == PLAIN, "there are no replicas"
 
 
 def test_unsharded_tensors_need_free_memory():
@@ -51,14 +46,14 @@ def test_unsharded_tensors_need_free_memory():
 
 
 @pytest.mark.parametrize("layout", [REPLICATED, ParallelLayout(dp=2, pp=2, shard=True)], ids=["dp", "pp"])
-def test_other_layouts_compress_only_if_that_saves_time(layout):
-    assert decide([measure(3.0, saving=0.1)], layout) == PLAIN, "latency or idle stages"
-    assert decide([measure(0.1, saving=0.5)], layout) == PLAIN, "computation hides the traffic"
-    assert decide([measure(3.0, saving=1.5)], layout) == Communication(compress=True)
+def test_other_layouts_can_only_compress(layout):
+    assert decide([measure(3.0)], layout) == PLAIN
+    assert decide([measure(0.1)], layout, may_compress=True) == PLAIN
+    assert decide([measure(3.0)], layout, may_compress=True) == Communication(compress=True)
 
 
 def test_a_straggler_or_one_slow_step_is_not_congestion():
-    slow = measure(3.0, saving=1.5)
+    slow = measure(3.0)
     straggler = replace(slow.ranks[1], own_seconds=4.0, waiting_seconds=0.0)
     assert decide([replace(slow, ranks=(slow.ranks[0], straggler))]) == PLAIN
     assert decide([slow, slow, measure(0.1)]) == PLAIN
@@ -70,7 +65,7 @@ def settle(seconds_per_gb, present):
     for _ in range(6):
         gathers, reductions = 1 if present.keep_weights else 8, 1 if present.once_per_step else 4
         traffic = gathers + reductions * (0.5 if present.compress else 1)
-        present = decide([measure(traffic * seconds_per_gb, saving=seconds_per_gb / 2)], present=present)
+        present = decide([measure(traffic * seconds_per_gb)], present=present, may_compress=True)
         if present != seen[-1]:
             seen.append(present)
     return seen

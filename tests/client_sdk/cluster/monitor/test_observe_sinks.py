@@ -15,7 +15,7 @@ from foedus.errors import ConfigError, StoreError
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import ValidationError
 
-RANK = RankStep.from_numbers([1.0, 2.0, 0.5, 0.1, 0.0, 3e9, 4e9, -1.0])
+RANK = RankStep(**dict(zip(RankStep.names(), [1.0, 2.0, 0.5, 0.1, 0.0, 3e9, 4e9, -1.0], strict=True)))
 
 
 def seen(step: int, *ranks: RankStep) -> Observation:
