@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -65,8 +64,11 @@ class Mesh:
         return self.group(self.dp_axis)
 
 
-def make_mesh(layout: ParallelLayout, device_type: str) -> Mesh:
-    """Build the mesh for ``layout``. Collective. Raise ``ConfigError`` if the world size does not match."""
+def make_mesh(layout: ParallelLayout, device_type: str, timeout_seconds: float | None = None) -> Mesh:
+    """Build the mesh for ``layout``. Collective. Raise ``ConfigError`` if the world size does not match.
+
+    Without ``timeout_seconds``, its groups have the backend's timeout: 30 minutes for gloo, and 10 for NCCL.
+    """
     require_supported_layout(layout)
     if dist.get_world_size() != layout.num_ranks:
         raise ConfigError(
@@ -74,20 +76,8 @@ def make_mesh(layout: ParallelLayout, device_type: str) -> Mesh:
             f"but {dist.get_world_size()} were started"
         )
     rep, shard = (1, layout.dp) if layout.shard else (layout.dp, 1)
-    return Mesh(layout, make_device_mesh(device_type, (rep, shard, layout.pp, layout.tp), AXES))
-
-
-def make_device_mesh(device_type: str, shape: tuple[int, ...], names: tuple[str, ...]) -> DeviceMesh:
-    """Build a ``DeviceMesh`` whose groups have the default process group's timeout. Collective.
-
-    torch would give them the backend's default: 30 minutes for gloo, and 10 for NCCL.
-    """
-    mesh = init_device_mesh(device_type, shape, mesh_dim_names=names)
-    if "gloo" in dist.get_backend_config():  # the fake backend has no timeout
-        timeout = dist.distributed_c10d._get_default_group()._get_backend(torch.device("cpu")).options._timeout
-        for group in mesh.get_all_groups():
-            if hasattr(group, "set_timeout"):
-                group.set_timeout(timeout)
-            else:  # older versions of torch
-                dist.distributed_c10d._set_pg_timeout(timeout, group)
-    return mesh
+    devices = init_device_mesh(device_type, (rep, shard, layout.pp, layout.tp), mesh_dim_names=AXES)
+    for group in devices.get_all_groups():
+        if timeout_seconds and hasattr(group, "set_timeout"):  # with torch 2.6, the client notices that steps stall
+            group.set_timeout(timedelta(seconds=timeout_seconds))
+    return Mesh(layout, devices)

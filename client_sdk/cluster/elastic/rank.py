@@ -66,7 +66,7 @@ class RankContext:
     """
 
     env: RankEnv
-    generation: World
+    world: World
     local: LocalJob  # job description and this machine's task entry
     folder: JobFolder
     heartbeat: RankHeartbeat

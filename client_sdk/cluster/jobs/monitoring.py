@@ -64,7 +64,7 @@ def measure_footprint(model: ShardedModel) -> Footprint:
 def _recall_history(rank: RankContext, micro_batch_size: int) -> MonitorHistory:
     """Return the history of the previous training job, or a new one if that job had other settings."""
     job, resident = rank.local.job, rank.resident
-    key = (job.run, job.task, job.settings, rank.generation.layout, micro_batch_size)
+    key = (job.run, job.task, job.settings, rank.world.layout, micro_batch_size)
     if resident.history_key != key:
         resident.history, resident.history_key = MonitorHistory(), key
     return resident.history

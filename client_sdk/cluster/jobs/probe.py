@@ -42,7 +42,7 @@ def run_probe_job(rank: RankContext) -> None:
     data = task.batches(task.train_data(), job.training.batch_size, device)
     if (sample := load_sample_batch(task, data, size)) is None:
         raise ConfigError(f"task {task.name!r} has no examples")
-    with limit_memory(device, rank.generation.local_ranks):
+    with limit_memory(device, rank.world.local_ranks):
         model = add_optimizers(build_unloaded(rank, task, device, data)[0], task, job.training)
         seconds = time_steps(model, sample, size, job.training, rank.heartbeat.report)
     commit_result(rank, JobResult(num_examples=0, metrics={"seconds": seconds}))

@@ -46,7 +46,7 @@ def run_rehearsal_job(rank: RankContext) -> None:
     typical = keep_typical(data)
     observe = cache(partial(observe_structure, runner, losses, typical, job, layout, task.head, ShardedCentredLayer))
     batched = infer_example_losses(task.private_losses, partial(build_on_meta, task))
-    local_ranks = rank.generation.local_ranks
+    local_ranks = rank.world.local_ranks
     search = BatchSearch(
         runner, batched, data, job, spec.settings.micro_batch_size, task.encoder_cache_bytes, local_ranks
     )

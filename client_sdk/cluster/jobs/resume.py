@@ -95,12 +95,12 @@ def open_checkpointer(rank: RankContext, model: ShardedModel, num_examples: int)
         return
     subfolder = f"training-{hashlib.sha256(f'{job.run}/{job.site}'.encode()).hexdigest()[:16]}"
     storage = run_on_all_ranks(lambda: open_storage(str(job.checkpoints), subfolder), "opening the checkpoints")
-    if rank.generation.machines > 1 and "://" not in job.checkpoints:  # several machines and a plain path
+    if rank.world.machines > 1 and "://" not in job.checkpoints:  # several machines and a plain path
         _require_shared(Path(job.checkpoints))
     checkpoints = CheckpointManager(
         storage,
         job=hash_job(job, num_examples),
-        arrangement=rank.generation.layout.model_dump_json(),
+        arrangement=rank.world.layout.model_dump_json(),
         key=bytes.fromhex(rank.local.checkpoint_key),
         keep=job.settings.keep_checkpoints,
     )

@@ -49,7 +49,7 @@ def run_profile_job(rank: RankContext) -> None:
         size = min(size, task.micro_batch_size or size)
     if (sample := load_sample_batch(task, data, size)) is None:
         raise ConfigError(f"task {task.name!r} has no examples to profile with")
-    mesh = make_mesh(rank.generation.layout, device.type)
+    mesh = make_mesh(rank.world.layout, device.type, job.settings.collective_timeout_seconds)
     model = parallelize_model(task, mesh, apply_task_precision(job.settings, task), job.training, device, sample)
     training_job = TrainingJob(run="profile", round=1, site=job.site, training=job.training, seed=job.seed)
     activities = [ProfilerActivity.CPU, *([ProfilerActivity.CUDA] if device.type == "cuda" else [])]

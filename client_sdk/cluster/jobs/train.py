@@ -229,7 +229,7 @@ def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
 
 def _choose_trial_data(rank: RankContext, task: TorchTask, held_out: Data) -> Data:
     """Return the data on which the training loss is tried to split the model. It need not accept held-out batches."""
-    layout, may_differ = rank.generation.layout, task.metrics is not None or task.evaluation_loss is not None
+    layout, may_differ = rank.world.layout, task.metrics is not None or task.evaluation_loss is not None
     # Under DP-SGD, an evaluation must not fail because of a training record.
     if layout.tp * layout.pp == 1 or not may_differ or rank.local.job.unpadded:
         return held_out
@@ -274,7 +274,7 @@ def _build_model(
 
 def build_module(rank: RankContext, task: TorchTask, expected: Layout | None) -> nn.Module:
     """Build the task's model, without the values of its parameters if this rank holds only some of them."""
-    parallel = rank.generation.layout
+    parallel = rank.world.layout
     if parallel.shard or parallel.tp * parallel.pp > 1 or rank.resident.base.is_loaded:
         return build_on_meta(task, expected)
     return task.fresh()
@@ -284,7 +284,8 @@ def parallelize(
     rank: RankContext, task: TorchTask, device: torch.device, module: nn.Module, examples: Data
 ) -> ShardedModel:
     """Divide the model among the ranks, after trial passes on the first examples. Collective."""
-    mesh = rank.resident.mesh = rank.resident.mesh or make_mesh(rank.generation.layout, device.type)
+    timeout = rank.local.job.settings.collective_timeout_seconds
+    mesh = rank.resident.mesh = rank.resident.mesh or make_mesh(rank.world.layout, device.type, timeout)
     sample = load_sample_batch(task, examples, TRIAL_EXAMPLES)
 
     def find_tp(blocks: tuple[str, ...] | None) -> TensorParallelConfig:

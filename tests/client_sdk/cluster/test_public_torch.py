@@ -14,8 +14,6 @@ ALLOWED = {
     "model/meta_init.py": {"_apply", "_C", "_nn", "_parse_to"},
     # Noticing a changed buffer without waiting for a GPU.
     "model/buffers.py": {"_version"},
-    # The timeout of a mesh's process groups.
-    "mesh.py": {"_get_default_group", "_get_backend", "_timeout", "_set_pg_timeout"},
     # Dumping NCCL's state after a hang.
     "elastic/heartbeat.py": {"_C", "_distributed_c10d"},
     # Checkpoints in an object store.
