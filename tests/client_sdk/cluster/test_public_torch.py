@@ -14,6 +14,9 @@ ALLOWED = {
     "model/meta_init.py": {"_apply", "_C", "_nn", "_parse_to"},
     # Noticing a changed buffer without waiting for a GPU.
     "model/buffers.py": {"_version"},
+    # Attributes of our own base classes.
+    "training/method.py": {"_prefetcher"},
+    "training/step.py": {"_parameters", "_weights"},
     # Dumping NCCL's state after a hang.
     "elastic/heartbeat.py": {"_C", "_distributed_c10d"},
     # Checkpoints in an object store.
