@@ -59,6 +59,15 @@ def _make_task(characters_C: Tensor, width: int, depth: int, dropped: float) -> 
         train_data=lambda: training,
         test_data=lambda: test,
         metrics=metrics,
+        tensor_parallel={  # each rank computes its own attention heads
+            "*.query": "colwise",
+            "*.key": "colwise",
+            "*.value": "colwise",
+            "*.out": "rowwise",
+            "*.up": "colwise",
+            "*.down": "rowwise",
+            "head": "vocabulary",
+        },
     )
 
 

@@ -170,7 +170,8 @@ def replicate_batchnorm(device):
         optimizer.step()
     state = model.parts[0].state_dict()
     distance = max(float((state[name].cpu() - value).abs().max()) for name, value in expected.state_dict().items())
-    return {"counters": counters[-1], "distance": distance, "batch_bytes": sum(t.nbytes for t in data.load(indices))}
+    sizes = {"batch_bytes": sum(t.nbytes for t in data.load(indices)), "parameters": len(list(expected.parameters()))}
+    return {"counters": counters[-1], "distance": distance, **sizes}
 
 
 def train_with_frozen_layers(device, batched):

@@ -43,5 +43,6 @@ def test_a_replicated_step_with_batchnorm_synchronises_once(worker, replicas):
         assert rank["distance"] < 1e-10
         # The loss and the two requests to stop and to save.
         assert (rank["counters"]["synchronisations"], rank["counters"]["bytes_to_host"]) == (1, 24)
-    # The batch, and for each replica the two requests and the momentum and width of 53 layers.
-    assert sum(rank["counters"]["bytes_to_device"] for rank in ranks) == ranks[0]["batch_bytes"] + replicas * 16 * 54
+    # The batch, and for each replica the two requests, the momentum and width of 53 layers, and DDP's used parameters.
+    each = 16 * 54 + 4 * ranks[0]["parameters"]
+    assert sum(rank["counters"]["bytes_to_device"] for rank in ranks) == ranks[0]["batch_bytes"] + replicas * each

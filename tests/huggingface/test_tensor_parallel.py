@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 ARCHITECTURES = (*OTHERS, "opt+lora", "qwen3+lora", "odd-heads+lora")
 # Matrices outside the blocks and the vocabulary, and adapters on replicated activations.
 REPLICATED = ("lora_", "embeddings.", "wpe", "embed_positions", "pooler", "classifier", "transform.dense")
+REPLICATED += ("relative_attention_bias",)  # T5's attention gathers its heads
 
 
 def check(name, layout):
@@ -19,7 +20,8 @@ def check(name, layout):
     assert result["loss"] < (1e-3 if is_half else 1e-6)
     assert result["update"] < (0.03 if is_half else 2e-5)
     whole = [key for key in result["whole"] if "word_embeddings" in key or not any(part in key for part in REPLICATED)]
-    assert whole == []
+    # With shard, FSDP alone divides a vocabulary of odd size.
+    assert whole == ([key for key in whole if "wte" in key or "embed_tokens" in key] if layout.shard else [])
 
 
 @pytest.mark.parametrize("name", hf.NAMES)

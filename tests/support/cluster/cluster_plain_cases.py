@@ -12,6 +12,7 @@ from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.training.schedule import batches
+from foedus.client_sdk.training.standardize import Standardize
 from foedus.errors import ConfigError
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -73,6 +74,7 @@ def stack(*layers):
 
 MODELS = {
     "mlp": stack,
+    "quickstart": lambda: nn.Sequential(nn.Flatten(), Standardize(64), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 5)),
     "unused": lambda: Network("plain"),
     "reentrant": lambda: Network("reentrant"),
     "detached": lambda: stack(nn.Linear(8, 8), Detaching(8, 8)),

@@ -16,7 +16,7 @@ def check(*runs):
 
 
 def test_an_mlp_needs_no_declaration():
-    check(("mlp", L(tp=2), {}), ("mlp", L(pp=2), {}))
+    check(*((name, layout, {}) for name in ("mlp", "quickstart") for layout in (L(tp=2), L(pp=2))))
 
 
 def test_weight_decay_spares_unused_and_detached_weights():
