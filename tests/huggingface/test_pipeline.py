@@ -10,7 +10,7 @@ from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 
 pytestmark = pytest.mark.slow
 L, PP = ParallelLayout, ParallelLayout(pp=2)
-MORE = (*OTHERS, "distilbert+lora", "roberta+lora", "qwen2+lora", "opt+lora", "llama+prefix")
+MORE = (*OTHERS, "distilbert+lora", "roberta+lora", "qwen2+lora", "opt+lora")
 SCHEDULES = ("gpipe", "interleaved-1f1b", "interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v")
 
 
@@ -93,3 +93,8 @@ def test_metrics_that_need_the_whole_model_are_refused():
     for (_, generate), (_, hidden) in launch(measure_all, 2, runs):
         assert "use the model's 'generate', but in a pipeline" in generate
         assert "use output_hidden_states, but in a pipeline" in hidden
+
+
+def test_prefix_tuning_is_refused_since_its_cache_skips_the_stages():
+    for (message,) in launch(compare_cases, 2, [Case("llama+prefix", PP)]):
+        assert "a value skips a stage's first block" in message
