@@ -63,6 +63,10 @@ class EvaluationPasses:
         """A task that logs its examples' values needs a pass for each."""
         return LOOP if self.find_logging(single, state) else VMAP
 
+    def ignores_metadata(self, _single: Any, _fill: Fill) -> bool:
+        """A prediction often needs it, as to invert a transform."""
+        return False
+
     def find_logging(self, single: Any, state: ModelState) -> str | None:
         watch = LoggingWatch()
         while True:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
@@ -12,7 +11,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from ..task import no_check
-from ..training.batch_types import map_batch
+from ..training.batch_types import copy_leaf, has_subclass, map_batch
 from ..training.rng import isolated_randomness
 from ..training.schedule import step_seed
 from ..training.trainer import Batches, Loss
@@ -234,9 +233,9 @@ def _add_up(losses: list[tuple[float, int]], metrics: Mapping[Any, Any]) -> Pass
 def copy_batch(batch: Any) -> Any:
     """Copy a batch for the loss, which may modify it."""
 
-    def copy_leaf(leaf: Any) -> Any:
+    def try_copy(leaf: Any) -> Any:
         with suppress(Exception):  # an object that cannot be copied is shared
-            return leaf.clone() if isinstance(leaf, Tensor) else copy.deepcopy(leaf)
+            return leaf.clone() if isinstance(leaf, Tensor) and not has_subclass(leaf) else copy_leaf(leaf)
         return leaf
 
-    return map_batch(copy_leaf, batch)
+    return map_batch(try_copy, batch)

@@ -31,7 +31,7 @@ from .torch_dp_sgd import TaskDpSgd
 from .torch_interface import TaskInterface
 from .typical import is_common, list_typical, round_size
 
-_FEWEST_FORWARD, _FEWEST_COPIES, _MOST_COPIES = 4, 24, 256
+_FEWEST_COPIES, _MOST_COPIES = 24, 256
 _TIMED_SECONDS = 1.0  # the aim for the step with the most copies
 
 
@@ -114,9 +114,8 @@ def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, c
     many = min(_time(step, copies.device) for step in steps)
     empty = _time(partial(method.differentiate, 1, np.arange(0)), copies.device)
     with torch.no_grad(), trial_mode(runner, copies):
-        batch = copies.batch(range(_FEWEST_FORWARD))
-        forward = _time(partial(task.loss, runner.model, batch), copies.device)
-    return _Speed(setup, empty, max(0.0, many - empty) / count, forward / _FEWEST_FORWARD)
+        forward = _time(partial(task.private_losses, runner.model, copies.batch([0]), 1), copies.device)
+    return _Speed(setup, empty, max(0.0, many - empty) / count, forward)
 
 
 def _time(function: Callable[[], Any], device: torch.device) -> float:

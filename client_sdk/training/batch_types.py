@@ -8,11 +8,13 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Hashable, Mapping, MutableMapping, Sequence
 from dataclasses import fields, is_dataclass
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.data import default_collate
 
 _LEAVES = frozenset({Tensor, int, float, bool, str, type(None)})
 
@@ -70,6 +72,45 @@ def to_device(batch: Any, device: torch.device) -> Any:
             return batch
     children = _children(batch)
     return batch if children is None else _rebuild([batch], {k: to_device(v, device) for k, v in children.items()})
+
+
+def collate_records(records: Sequence[Any]) -> Any:
+    """Like ``default_collate``, but a field that holds None or a path becomes a list, as one with strings does."""
+    try:
+        return default_collate(records)  # type: ignore[arg-type]
+    except (TypeError, RuntimeError):
+        children = [_children(record) or {} for record in records]
+        if not all(children) or not any(map(_is_uncollatable, batch_leaves(records))):
+            raise
+    columns = {key: [one[key] for one in children] for key in children[0]}
+    merged = {key: one if any(map(_is_uncollatable, one)) else collate_records(one) for key, one in columns.items()}
+    return _rebuild(records, merged)
+
+
+def _is_uncollatable(value: Any) -> bool:
+    return value is None or isinstance(value, PurePath)
+
+
+def has_subclass(value: Any) -> bool:
+    """Return whether a value is a tensor whose subclass adds only Python behaviour, as MONAI's ``MetaTensor`` does."""
+    kind = type(value)
+    if kind is Tensor or not issubclass(kind, Tensor) or issubclass(kind, torch.nn.Parameter):
+        return False
+    return kind.__torch_dispatch__ is Tensor.__torch_dispatch__
+
+
+def remove_subclass(value: Any) -> Any:
+    """Return a plain view of such a tensor, and any other value as it is."""
+    return value.as_subclass(Tensor) if has_subclass(value) else value
+
+
+def copy_leaf(value: Any) -> Any:
+    """Return a deep copy. ``copy.deepcopy`` rejects many subclasses of a tensor."""
+    if not has_subclass(value):
+        return copy.deepcopy(value)
+    clone = remove_subclass(value).clone().as_subclass(type(value))
+    vars(clone).update(copy.deepcopy(vars(value)))
+    return clone
 
 
 def _children(batch: Any) -> dict[Any, Any] | None:

@@ -29,6 +29,7 @@ from torch.utils.data import (
 
 from ...core.logs import log_event
 from ...errors import ConfigError
+from .batch_types import collate_records
 from .examples import BatchedReads
 from .generators import use_global_generator
 from .loading import Batches, Collate, Examples
@@ -67,6 +68,8 @@ def open_batches(data: Any, batch_size: int, collate: Collate, device: torch.dev
         data, order = _unwrap(data)
     elif not _is_indexable(data) or length_of(data) is None:
         order = _as_stream(data)
+    if collate is default_collate:
+        collate = collate_records
     use_global_generator(data)
     workers = replace(workers, pin_memory=workers.pin_memory and device.type == "cuda")
     return Batches(data, batch_size, collate, device, workers=workers, order=order, batched_reads=reads)

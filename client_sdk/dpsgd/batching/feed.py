@@ -14,6 +14,7 @@ import numpy as np
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import Batches, Load, Prefetcher
 from ...training.schedule import Indices, step_seed
+from ..checks.metadata import strip_metadata
 from ..checks.synthetic import describe_shapes
 from ..loading.failures import FailureLog
 from ..loading.sampling import MicroBatch, PoissonSampler, list_loads
@@ -87,6 +88,7 @@ class Feed:
         self._failures = FailureLog()
         self._shared_errors: list[Exception] | None = None  # of the pass that all replicas run on one example
         self._alone: dict[int, Callable[[], MicroBatch]] = {}  # the examples that wait for a pass of their own
+        self._stripped: set[int] = set()  # the examples that have given up their metadata to share a pass
         self.data_seconds = 0.0
 
     def draw_samples(self, num_units: int, rate: float, steps: range) -> Iterator[tuple[int, Indices]]:
@@ -137,7 +139,7 @@ class Feed:
         for parts in filter(None, self._widen(batches)):
             if self.units.has_people:
                 self.units.begin(self.units.sort(member for part in parts for member in part.members)[0])
-            self._alone = {}
+            self._alone, self._stripped = {}, set()
             yield from self._fill(step, parts)
             for member in self.units.sort(self._alone):
                 self.units.begin(member)
@@ -162,7 +164,7 @@ class Feed:
     def _fill(self, step: int, parts: Sequence[MicroBatch]) -> Iterator[MicroBatch]:
         """Yield the passes for loaded micro-batches, and set aside the examples that run alone."""
         share, stackable = self._share, []
-        for part in parts:
+        for part in parts if share.planner is None else map(partial(self._strip, share.planner), parts):
             if (share.planner or share.padding) and can_stack(part):
                 stackable.append(part)
             else:
@@ -174,6 +176,13 @@ class Feed:
             else:
                 self._set_aside(step, stack, range(len(stack.members)))
 
+    def _strip(self, planner: Planner, part: MicroBatch) -> MicroBatch:
+        single = part.batch if part.size == 1 else select_rows(part.batch, 0)
+        if not planner.may_strip(single, self._share.demand):
+            return part
+        self._stripped.update(part.members)
+        return replace(part, batch=strip_metadata(part.batch), outline=None)
+
     def _stack(self, step: int, parts: Sequence[MicroBatch]) -> Iterator[Stack]:
         key = hashlib.blake2b(f"foedus/dp-sgd/slots/{step}".encode(), key=self._share.secret, digest_size=8).digest()
         return stack_parts(parts, self._share.padding, int.from_bytes(key))
@@ -183,9 +192,10 @@ class Feed:
         has_text = len(stack.members) > 1 and any(isinstance(leaf, str) for leaf in batch_leaves(stack.batch))
         for row in rows:
             member = stack.members[row]
-            self._alone[member] = (
-                partial(self._load_alone, step, member) if has_text else partial(stack.take_single, row)
-            )
+            if has_text or member in self._stripped:
+                self._alone[member] = partial(self._load_alone, step, member)
+            else:
+                self._alone[member] = partial(stack.take_single, row)
 
     def _load_alone(self, step: int, index: int) -> MicroBatch:
         (load,) = self._share.list_loads(step, np.array([index]))

@@ -6,7 +6,6 @@ larger one only if that would fit even if all of its memory grew with the number
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
 import sys
@@ -28,14 +27,15 @@ from ....errors import CannotLearn, ConfigError
 from ...config.data_rules import get_data_rules
 from ...config.devices.memory import free_bytes
 from ...task import TrainingJob
-from ...training.batch_types import batch_leaves, map_batch, to_device
+from ...training.batch_types import batch_leaves, copy_leaf, map_batch, to_device
 from ...training.loading import CPU, Batches
 from ...training.rng import seed_everything
 from ..checks.faults import explain_machine_fault, find_working_example
 from ..checks.logging_watch import find_logging
+from ..checks.metadata import strip_metadata
 from ..checks.passes import open_passes
 from ..checks.probe import Runner, spread_indices
-from ..checks.synthetic import stack_singles
+from ..checks.synthetic import describe_shapes, stack_singles
 from ..encoder_cache.encoders import can_cache
 from ..gradients.model_state import ModelState, local_values
 from ..loading.sampling import micro_batches
@@ -66,7 +66,7 @@ def choose_limit(at_once: int | None, device: torch.device) -> int:
 
 def stack_copies(singles: list[Any]) -> Any:
     """Concatenate batches of one into a new batch, which a pass may change."""
-    return map_batch(copy.deepcopy, stack_singles(singles))
+    return map_batch(copy_leaf, stack_singles(singles))
 
 
 @dataclass(slots=True)
@@ -213,6 +213,7 @@ class BatchSearch:
     def _clip(self, single: Any, size: int) -> None:
         runner, losses, device = self.runner, self.losses, self.data.device
         if isinstance(self._clipper, VmapClipper):
+            single = strip_metadata(single) if describe_shapes(single) is None else single
             batch = stack([single] * size) if size > 1 else single
             with open_group(size):
                 self._clipper(lambda: forward_apart(runner, losses, batch, [0] * size, device), size, ClipBound(1.0))

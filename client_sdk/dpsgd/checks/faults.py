@@ -7,13 +7,11 @@ import subprocess
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch import Tensor
-
 from ....core.memory import is_out_of_memory
 from ....errors import CannotLearn, ConfigError
 from ...config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
-from ...training.batch_types import batch_leaves
 from ..loss.losses import UnsupportedLoss
+from .metadata import watch_subclasses, watch_values
 from .passes import SEE_TRACEBACK, Pass, Passes, read_templates, refuse
 from .synthetic import Template, can_synthesize
 
@@ -33,7 +31,7 @@ def find_working_example(passes: Passes) -> Callable[[], Any] | None:
     faults = []
     for template in read_templates(passes.data, passes.runner.any):
         failed = []
-        for load in template.list_singles():
+        for load in template.list_singles(subclasses_first=True):
             outcome = passes.run(load)
             if outcome.sketch is not None:
                 return load
@@ -87,11 +85,13 @@ def _find_traced_fault(passes: Passes, template: Template, failed: Sequence[Pass
     """Return an error if every pass raised or was detached, without having looked at a value."""
     if passes.runner.any(not all(one.error or one.is_detached for one in failed)):
         return None
-    if not all(leaf is None or isinstance(leaf, Tensor) for leaf in batch_leaves(template.single)):
-        return None  # the uses of other values cannot be traced
     if not can_synthesize(template.single):
         return None
-    outcome = passes.run(template.list_singles()[0], trace=True)
+    load, reads = template.list_singles()[0], list[str]()
+    plain = passes.run(load)
+    outcome = passes.run(lambda: watch_values(watch_subclasses(template.single, load(), reads), reads), trace=True)
+    if reads or repr(outcome.error) != repr(plain.error):  # real metadata may suit the task
+        return None
     if outcome.reads.branched:
         return None
     if outcome.reads.exported and not (outcome.is_detached and outcome.reads.cut_graph):

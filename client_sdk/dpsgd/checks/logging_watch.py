@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import gc
 import weakref
 from dataclasses import replace
@@ -13,7 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ....core.memory import is_out_of_memory
-from ...training.batch_types import batch_leaves, map_batch, to_device
+from ...training.batch_types import batch_leaves, copy_leaf, map_batch, to_device
 from ...training.trainer import Loss
 from ..gradients.model_state import ModelState
 from ..gradients.provenance import force_eager, list_inputs, list_tensors
@@ -34,7 +33,7 @@ def find_logging(runner: Runner, losses: Losses, single: Any, device: torch.devi
     while True:
         try:
             with runner.context(0, device), torch.enable_grad():
-                runner.forward(losses, to_device(map_batch(copy.deepcopy, single), device), 1)
+                runner.forward(losses, to_device(map_batch(copy_leaf, single), device), 1)
         except Exception as error:  # the caller's own passes report it
             if runner.is_sharded and is_out_of_memory(error):
                 raise

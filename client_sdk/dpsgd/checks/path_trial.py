@@ -26,13 +26,15 @@ from ..vmap.group import UnbatchableError, open_group
 from ..vmap.stacks import stack
 from .index_bounds import check_indices
 from .logging_watch import find_logging
+from .metadata import ignores_metadata, strip_metadata
 from .passes import open_passes, read_templates
 from .probe import Probe, Runner
-from .synthetic import FILLS, Fill, describe_shapes, imitate, stack_singles
+from .synthetic import FILLS, Fill, can_synthesize, describe_shapes, imitate, stack_singles
 
 BATCHED, VMAP, LOOP = "batched", "vmap", "one example at a time"
 NO_EXAMPLE = "no synthetic example suits the task, so the memory of a group is unknown"
 
+_USES_METADATA = "the model or the loss uses a tensor subclass or values other than plain, dense tensors"
 _BOUND = ClipBound(1e-3)
 _TOLERANCE = 0.2  # of the clip norm for two examples, which allows for half precision
 _NUM_OTHERS = 4  # that are tried beside the first example, before its own copy
@@ -43,13 +45,21 @@ def try_examples(runner: Runner, losses: Losses, data: Batches, state: ModelStat
     passes = open_passes(runner, losses, data)
     with suppress(CannotLearn):
         for template in read_templates(data, runner.any):
-            if runner.any(describe_shapes(template.single) is None):
-                return LOOP, "the batch holds values other than plain, dense tensors, strings and sizes"
+            single, has_metadata = template.single, runner.any(describe_shapes(template.single) is None)
+            if has_metadata:
+                single = strip_metadata(single)
+                if runner.any(runner.is_sharded or not can_synthesize(template.single)):
+                    return LOOP, "the batch holds values other than plain, dense tensors, strings and sizes"
             for fill in FILLS:
-                outcome = passes.run(partial(imitate, template.single, fill, 0))
+                outcome = passes.run(partial(imitate, single, fill, 0))
                 outcome.error = None  # its traceback would keep copies of the weights alive in a reference cycle
-                if outcome.sketch is not None:
-                    return choose_group_path(runner, losses, data, imitate(template.single, fill, 0), fill, state)
+                if outcome.sketch is None:
+                    continue
+                if has_metadata and runner.any(not ignores_metadata(passes, template.single, fill)):
+                    return LOOP, _USES_METADATA
+                return choose_group_path(runner, losses, data, imitate(single, fill, 0), fill, state)
+            if has_metadata:
+                return LOOP, _USES_METADATA
     return LOOP, NO_EXAMPLE
 
 

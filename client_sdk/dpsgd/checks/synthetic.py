@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import PurePath
 from typing import Any, Literal
 
 import numpy as np
@@ -12,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ...training.batch_types import batch_leaves, batch_structure, describe_batch, map_batch
+from ...training.batch_types import batch_leaves, batch_structure, describe_batch, has_subclass, map_batch
 from ...training.loading import Collate, collate_copies
 from ..loading.sampling import concatenate, group_by_shape
 from ..vmap.group import is_dense
@@ -27,14 +29,21 @@ _WORDS = ("the", "of", "and", "one", "two", "red", "blue", "left")
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """An example or a batch of one to imitate, and the function that merges such imitations into a batch."""
+    """An example or a batch of one to imitate, and the function that merges such imitations into a batch.
+
+    With ``keeps_subclasses``, each tensor has the class of the original, but none of its attributes.
+    """
 
     original: Any
     merge: Collate
+    keeps_subclasses: bool = False
 
     def make_batch(self, fill: Fill, seeds: Sequence[int]) -> Any:
         """Return a batch with one synthetic example for each seed."""
-        return self.merge([synthesize(self.original, fill, seed) for seed in seeds])
+        examples = [synthesize(self.original, fill, seed) for seed in seeds]
+        if self.keeps_subclasses:
+            examples = [map_batch(_copy_class, self.original, example) for example in examples]
+        return self.merge(examples)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +54,21 @@ class Template:
     single: Any
     collate: Collate
 
-    def list_sources(self) -> list[Source]:
+    def list_sources(self, *, subclasses_first: bool = False) -> list[Source]:
         """Return the ways to imitate the example. There are none if it holds objects of unknown types."""
         # Collated values have the real shapes. Values before the collate function give valid masks and tokens.
         sources = Source(self.single, stack_singles), Source(self.example, partial(collate_copies, self.collate))
-        return [source for source in sources if can_synthesize(source.original)]
+        plain = [source for source in sources if can_synthesize(source.original)]
+        typed = [
+            replace(one, keeps_subclasses=True) for one in plain if any(map(has_subclass, batch_leaves(one.original)))
+        ]
+        typed.reverse()  # a collate function gives a subclass the attributes of a batch
+        return typed + plain if subclasses_first else plain + typed
 
-    def list_singles(self) -> list[Callable[[], Any]]:
+    def list_singles(self, *, subclasses_first: bool = False) -> list[Callable[[], Any]]:
         """Return a function for each source and fill, which makes a synthetic batch of one."""
-        return [partial(source.make_batch, fill, [0]) for source in self.list_sources() for fill in FILLS]
+        sources = self.list_sources(subclasses_first=subclasses_first)
+        return [partial(source.make_batch, fill, [0]) for source in sources for fill in FILLS]
 
 
 def stack_singles(singles: list[Any]) -> Any:
@@ -68,7 +83,7 @@ def can_synthesize(template: Any) -> bool:
 
 
 def synthesize(template: Any, fill: Fill, seed: int) -> Any:
-    """Return a copy of an example or a batch with random values."""
+    """Return a copy of an example or a batch with random values, in plain tensors."""
     return map_batch(partial(_synthesize_leaf, fill, np.random.default_rng([FILLS.index(fill), seed])), template)
 
 
@@ -118,19 +133,29 @@ def _keep_number(original: Any, synthetic: Any) -> Any:
     return original if isinstance(original, int) else synthetic
 
 
+def _copy_class(original: Any, synthetic: Any) -> Any:
+    if not has_subclass(original):
+        return synthetic
+    with suppress(Exception):  # the constructor sets default attributes, but may need more arguments
+        if (built := type(original)(synthetic)).shape == synthetic.shape and built.dtype == synthetic.dtype:
+            return built
+    return synthetic.as_subclass(type(original))
+
+
 def _is_supported(leaf: Any) -> bool:
     if isinstance(leaf, Tensor):
         return leaf.layout == torch.strided and not (leaf.is_nested or leaf.is_quantized)
     if isinstance(leaf, (np.ndarray, np.generic)) and not isinstance(leaf, str):
         return leaf.dtype.kind in "biufc"
-    return leaf is None or isinstance(leaf, (int, float, str))
+    return leaf is None or isinstance(leaf, (int, float, str, PurePath))
 
 
 def _synthesize_leaf(fill: Fill, generator: np.random.Generator, leaf: Any) -> Any:
     if leaf is None:
         return None
-    if isinstance(leaf, str):
-        return " ".join(generator.choice(_WORDS, 8))
+    if isinstance(leaf, str | PurePath):
+        text = " ".join(generator.choice(_WORDS, 8))
+        return text if isinstance(leaf, str) else type(leaf)(text)
     if isinstance(leaf, Tensor):
         is_real = leaf.is_floating_point() or leaf.is_complex()
         return torch.from_numpy(_draw(fill, generator, tuple(leaf.shape), is_real)).to(leaf.dtype)

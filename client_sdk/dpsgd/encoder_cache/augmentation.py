@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 
+from ...training.batch_types import map_batch, remove_subclass
 from ...training.loading import CPU, Batches
 from ...training.rng import isolated_randomness
 from ..checks.digests import hash_batch
@@ -30,7 +31,7 @@ def _varies(data: Batches, index: int) -> bool:
     variants = set()
     for seed in range(_NUM_READS):
         with suppress(Exception), isolated_randomness(seed, CPU):  # training handles the task's errors
-            variants.add(hash_batch(data.load([index])))
+            variants.add(hash_batch(map_batch(remove_subclass, data.load([index]))))
         if len(variants) + _NUM_READS - 1 - seed <= _MAX_VARIANTS:
             return False
     return True

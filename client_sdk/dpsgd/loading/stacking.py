@@ -12,11 +12,13 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_collate
 
 from ...data.people.columns import CollateWithoutPerson, remove_person
+from ...training.batch_types import collate_records
 from ...training.class_numbers import RenumberingCollate, renumber_batch
 from ...training.loading import Batches, Collate
 from ...training.schedule import Indices
 
-_STACKING = (default_collate, torch.tensor, torch.stack)
+_DEFAULTS = (default_collate, collate_records)
+_STACKING = (*_DEFAULTS, torch.tensor, torch.stack)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,9 +78,9 @@ def gather_examples(dataset: Any, indices: Indices) -> list[Any] | None:
 
 
 def _gather_collated(dataset: Any, collate: Collate, indices: Indices) -> Any:
-    if collate is default_collate:
+    if collate in _DEFAULTS:
         return _gather_columns(dataset, indices)
-    if isinstance(collate, CollateWithoutPerson) and collate.collate is default_collate:
+    if isinstance(collate, CollateWithoutPerson) and collate.collate in _DEFAULTS:
         return remove_person(_gather_columns(dataset, indices), collate.column)
     if not isinstance(collate, RenumberingCollate):
         return None

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from ...training.batch_types import has_subclass
 from ...training.trainer import Loss
 from ..gradients.provenance import force_eager
 from ..vmap.group import get_group, is_batched
@@ -62,7 +63,7 @@ class _EmptyMeans(TorchFunctionMode):
         remainder = None
         if name in _LINEAR and self._remainders:
             remainder = self._follow(func, args, kwargs)
-        if self._group is not None and name in _DIVISIONS:
+        if name in _DIVISIONS and (self._group is not None or has_subclass(args[0])):
             args = _mask_numerator(name, args, kwargs)
         result = func(*args, **kwargs)
         with torch._C.DisableTorchFunction():
@@ -94,24 +95,24 @@ class _EmptyMeans(TorchFunctionMode):
 def _find_empty(name: str, args: Any, kwargs: Mapping[str, Any]) -> Tensor | None:
     """Return where an operation's result is a mean over nothing, or None if it cannot be one."""
     first = args[0]
-    if type(first) is not Tensor:
+    if not _is_local(first):
         return None
     if name in _DIVISIONS and len(args) == 2 and _is_term(first):
         count = args[1]
         if not isinstance(count, Tensor):
             return first == 0 if count == 0 else None
-        if type(count) is Tensor and not count.requires_grad and count.shape in ((), first.shape):
+        if _is_local(count) and not count.requires_grad and count.shape in ((), first.shape):
             return (first == 0) & (count == 0)
     if name == "mean" or kwargs.get("reduction") in ("mean", "batchmean"):
         if not first.numel():
             return first.new_ones((), dtype=torch.bool)
-        if "ignore_index" in kwargs and type(args[1]) is Tensor:
+        if "ignore_index" in kwargs and _is_local(args[1]):
             return args[1].long().eq(kwargs["ignore_index"]).all()
     return None
 
 
 def _mask_numerator(name: str, args: Any, kwargs: Mapping[str, Any]) -> Any:
-    """Keep the gradient of 0 / 0 from its numerator under ``vmap``, whose tensors take no hooks."""
+    """Keep the gradient of 0 / 0 from its numerator where a hook cannot: under ``vmap``, and for a subclass."""
     is_empty = _find_empty(name, args, kwargs)
     if is_empty is None or not args[0].requires_grad:
         return args
@@ -119,8 +120,12 @@ def _mask_numerator(name: str, args: Any, kwargs: Mapping[str, Any]) -> Any:
     return fill(args[0], is_empty, 0), *args[1:]
 
 
+def _is_local(value: Any) -> bool:
+    return type(value) is Tensor or has_subclass(value)
+
+
 def _is_term(value: Any) -> bool:
-    return type(value) is Tensor and value.dim() <= 1 and value.is_floating_point() and not value.is_sparse
+    return _is_local(value) and value.dim() <= 1 and value.is_floating_point() and not value.is_sparse
 
 
 def _may_be_nan(term: Tensor) -> bool:

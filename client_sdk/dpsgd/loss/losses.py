@@ -9,6 +9,7 @@ from torch import Tensor
 
 from ....core.memory import is_out_of_memory
 from ...training.attention_masks import keep_attention_masks
+from ...training.batch_types import remove_subclass
 from ...training.trainer import Loss
 from ..loading.failures import release_frames
 from ..loading.sampling import concatenate, group_by_shape
@@ -59,7 +60,7 @@ class Losses:
         """
         try:
             with keep_attention_masks(), self.weights.use():
-                return self._compute(model, batch, size)
+                losses: Tensor = remove_subclass(self._compute(model, batch, size))
         except ValueError as error:
             if NEEDS_BATCH not in str(error):
                 raise
@@ -67,6 +68,7 @@ class Losses:
                 "a BatchNorm layer without running statistics cannot normalize a single example",
                 hint="use GroupNorm or LayerNorm",
             ) from error
+        return losses
 
     def _compute(self, model: Any, batch: Any, size: int) -> Tensor:
         if self.example_losses is not None:

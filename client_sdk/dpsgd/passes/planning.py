@@ -21,8 +21,9 @@ from torch import nn
 from ...config.devices.memory import free_bytes
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
+from ..checks.metadata import strip_metadata
 from ..checks.path_trial import BATCHED, LOOP, VMAP
-from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate, vary
+from ..checks.synthetic import FILLS, Fill, can_synthesize, describe_schema, describe_shapes, imitate, vary
 from ..gradients.model_state import ModelState
 from ..gradients.substitutes import substitute_values
 from ..loading.failures import release_frames
@@ -54,6 +55,7 @@ class Passes(Protocol):
     def open_trial(self) -> AbstractContextManager[None]: ...
     def find_logging(self, single: Any, state: ModelState) -> str | None: ...
     def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str: ...
+    def ignores_metadata(self, single: Any, fill: Fill) -> bool: ...
     def prepare_trial(self, part: MicroBatch) -> Trial: ...
 
 
@@ -89,6 +91,7 @@ class _Shape:
         single: A synthetic batch of one that suits the task, with the ``fill`` and the sign of the weights that it had.
         cost: That of a pass with two slots.
         slot_bytes: The memory of each further slot, if that had to be measured.
+        ignored: Whether the task ignores the metadata of examples that have this shape without it, by their schema.
     """
 
     path: str | None = LOOP
@@ -98,6 +101,7 @@ class _Shape:
     cost: CostMeter | None = None
     slot_bytes: float | None = None
     plans: dict[Demand, PassPlan] = field(default_factory=dict)
+    ignored: dict[Hashable, bool] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -117,6 +121,10 @@ class Planner:
         if not demand.has_one_shape or describe_shapes(single) is None:
             return PassPlan()
         return PassPlan(self._path, demand.fit(max(2, demand.expected / 4)))  # few slots waste little to collisions
+
+    def may_strip(self, single: Any, demand: Demand) -> bool:  # noqa: ARG002
+        """Return whether a batch of one can share a pass only without its metadata, and then keeps its gradient."""
+        return False
 
     def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
         """Return the passes for all examples of a stack."""
@@ -159,6 +167,18 @@ class TrialPlanner(Planner):
                 self._choose_path(shape)
             shape.plans[demand] = self._choose_size(shape, demand)
         return shape.plans[demand]
+
+    def may_strip(self, single: Any, demand: Demand) -> bool:
+        if describe_shapes(single) is not None or not can_synthesize(single):
+            return False
+        plain, schema = strip_metadata(single), describe_schema(single)
+        if self.plan(plain, demand).size == 1:
+            return False
+        shape = self._findings.shapes[describe_shapes(plain)]
+        if schema not in shape.ignored:
+            with self._open_trial(0, is_positive=shape.is_positive):
+                shape.ignored[schema] = self._passes.ignores_metadata(single, shape.fill)
+        return shape.ignored[schema]
 
     def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
         lost = plan.num_surplus + count_collisions(examples.draws, plan.size) if plan.checked is None else 0

@@ -15,6 +15,8 @@ from ...training.batch_types import to_device
 from ...training.loading import Batches
 from ..checks.index_bounds import check_indices
 from ..checks.logging_watch import find_logging
+from ..checks.metadata import ignores_metadata
+from ..checks.passes import open_passes
 from ..checks.path_trial import choose_group_path
 from ..checks.probe import Runner
 from ..checks.synthetic import Fill
@@ -117,6 +119,10 @@ class TrainingPasses:
     def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str:
         """Return the path for a shape. Other replicas do not have this shape at the same time."""
         return choose_group_path(self.runner.without_ranks(), self.losses, self.data, single, fill, state)[0]
+
+    def ignores_metadata(self, single: Any, fill: Fill) -> bool:
+        """Return whether examples like this one may run as plain tensors."""
+        return ignores_metadata(open_passes(self.runner.without_ranks(), self.losses, self.data), single, fill)
 
     def prepare_trial(self, part: MicroBatch) -> Callable[[Callable[[ExampleGroup], None]], list[Tensor]]:
         """Return a function that runs a pass, and returns its gradients' factors and norms."""

@@ -18,6 +18,7 @@ from torch.autograd.graph import get_gradient_edge
 from torch.overrides import TorchFunctionMode
 
 from ....errors import ConfigError
+from ...training.batch_types import remove_subclass
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.fallback import Fallback, is_checkpointed
 from ..gradients.layer_rules import LayerCall, WeightRule, match_rules, validate_norm_layers
@@ -264,7 +265,7 @@ class Capture(TorchFunctionMode):
 
     def _tap_output(self, output: Tensor, given: Tensor, rules: Sequence[WeightRule]) -> Tensor:
         needs_input = any(rule.needs_input for rule in rules)
-        input_B, version = given.detach() if needs_input else torch.empty(0), given._version
+        input_B, version = remove_subclass(given.detach()) if needs_input else torch.empty(0), given._version
 
         def receive(grad_B: Tensor) -> None:
             if needs_input and input_B._version != version:

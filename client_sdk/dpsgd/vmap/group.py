@@ -255,18 +255,18 @@ class ExampleGroup:
         if isinstance(leaf, Tensor):
             return self.wrap(leaf)
         if isinstance(leaf, str):
-            return _UnreadText(self)
+            return UnreadText(self.refuse)
         return leaf
 
 
-class _UnreadText:
-    """Replaces a string of the batch, such as a file name. The pass ends if the task reads it."""
+class UnreadText:
+    """Replaces a string of the batch, such as a file name. It calls ``refuse`` if the task reads it."""
 
-    def __init__(self, group: ExampleGroup) -> None:
-        self._group = group
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+        self._end_pass = refuse
 
     def _refuse(self, *_arguments: Any) -> NoReturn:
-        self._group.refuse("the model or the loss reads a string of the batch")
+        self._end_pass("the model or the loss reads a string of the batch")
 
     def __getattr__(self, name: str) -> Any:
         getattr("", name)  # hasattr() must answer as for a string
