@@ -1,4 +1,4 @@
-"""Run a torch task's real examples one at a time, to find those that DP-SGD would count as zero.
+"""Run a torch task's real examples through the code of a study, to find those that would count as zero.
 
 The results depend on private records, so only commands that send nothing may use them.
 """
@@ -12,29 +12,36 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from itertools import islice
 
+import numpy as np
 from torch import nn
 
+from ...errors import ConfigError
+from ...plan import ExamplePrivacy, LocalTraining
 from ..dpsgd.checks.learnability import GUARD_MEANS
 from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.probe import spread_indices
-from ..dpsgd.gradients.model_state import ModelState, frozen_statistics
-from ..dpsgd.paths.clipper import SingleExampleClipper
-from ..dpsgd.paths.clipping import ClipBound
+from ..dpsgd.encoder_cache.store import OutputStore
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.loading.failures import LoadError, collect_failures
+from ..dpsgd.loading.sampling import micro_batches
 from ..dpsgd.precision import AutocastRunner
+from ..task import DpSgdParameters, TrainingJob
+from ..tasks.torch_dp_sgd import TaskDpSgd
+from ..tasks.torch_evaluation import Evaluator, SeparateEvaluation
 from ..tasks.torch_task import TorchTask
-from ..training.batch_types import to_device
 from ..training.datasets import distinct_examples
 from ..training.examples import read_example
-from ..training.loading import CPU, Batches, collate_copies
+from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness
+from ..training.schedule import Indices
 from ..training.standardize import list_layers, substitute_outputs
-from ..training.trainer import module_mode
 from .batch_effects import describe_batch_effect
 from .findings import Finding
 
 _SPREAD = 256  # examples that are tried first, from all over the dataset
+_AT_ONCE = 16  # the most examples between two looks at the clock
 _MAX_NAMED = 5
 _MAX_SHARE = 0.05  # of examples that count as zero
 _FEWEST, _MOST = 64, 1000  # examples in the trial before a run, if none counts as zero and if some do
@@ -59,11 +66,6 @@ class ExampleScan:
     num_unreadable: int = 0
     errors: dict[int, str] = field(default_factory=dict)
     norms: dict[int, float] = field(default_factory=dict)
-
-    @property
-    def may_need_batches(self) -> bool:
-        """Whether every example was read but then raised, as in a task that cannot handle a batch of one."""
-        return len(self.errors) == self.num_tried > 0 and not self.num_unreadable
 
     @property
     def num_dropped(self) -> int:
@@ -131,59 +133,92 @@ def describe_training_fault(task: TorchTask, *, compares_batches: bool) -> str:
 def scan_training_set(
     task: TorchTask, module: nn.Module | None, seconds: float, limit: int | None = None
 ) -> ExampleScan | None:
-    """Read and collate the training examples for up to ``seconds``, and differentiate them if there is a module.
+    """Run the training examples through steps of DP-SGD for up to ``seconds``. Without a module, only load them.
 
     With a ``limit``, a random sample of that size is tried. Returns None for a stream.
+
+    Raises:
+        ConfigError: the model or the loss does not support DP-SGD.
     """
-    data = task.batches(task.train_data(), 1, CPU)
+    data = _list_examples(task.batches(task.train_data(), 1, CPU))
+    if data is None or module is None or not len(data.examples):
+        return data if data is None else _scan(data, partial(_load, data), seconds, limit)
+    data, count = replace(data, device=task.checked_device), len(data.examples)
+    privacy, training = ExamplePrivacy(noise_multiplier=1.0, tune="none"), LocalTraining(steps=1)
+    job = TrainingJob(run="scan", round=1, site="scan", training=training, seed=0, privacy=privacy)
+    terms = DpSgdParameters(privacy, count, min(count, _AT_ONCE), steps=1, noise_multiplier=1.0)
+    state = ModelState(module.to(data.device), parameters=False)  # the model function may return one module every time
+    try:
+        with collect_failures():  # a study's own step logs the warnings
+            step = TaskDpSgd(task).build(terms, job, module, data, None, store=OutputStore(task.encoder_cache_bytes))
+
+        def differentiate(scan: ExampleScan, indices: Indices) -> None:
+            with collect_failures() as errors:
+                norms = step.measure_norms(indices)
+            scan.norms |= {index: norms[index] for index in indices.tolist() if index in norms}
+            scan.errors |= {index: _describe(error) for index, error in errors.items()}
+
+        return _scan(data, differentiate, seconds, limit)
+    finally:
+        state.restore()
+        TaskDpSgd(task).begin_run("")
+
+
+def scan_held_out_set(task: TorchTask, module: nn.Module | None, seconds: float) -> ExampleScan | None:
+    """Evaluate the held-out examples privately for up to ``seconds``. Without a module, only load them.
+
+    Returns None for a stream or no data.
+    """
+    held_out = task.test_data()
+    if held_out is None or (data := _list_examples(task.test_batches(held_out, CPU))) is None:
+        return None
     if module is None:
-        return _scan(data, None, seconds, limit)
-    device, losses = task.checked_device, task.private_losses
-    runner, clipper = AutocastRunner(module.to(device), task.precision, device), SingleExampleClipper(module)
-    with module_mode(module, training=True), frozen_statistics(module):
-        state = ModelState(module, losses.loss, losses.example_losses)
+        return _scan(data, partial(_load, data), seconds)
+    errors: dict[str, Exception] = {}
+    on_device = replace(data, device=task.checked_device)
+    evaluation = SeparateEvaluation(
+        Evaluator.for_task(task), module.to(on_device.device), on_device, errors.__setitem__
+    )
 
-        def measure_norm(single: Any) -> float:
-            try:
-                forward = partial(runner.forward, losses, to_device(single, device), 1)
-                return float(clipper(forward, 1, ClipBound(1.0)).norms_B[0])
-            finally:
-                state.restore()
+    def evaluate(scan: ExampleScan, indices: Indices) -> None:
+        for index in indices.tolist():
+            evaluation.evaluate(index)
+            if error := errors.pop("example_not_evaluated", None):
+                scan.errors[index] = _describe(error)
 
-        return _scan(data, measure_norm, seconds, limit)
+    return _scan(data, evaluate, seconds)
 
 
-def scan_held_out_set(task: TorchTask, seconds: float) -> ExampleScan | None:
-    """Read and collate the held-out examples for up to ``seconds``. Returns None for a stream or no data."""
-    data = task.test_data()
-    return None if data is None else _scan(task.test_batches(data, CPU), None, seconds)
+def _list_examples(data: Batches) -> Batches | None:
+    return None if data.is_stream else replace(data, examples=distinct_examples(data), order=None)
+
+
+def _load(data: Batches, scan: ExampleScan, indices: Indices) -> None:
+    scan.errors |= {part.members[0]: part.error for part in micro_batches(data, indices, 1, b"", 0) if part.error}
+
+
+def _describe(error: Exception) -> str:
+    return str(error) if isinstance(error, LoadError) else f"{type(error).__name__}: {error}"
 
 
 def _scan(
-    data: Batches, measure_norm: Callable[[Any], float] | None, seconds: float, limit: int | None = None
-) -> ExampleScan | None:
-    if data.is_stream:
-        return None
-    examples = distinct_examples(data)
-    scan, deadline = ExampleScan(len(examples)), time.monotonic() + seconds
+    data: Batches, run: Callable[[ExampleScan, Indices], None], seconds: float, limit: int | None = None
+) -> ExampleScan:
+    scan, deadline = ExampleScan(len(data.examples)), time.monotonic() + seconds
     indices = spread_indices(scan.total, _SPREAD)
     if limit is not None:
         indices = iter(random.Random(0).sample(range(scan.total), min(limit, scan.total)))
     with isolated_randomness(0, CPU):
-        for index in indices:
-            was_read = False
-            try:
-                example = read_example(examples, index)
-                was_read = True
-                single = collate_copies(data.collate, [example])
-                if measure_norm is not None:
-                    scan.norms[index] = measure_norm(single)
-            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-                scan.errors[index] = f"{type(error).__name__}: {error}"
-                scan.num_unreadable += not was_read
-            scan.num_tried += 1
+        while chosen := list(islice(indices, np.clip(scan.num_tried, 1, _AT_ONCE))):
+            run(scan, np.array(chosen))
+            scan.num_tried += len(chosen)
             if time.monotonic() > deadline:
                 break
+        for index in scan.errors:
+            try:
+                read_example(data.examples, index)
+            except Exception:  # noqa: BLE001  (a task's own code may raise anything)
+                scan.num_unreadable += 1
     return scan
 
 
@@ -193,13 +228,17 @@ def check_examples(suffix: str, task: TorchTask, seconds: float, *, run_model: b
     ``suffix`` ends the name of each finding.
     """
     module = task.fresh() if run_model and task.train_function is None else None
-    scans = {"training": scan_training_set(task, module, seconds), "held-out": scan_held_out_set(task, seconds)}
+    try:
+        training = scan_training_set(task, module, seconds)
+    except ConfigError:  # the rehearsal names the cause
+        training = scan_training_set(task, None, seconds)
+    scans = {"training": training, "held-out": scan_held_out_set(task, None, seconds)}
     findings = []
     for kind, scan in scans.items():
         if scan is None:
             continue
         finding = scan.report(f"{kind} examples{suffix}")
-        if scan.may_need_batches:
+        if len(scan.errors) == scan.num_tried > 0 and not scan.num_unreadable:
             detail = f"warning: no example works alone, as DP-SGD would need: {next(iter(scan.errors.values()))}"
             finding = replace(finding, ok=True, detail=detail, hint="")
         elif finding.ok and scan.norms and (dropped := scan.describe_dropped()):

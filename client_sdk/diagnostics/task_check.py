@@ -193,7 +193,7 @@ def _check_run(
             if hasattr(task, "ranks"):  # a cluster's model may not fit in this process
                 _read_examples(report, torch_task, seconds)
             else:
-                _check_examples(report, torch_task, initial, job, seconds)
+                _check_examples(report, torch_task, initial, plan, seconds)
                 _check_augmentation(report, torch_task, job)
     if job.privacy is None or report.dp_sgd is not None:
         with use_labels(initial.layout.labels):
@@ -298,15 +298,17 @@ def _read_examples(report: TaskReport, task: TorchTask, seconds: float) -> None:
     report.findings += check_examples("", task, seconds, run_model=False)
 
 
-def _check_examples(report: TaskReport, task: TorchTask, initial: Model, job: TrainingJob, seconds: float) -> None:
+def _check_examples(report: TaskReport, task: TorchTask, initial: Model, plan: Plan, seconds: float) -> None:
     from ..training.conversion import load_model  # these import torch, which other tasks do not need
     from .example_scan import check_examples, scan_held_out_set, scan_training_set
 
-    if job.privacy is None or task.train_function is not None:
+    if plan.example_privacy is None or task.train_function is not None:
         report.findings += check_examples("", task, seconds, run_model=True)
         return
     load_model(module := task.fresh(), initial)
-    training, held_out = scan_training_set(task, module, seconds), scan_held_out_set(task, seconds)
+    training = scan_training_set(task, module, seconds)
+    with use_labels(initial.layout.labels):
+        held_out = scan_held_out_set(task, module if plan.evaluation.every else None, seconds)
     if training is not None:
         report.findings.append(training.report("training examples"))
     if held_out is not None:

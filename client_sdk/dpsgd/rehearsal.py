@@ -91,7 +91,7 @@ def rehearse(
         for _ in step(synthetic, _plan_step(job, len(people or synthetic.examples)), people):
             has_failed = len(errors) >= NUM_EXAMPLES
             if runner.any(has_failed):  # these examples had a gradient, so their values are not the cause
-                raise explain_machine_fault(errors[0] if has_failed else None)
+                raise explain_machine_fault(errors[min(errors)] if has_failed else None)
             errors.clear()
     return True
 

@@ -188,6 +188,22 @@ class DpSgd:
         sums = self._sum_one_sample(feed, clip, rate, outputs)
         return {name: self.ranks.sum_over_replicas(values) for name, values in sums.items()}
 
+    def measure_norms(self, indices: Indices) -> dict[int, float]:
+        """Run a step's passes on some examples, and return the exact gradient norm of each that does not raise.
+
+        The result is not private, and must stay at the site. The step must have no ``people``.
+        """
+        norms: dict[int, float] = {}
+
+        def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = self._clip(units, part, bound)
+            norms.update(zip(part.members, clipped.norms_B.tolist(), strict=True))
+            return clipped
+
+        with module_mode(self.module, training=True):
+            self._sum_clipped(self._feed, clip, 0, indices, self._get_shards())
+        return norms
+
     def try_example(self) -> bool | None:
         """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
         self.module.zero_grad()

@@ -16,13 +16,17 @@ log = logging.getLogger(__name__)
 
 MAX_LOGGED = 10  # examples per round
 
-_collected: ContextVar[list[Exception] | None] = ContextVar("foedus_dp_sgd_failures", default=None)
+_collected: ContextVar[dict[int, Exception] | None] = ContextVar("foedus_dp_sgd_failures", default=None)
+
+
+class LoadError(Exception):
+    """An example cannot be read or collated. The message has the type and the text of the original error."""
 
 
 @contextmanager
-def collect_failures() -> Iterator[list[Exception]]:
-    """Collect the errors of examples that count as zero, and log nothing. This is for synthetic examples only."""
-    errors: list[Exception] = []
+def collect_failures() -> Iterator[dict[int, Exception]]:
+    """Collect the error of each example that counts as zero by its index, and log nothing."""
+    errors: dict[int, Exception] = {}
     token = _collected.set(errors)
     try:
         yield errors
@@ -67,7 +71,7 @@ class FailureLog:
         """Log the single example of ``part``, which raised ``error`` or could not be loaded."""
         (index,), collected = part.members, _collected.get()
         if collected is not None:
-            collected.append(error or ValueError(part.error))
+            collected[index] = error or LoadError(part.error)
         if index not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(index)
             cause = part.error or f"{type(error).__name__}: {error}"
