@@ -21,7 +21,7 @@ from ..core.metrics import warn_dropped
 from ..errors import TaskFailed
 from ..plan import Evaluation, EvaluationPrivacy
 from .accounting.calibration import find_noise_multiplier
-from .evaluation_counts import clip_counts, compute_weights
+from .evaluation_counts import clip_counts, compute_weights, count_scans
 from .events import Gaussian
 from .mechanisms import gaussian as gaussian_noise
 from .secagg.crypto.prg import Ring
@@ -199,11 +199,23 @@ def _count_clipped(example: Contribution, layout: CountLayout | None) -> npt.NDA
     return clip_counts(example.count(layout), layout)
 
 
+def sum_units(
+    examples: Iterable[Contribution], privacy: EvaluationPrivacy, layout: CountLayout | None = None
+) -> npt.NDArray[np.float64]:
+    """Return ``sum_clipped``, with the counts of a segmentation from ``count_scans``. It has the same sensitivity."""
+    if layout is None or not layout.is_segmentation:
+        return sum_clipped(examples, privacy, layout)
+    units = list(examples)
+    sums_K = sum_clipped(units, privacy, layout)
+    sums_K[-layout.size :] = count_scans(units, layout) * sensitivity(privacy, layout) * math.sqrt(COUNTS_SHARE)
+    return sums_K
+
+
 def _sum_with_noise(
     examples: Iterable[Contribution], privacy: EvaluationPrivacy, event: Gaussian, layout: CountLayout | None
 ) -> tuple[npt.NDArray[np.float64], float]:
-    """Return ``sum_clipped`` with the noise of ``event``, and the standard deviation of that noise."""
-    sums_K = sum_clipped(examples, privacy, layout)
+    """Return ``sum_units`` with the noise of ``event``, and the standard deviation of that noise."""
+    sums_K = sum_units(examples, privacy, layout)
     deviation = gaussian_noise.deviation(event.noise_multiplier, sensitivity(privacy, layout), len(sums_K))
     # Noise is added on a grid, because the low bits of a floating-point sum could reveal its exact value.
     gaussian_noise.to_grid(sums_K, deviation)

@@ -1,33 +1,84 @@
-"""The bounded contribution of one example to the counts of private evaluation. Shape suffixes: K counters."""
+"""The bounded contribution of one privacy unit to noisy counts. Shape suffixes: K counters, S scans."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from functools import lru_cache
 
 import numpy as np
 
 from ..core.counts.layout import OFFSET_STEPS, CountLayout
+from ..core.counts.predictions import CountedMetrics, Predictions
 from ..core.counts.ranks import Floats, Integers
 
 # Relative squared norm of each section. A histogram has many bins, so it needs more of the budget than a table.
 _SHARES = {"table": 1.0, "calibration": 1.0, "ranks": 3.0}
 _OFFSET_WEIGHT = 10.0  # a probability is at most 0.05 from the centre of its bin
+# The same for a segmentation, whose structures share the rest.
+_FIXED_MASK_SHARE, _MEAN_SHARE = 0.375, 0.375
+_SCORE_WEIGHTS = np.sqrt([1, 1, 8])  # x² + (1 - x)² + 8 x² (1 - x)² is at most 1, so the variance costs nothing
 
 
 def clip_counts(counts_K: Integers, layout: CountLayout) -> Floats:
     """Weight one example's counts, and scale them down to an L2 norm of at most 1.
 
-    The weights give one prediction a norm of at most 1, so only examples with several, such as images, are scaled.
+    The weights give one prediction a norm of at most 1, so only examples with several, such as texts, are scaled.
     """
     weighted_K = counts_K * compute_weights(layout)
-    return weighted_K / max(1.0, float(np.linalg.norm(weighted_K)))
+    limit = math.sqrt(1 - _FIXED_MASK_SHARE * layout.is_segmentation)
+    return weighted_K / max(1.0, float(np.linalg.norm(weighted_K)) / limit)
+
+
+def count_scans(units: Iterable[object], layout: CountLayout) -> Floats:
+    """Return the weighted counts of a segmentation. A unit is an example, or a list of a person's examples.
+
+    A unit adds the means over its scans, and its scans share one weight in the fit of the fixed mask. It thus moves the
+    result by at most the share of its examples that have not failed.
+    """
+    counts_K, firsts, weights = np.zeros(layout.size), [], []
+    for unit in units:
+        examples = _list_examples(unit)
+        counted = [one for one in examples if isinstance(one, CountedMetrics)]
+        sources = [one.source for one in counted if one.can_fill(layout)]
+        if not sources:
+            continue
+        share, models = len(sources) / len(examples), list(map(Predictions.merge, zip(*sources, strict=True)))
+        counts_K += share * clip_counts(CountedMetrics({}, layout, models).count(layout), layout)
+        is_scored_S = ~np.isnan(models[0].score_scans(layout)[:, 0])
+        firsts.append(models[0])
+        weights.append(share * is_scored_S / max(1, is_scored_S.sum()))
+    if firsts:
+        sums_2 = Predictions.merge(firsts).score_fixed_mask(layout, np.concatenate(weights))
+        weights_2 = layout.split(compute_weights(layout))[0]["fixed_mask"]
+        layout.split(counts_K)[0]["fixed_mask"][:] = sums_2 * OFFSET_STEPS * weights_2
+    return counts_K
+
+
+def _list_examples(unit: object) -> list[object]:
+    return unit if isinstance(unit, list) else [unit]
 
 
 @lru_cache(maxsize=16)
 def compute_weights(layout: CountLayout) -> Floats:
     """Return the weight of each counter. Its noise is inversely proportional to it."""
     weights_K = np.ones(layout.size)
+    (_weigh_scans if layout.is_segmentation else _weigh_classes)(layout, weights_K)
+    weights_K.flags.writeable = False
+    return weights_K
+
+
+def _weigh_scans(layout: CountLayout, weights_K: Floats) -> None:
+    weights_K /= OFFSET_STEPS * math.sqrt(layout.num_models)
+    for sections in layout.split(weights_K):
+        sections["fixed_mask"] *= math.sqrt(_FIXED_MASK_SHARE)
+        for name in layout.scan_metrics:
+            sections[name] *= _SCORE_WEIGHTS / math.sqrt(len(layout.scan_metrics))
+            sections[name][0] *= math.sqrt(_MEAN_SHARE)
+            sections[name][1:] *= math.sqrt((1 - _FIXED_MASK_SHARE - _MEAN_SHARE) / len(layout.indices))
+
+
+def _weigh_classes(layout: CountLayout, weights_K: Floats) -> None:
     num_labels = layout.num_classes if layout.kind == "multilabel" else 1
     total = layout.num_models * sum(_SHARES[name] for name in layout.shapes)
     for sections in layout.split(weights_K):
@@ -41,5 +92,3 @@ def compute_weights(layout: CountLayout) -> Floats:
         if layout.ranks and layout.kind == "multiclass":  # an example is positive in one curve and negative in the rest
             sections["ranks"] /= math.sqrt(2)
             sections["ranks"][:, 0] /= math.sqrt(layout.num_classes - 1)
-    weights_K.flags.writeable = False
-    return weights_K

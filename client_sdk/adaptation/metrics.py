@@ -1,6 +1,6 @@
 """Exact metrics with 95% bootstrap intervals. All models get the same resamples, so their differences are paired.
 
-Shape suffixes: S samples, of which the first is the data itself; G groups, P predictions, C classes.
+Shape suffixes: S samples, of which the first is the data itself; G groups, P predictions, C classes, R rows of Dice.
 """
 
 from __future__ import annotations
@@ -32,13 +32,11 @@ def resample(scores: Scores) -> Samples:
     with np.errstate(all="ignore"):
         if scores.classified is not None:
             samples = _classify(scores.classified, weights_SG)
-        if scores.overlaps_GC3 is not None:
-            hits_CS, false_CS, missed_CS = scores.overlaps_GC3.T @ weights_SG.T
-            dice_CS = 2 * hits_CS / (2 * hits_CS + false_CS + missed_CS)
-            samples.metrics["dice"] = _average(list(dice_CS))
+        if scores.dice_GR2 is not None:
+            sums_RS, counts_RS = scores.dice_GR2.T @ weights_SG.T
+            samples.metrics["dice"], dice_CS = sums_RS[0] / counts_RS[0], sums_RS[1:] / counts_RS[1:]
             for index in np.flatnonzero(np.isfinite(dice_CS[:, 0])).tolist():
-                count = int(hits_CS[index, 0] + missed_CS[index, 0])
-                samples.classes[index] = count, {"dice": to_interval(dice_CS[index])}
+                samples.classes[index] = int(counts_RS[1 + index, 0]), {"dice": to_interval(dice_CS[index])}
         samples.metrics["loss"] = weights_SG @ scores.loss_G / (weights_SG @ scores.size_G)
     samples.metrics = {name: values_S for name, values_S in samples.metrics.items() if np.isfinite(values_S[0])}
     return samples

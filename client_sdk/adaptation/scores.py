@@ -1,7 +1,7 @@
 """A model's exact results on some records, and the interface through which a task produces them.
 
 People are dealt at random into groups. Intervals resample the groups, so a task's loss can run on whole batches.
-Shape suffixes: N examples, G groups, P predictions, C classes, O outputs.
+Shape suffixes: N examples, G groups, P predictions, C classes, O outputs, R rows of Dice, S scans.
 """
 
 from __future__ import annotations
@@ -60,12 +60,17 @@ class Classified:
 
 @dataclass(frozen=True, eq=False)
 class Scores:
-    """Each group's summed loss and number of examples, with the predictions or a segmentation's TP, FP and FN."""
+    """Each group's summed loss and number of examples, with the predictions or a segmentation's Dice.
+
+    Attributes:
+        dice_GR2: The sum of the scans' Dice, and their number. Row 0 is the mean over structures, and row 1 + c is
+            class c.
+    """
 
     loss_G: Floats
     size_G: Floats
     classified: Classified | None = None
-    overlaps_GC3: Floats | None = None
+    dice_GR2: Floats | None = None
 
     @property
     def loss(self) -> float:
@@ -80,17 +85,18 @@ class ScoreCollector:
         self.loss_G = np.zeros(len(groups))
         self._size_G = np.array([len(group) for group in groups], float)
         self._rows: list[tuple[Floats, Floats, Integers]] = []
-        self._overlaps_GC3: Floats | None = None
+        self._dice_GR2: Floats | None = None
         self._is_multilabel = False
 
     def add(self, group: int, metrics: PooledMetrics, scores: Any, labels: Any) -> None:
         """Add the predictions of a batch, in any form that ``metrics`` accepts."""
         layout = metrics.layout
-        table = metrics.reduce(scores, labels).table  # also validates them
+        predictions = metrics.reduce(scores, labels)  # also validates them
         if layout.is_segmentation:
-            if self._overlaps_GC3 is None:
-                self._overlaps_GC3 = np.zeros((len(self.loss_G), layout.num_classes, 3))
-            self._overlaps_GC3[group] += table[:, :3]
+            if self._dice_GR2 is None:
+                self._dice_GR2 = np.zeros((len(self.loss_G), 1 + layout.num_classes, 2))
+            dice_SR, rows = predictions.score_scans(layout), [0, *(1 + index for index in layout.indices)]
+            self._dice_GR2[group, rows] += np.nansum([dice_SR, ~np.isnan(dice_SR)], axis=1).T
             return
         logits_PO, labels_PC = metrics._align(_to_array(scores), _to_array(labels))
         known_PC = ~np.isnan(labels_PC) & (labels_PC != IGNORED)
@@ -108,7 +114,7 @@ class ScoreCollector:
     def finish(self) -> Scores:
         """Return the scores of all batches."""
         if not self._rows:
-            return Scores(self.loss_G, self._size_G, None, self._overlaps_GC3)
+            return Scores(self.loss_G, self._size_G, None, self._dice_GR2)
         logits_PO, targets_PC, group_P = map(np.concatenate, zip(*self._rows, strict=True))
         return Scores(self.loss_G, self._size_G, Classified(logits_PO, targets_PC, group_P, self._is_multilabel))
 

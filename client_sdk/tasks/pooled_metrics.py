@@ -1,6 +1,6 @@
 """``PooledMetrics``, the built-in metrics of classification, segmentation and regression tasks.
 
-Shape suffixes: N predictions, C classes.
+Shape suffixes: N predictions, C classes, V points of the grid.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from ...core.counts.layout import (
 )
 from ...core.counts.predictions import CountedMetrics, Predictions
 from ...core.counts.ranks import Booleans, Floats, Integers, compute_exact_auc
+from ...core.counts.segmentation import locate_points, pack_masks
 from ...core.counts.summary import average_defined, summarise
 from ...core.metrics import flatten_metrics
 from ...core.name_lookup import nearest
@@ -47,9 +48,12 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
     "dice", "iou", "precision" and "recall". Regression reports "mae" and "mse". See docs/guides/evaluation.md.
 
     The definitions are scikit-learn's, with ``zero_division=0`` and a threshold of 0.5. Several classes give macro
-    averages, which omit the background in segmentation. Multi-label "accuracy" needs every label to be right. "auc" is
-    one-vs-rest, and is omitted beyond 64 classes. "ece" is the expected calibration error over ten equal bins, of the
-    top class if there are several. A NaN score counts as the worst prediction.
+    averages. Multi-label "accuracy" needs every label to be right. "auc" is one-vs-rest, and is omitted beyond 64
+    classes. "ece" is the expected calibration error over ten equal bins, of the top class if there are several. A NaN
+    score counts as the worst prediction.
+
+    A segmentation's scores have the shape [scans, classes, height, width, ...]. Its metrics are means over the scans,
+    and "dice" is that of MONAI's ``DiceMetric(include_background=False)``.
 
     Attributes:
         kind: "binary", "multiclass", "multilabel", "segmentation" (one class per pixel; 0 is the background),
@@ -92,7 +96,7 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
             )
         layout = CountLayout("binary" if (self.kind, number) == ("multiclass", 2) else self.kind, int(number))
         if layout.is_segmentation:
-            return layout
+            return replace(layout, rates=True)
         return replace(layout, ranks=bool(number <= MAX_CURVES), calibration=self.scores != "margins")
 
     def list_means(self) -> Sequence[str] | None:
@@ -133,6 +137,11 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
             errors_N = np.abs(np.subtract(*predictions.scores_NV.T))
             means = {"mae": float(errors_N.mean()), "mse": float(np.square(errors_N).mean())} if len(errors_N) else {}
             return CountedMetrics(means, self.layout, [predictions])
+        if self.layout.is_segmentation:
+            means = {
+                name: average_defined(predictions.score_scans(self.layout, name)[:, 0]) for name in self.layout.metrics
+            }
+            return CountedMetrics(means, self.layout, [predictions])
         unranked = replace(self.layout, ranks=False)
         metrics = summarise(unranked, join_sections([*predictions.count(unranked).values()]).astype(np.float64)).metrics
         if self.layout.ranks:
@@ -144,12 +153,37 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
         """Return only the predictions that ``compute`` attaches to its result."""
         if self.kind == "regression":
             return _pair_values(_to_array(scores), _to_array(labels))
-        scores_NC, labels_NC = self._align(_to_array(scores), _to_array(labels))
+        scores, labels = _to_array(scores), _to_array(labels)
+        rows = list(self._align(scores, labels))
+        if predicted is not None:
+            rows.append(_to_array(predicted).reshape(rows[1].shape))
+        if not self.layout.is_segmentation or not labels.size:
+            return self._reduce_rows(*rows)
+        shape = list(max(scores.shape, labels.shape, key=len))  # a bare squeeze() drops a batch dimension of 1
+        if rows[0].shape[1] > 1:
+            shape = [len(scores), *scores.shape[2:]]
+        if len(shape) == 1 or shape[1:] == [1] == list(scores.shape[1:]):
+            raise ConfigError(
+                f"PooledMetrics({self.kind!r}) got a flat list of voxels, which does not show where each scan ends",
+                hint="let predict return scores of the shape [scans, classes, height, width, ...]",
+            )
+        points_V, scans = locate_points(tuple(shape[1:])), zip(*(np.split(one, shape[0]) for one in rows), strict=True)
+        return Predictions.merge([self._reduce_scan(points_V, *scan) for scan in scans])
+
+    def _reduce_scan(self, points_V: Integers, scores_NC: Floats, labels_NC: Floats, *chosen: Floats) -> Predictions:
+        found, structures = self._reduce_rows(scores_NC, labels_NC, *chosen), np.array(self.layout.indices)
+        overlaps_C3, labels_CV = found.table[structures, :3], labels_NC[points_V].T
+        present = structures[overlaps_C3[:, 0] + overlaps_C3[:, 2] > 0]
+        masks_CV = labels_CV[present] > 0.5 if self.layout.is_multilabel else np.rint(labels_CV) == present[:, None]
+        totals_3 = np.sign(found.totals_3[[0, 0, 2]])
+        return replace(found, totals_3=totals_3, overlaps=overlaps_C3, masks_MB=pack_masks(masks_CV))
+
+    def _reduce_rows(self, scores_NC: Floats, labels_NC: Floats, predicted_NC: Floats | None = None) -> Predictions:
         if self.scores == "probabilities" and ((scores_NC < 0) | (scores_NC > 1 + 1e-6)).any():
             raise ConfigError("PooledMetrics got probabilities outside [0, 1]", hint='set scores="logits"')
         known_NC = ~np.isnan(labels_NC) & (labels_NC != IGNORED)
         kept_N = known_NC.any(axis=1)
-        chosen = None if predicted is None else _to_array(predicted).reshape(labels_NC.shape)[kept_N]
+        chosen = None if predicted_NC is None else predicted_NC[kept_N]
         scores_NC, labels_NC, known_NC = scores_NC[kept_N], labels_NC[kept_N], known_NC[kept_N]
         is_soft = self.layout.is_multilabel or self.layout.num_classes == 2
         highest, values = 1 if is_soft else self.layout.num_classes - 1, labels_NC[known_NC]
@@ -205,7 +239,6 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
             columns = labels_N[correct_N], predicted_N[~correct_N], labels_N[~correct_N], labels_N[:0]
             table = np.stack([np.bincount(column, minlength=number) for column in columns], axis=1)
         if layout.is_segmentation:
-            table[0] = 0  # the background
             return _without_scores(totals_3, table)
         positive_NC = labels_N[:, None] == np.arange(number)
         odds_NC = np.where(invalid_N[:, None], np.where(positive_NC, -np.inf, np.inf), odds_NC)
@@ -231,7 +264,6 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
         cells = right_NC & positive_NC, wrong_NC & predicted_NC, wrong_NC & positive_NC, right_NC & ~positive_NC
         table = np.stack([cell_NC.sum(axis=0) for cell_NC in cells], axis=1)
         if self.layout.is_segmentation:
-            table[:, 3] = 0  # no metric needs it, and it would dominate a clipped contribution
             return _without_scores(totals_3, table)
         odds_NC = np.where(known_NC, odds_NC, np.nan)
         return Predictions(totals_3, table, odds_NC, positive_NC, _sigmoid(odds_NC[known_NC]), positive_NC[known_NC])

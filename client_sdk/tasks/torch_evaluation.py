@@ -15,6 +15,8 @@ from torch import Tensor, nn
 from torch.utils.data import Subset
 
 from ...core.counts.gain import Gain
+from ...core.counts.layout import Counts
+from ...core.counts.predictions import CountedMetrics
 from ...core.logs import log_event
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
@@ -82,6 +84,7 @@ class Evaluator:
         loss_is_optional: Whether the metrics are reported alone if the loss raises.
         public_class_weights: Whether private evaluation may use the task's own class weights.
         find_units: Groups held-out examples by person, or by record if some are copies.
+        has_people: Whether the task names each example's person.
     """
 
     name: str
@@ -91,6 +94,7 @@ class Evaluator:
     loss_is_optional: bool
     public_class_weights: bool
     find_units: Callable[[Batches], People | None]
+    has_people: bool
 
     @staticmethod
     def for_task(task: EvaluatedTask) -> Evaluator:
@@ -105,7 +109,14 @@ class Evaluator:
             return task.find_units(distinct_examples(batches), batches.check)
 
         return Evaluator(
-            task.name, loss, task.metrics, task.precision, is_optional, task.public_class_weights, find_units
+            task.name,
+            loss,
+            task.metrics,
+            task.precision,
+            is_optional,
+            task.public_class_weights,
+            find_units,
+            task.person is not None,
         )
 
     def evaluate(self, model: Callable[..., Any], batches: Batches, replicas: Replicas | None = None) -> Measurement:
@@ -116,18 +127,27 @@ class Evaluator:
             return evaluate_unpadded(batches, measure) if evaluates_unpadded() else measure(batches)
 
         measured = self._drop_failing_loss(run, _warn_of_loss)
-        gain = Gain.from_text(measured.counts)
-        return measured if gain is None else replace(measured, counts=self._widen_error(gain, batches))
+        gain, metrics = Gain.from_text(measured.counts), measured.metrics
+        if gain is not None:
+            size = self._find_cluster_size(batches)
+            text = replace(gain, deviation=math.sqrt(size) * gain.deviation).to_text() if size else ""
+            measured = replace(measured, counts=text)
+        if self.has_people and isinstance(metrics, CountedMetrics) and metrics.layout.is_segmentation:
+            counts = Counts(metrics.layout, metrics.count(metrics.layout))
+            totals_3 = counts.layout.split(counts.values_K)[0]["totals"]
+            totals_3[1] *= self._find_cluster_size(batches) or totals_3[0]
+            if totals_3[0]:
+                measured = replace(measured, metrics=CountedMetrics(metrics, counts.layout, [counts]))
+        return measured
 
-    def _widen_error(self, gain: Gain, batches: Batches) -> str:
-        """Encode the gain with the standard error that holds if each unit's examples are perfectly correlated."""
+    def _find_cluster_size(self, batches: Batches) -> float | None:
+        """Return the factor by which a mean's variance grows if each unit's examples are perfectly correlated."""
         try:
             units = self.find_units(batches)
-        except ConfigError:  # without valid IDs, the error is unknown
-            return ""
+        except ConfigError:  # without valid IDs, it is unknown
+            return None
         sizes = [len(one) for one in units.examples] if units else [1]
-        factor = math.sqrt(sum(size * size for size in sizes) / sum(sizes))
-        return replace(gain, deviation=factor * gain.deviation).to_text()
+        return sum(size * size for size in sizes) / sum(sizes)
 
     def evaluate_separately(
         self,

@@ -58,6 +58,23 @@ def estimate_rate(hits: float, misses: float, hit_noise: float = 0.0, miss_noise
     return invert_test(hits / count, hits - count * rate_G, variance_G)
 
 
+def estimate_score(sums_3: Floats, noise_3: Floats, cluster_size: float = 1.0) -> Interval | None:
+    """Return the mean of scores in [0, 1] from the sums of x, 1 - x and x (1 - x), and the variances of their noise.
+
+    This is the quasi-binomial interval: Wilson's, with the variance scaled to that of the scores. The scores of a
+    cluster count as one observation.
+    """
+    hits, misses = sums_3[:2].clip(min=0).tolist()
+    count, dispersion = hits + misses, 1.0
+    if (size := count / cluster_size) > 2 and hits * misses > 0:
+        binomial = hits * misses / count
+        doubt = math.sqrt(noise_3 @ [(misses / count) ** 4, (hits / count) ** 4, 1])
+        student = (1 + 1.21 / (size - 2)) ** 2 * size / (size - 1)  # the first factor is (t / z)², to within 3%
+        dispersion = min(1.0, 1e-6 + student * (max(0.0, binomial - sums_3[2]) + doubt) / binomial)
+    scale = dispersion * cluster_size
+    return estimate_rate(hits / scale, misses / scale, *(noise_3[:2] / scale**2))
+
+
 def estimate_mean(value: float, count: float, bounds: tuple[float, float], error: float = 0.0) -> Interval:
     """Return a mean of ``count`` bounded values, whose noise has the standard deviation ``error``.
 

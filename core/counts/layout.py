@@ -33,7 +33,7 @@ COUNTED_METRICS = frozenset({*CLASSIFICATION_METRICS, *SEGMENTATION_METRICS, R2}
 MAX_CLASSES = 30_000
 MAX_CURVES = 64  # classes up to which the AUC is computed
 NUM_CALIBRATION_BINS = 10
-OFFSET_STEPS = 1 << 20  # fixed-point steps per unit of a probability
+OFFSET_STEPS = 1 << 20  # fixed-point steps per unit of a probability, or of a scan's metric
 NOISY_STEPS = 1 << 8  # fixed-point steps per unit of a noisy counter
 MAX_COUNT = 1 << 48  # the counters of 10,000 sites add up within 64 bits
 MAX_TEXT_LENGTH = 2 << 20
@@ -42,7 +42,7 @@ _MAX_MATRIX, _MAX_NOISY_MATRIX = 32, 10  # classes; beyond that, noise would add
 _MAX_MASKED = 450_000  # counters, which must fit into one message
 _SKETCH_COUNTERS = 125_000  # 1 MB under masks, unless the sketches would become too narrow for an error below 0.002
 _MIN_SKETCH_WIDTH, _MAX_SKETCH_WIDTH = 176, 1024
-_LAYOUT = re.compile(rf"1 ({'|'.join(get_args(Kind))}) ([0-9]{{1,5}}) ([01]) ([01]) ([01]) ([12])")
+_LAYOUT = re.compile(rf"1 ({'|'.join(get_args(Kind))}) ([0-9]{{1,5}}) ([01]) ([01]) ([01]) ([12])( [01])?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +56,7 @@ class CountLayout:
         calibration: Whether there are counts by predicted probability.
         noisy: Whether the counts are differentially private.
         num_models: 2 in a personalised run that also evaluates the global model.
+        rates: Whether a segmentation has IoU, precision and recall besides Dice.
     """
 
     kind: Kind
@@ -64,6 +65,7 @@ class CountLayout:
     calibration: bool = False
     noisy: bool = False
     num_models: int = 1
+    rates: bool = False
 
     @property
     def is_segmentation(self) -> bool:
@@ -80,6 +82,16 @@ class CountLayout:
         return self.kind in ("binary", "multiclass") and self.num_classes <= most
 
     @property
+    def indices(self) -> range:
+        """The classes that have metrics of their own: neither the negative class nor the background."""
+        return range(self.kind in ("binary", "segmentation"), self.num_classes)
+
+    @property
+    def scan_metrics(self) -> tuple[str, ...]:
+        """The metrics of a segmentation, each of which has a section."""
+        return SEGMENTATION_METRICS if self.rates else ("dice",)
+
+    @property
     def num_curves(self) -> int:
         """The number of ROC curves."""
         return 1 if self.kind == "binary" else self.num_classes
@@ -93,7 +105,7 @@ class CountLayout:
     def metrics(self) -> list[str]:
         """The names of the metrics that follow from the counts."""
         lacking = {"auc": not self.ranks, "ece": not self.calibration, "accuracy": self.noisy}
-        names = SEGMENTATION_METRICS if self.is_segmentation else CLASSIFICATION_METRICS
+        names = self.scan_metrics if self.is_segmentation else CLASSIFICATION_METRICS
         if self.kind == "regression":
             return [prefix + name for prefix in self.prefixes for name in REGRESSION_METRICS]
         return [prefix + name for prefix in self.prefixes for name in names if not lacking.get(name)]
@@ -104,10 +116,15 @@ class CountLayout:
 
         "totals" holds the numbers of predictions, of entirely correct ones and of those with a NaN score. A row of
         "calibration" holds a bin's negatives, its positives, and their summed distances from the bin's centre.
+
+        A segmentation has the results of ``sum_scores`` and ``score_fixed_mask``. Its "totals" count scans, and the
+        second is the sum of the squares of each person's number of scans.
         """
         if self.kind == "regression":
             return {"table": (NUM_REGRESSION_COUNTERS,)}
         shapes: dict[str, tuple[int, ...]] = {"table": (self.num_classes, self.num_classes if self.has_matrix else 4)}
+        if self.is_segmentation:
+            shapes = {"fixed_mask": (2,), **dict.fromkeys(self.scan_metrics, (1 + len(self.indices), 3))}
         if not self.noisy:
             shapes["totals"] = (3,)
         if self.calibration:
@@ -136,7 +153,8 @@ class CountLayout:
     def restrict(self, names: Iterable[str], *, noisy: bool) -> CountLayout | None:
         """Return the smallest layout that gives the named metrics, or None if they need no counts."""
         wanted = {name.removeprefix(GLOBAL_PREFIX) for name in COUNTED_NAMES.intersection(names, self.metrics)}
-        layout = replace(self, ranks="auc" in wanted, calibration="ece" in wanted, noisy=noisy)
+        rates = self.rates and wanted != {"dice"}
+        layout = replace(self, ranks="auc" in wanted, calibration="ece" in wanted, noisy=noisy, rates=rates)
         return layout if wanted and layout.size <= _MAX_MASKED else None
 
     def describe(self) -> str:
@@ -145,6 +163,8 @@ class CountLayout:
             sums = "sums of the clipped targets and errors"
             return f"noisy counts: a histogram of the errors, and {sums}" if self.noisy else f"exact counts: {sums}"
         parts = ["a confusion matrix" if self.has_matrix else "the correct and wrong predictions of each class"]
+        if self.is_segmentation:
+            parts = [f"sums over the scans of each structure's {', '.join(self.scan_metrics)}", "a fixed mask's dice"]
         parts += ["outcomes by predicted probability"] if self.calibration else []
         if self.ranks:
             parts.append(
@@ -154,16 +174,23 @@ class CountLayout:
 
     def to_text(self) -> str:
         """Encode the layout, after the version of the format."""
-        return f"1 {self.kind} {self.num_classes} {self.ranks:d} {self.calibration:d} {self.noisy:d} {self.num_models}"
+        text = f"1 {self.kind} {self.num_classes} {self.ranks:d} {self.calibration:d} {self.noisy:d} {self.num_models}"
+        return f"{text} {self.rates:d}" if self.is_segmentation else text
 
     @staticmethod
     def from_text(text: str) -> CountLayout:
         """Decode the layout from ``to_text`` or ``Counts.to_text``. Raise ProtocolError if it is invalid."""
         if (match := _LAYOUT.fullmatch(text.partition(":")[0])) is None:
             raise ProtocolError("the counts have an unknown format")
-        num_classes, ranks, calibration, noisy, num_models = map(int, match.groups()[1:])
+        num_classes, ranks, calibration, noisy, num_models = map(int, match.groups()[1:-1])
         layout = CountLayout(
-            cast("Kind", match[1]), num_classes, bool(ranks), bool(calibration), bool(noisy), num_models
+            cast("Kind", match[1]),
+            num_classes,
+            bool(ranks),
+            bool(calibration),
+            bool(noisy),
+            num_models,
+            match[7] == " 1",
         )
         if replace(layout, noisy=False) == REGRESSION:
             return layout
@@ -171,6 +198,7 @@ class CountLayout:
             not (1 if layout.is_multilabel else 2) <= num_classes <= (2 if layout.kind == "binary" else MAX_CLASSES)
             or (ranks and num_classes > MAX_CURVES)
             or (layout.is_segmentation and (ranks or calibration))
+            or layout.is_segmentation != bool(match[7])
             or layout.kind == "regression"
         ):
             raise ProtocolError("the counts have an invalid layout")
@@ -223,6 +251,9 @@ class Counts:
                 raise ProtocolError("a count is negative")
             most = sections["totals"][0] * (layout.num_classes if layout.is_multilabel else 1)
             most_by_section = {"totals": 3, "table": 2, "calibration": 1, "ranks": NUM_SKETCH_ROWS * layout.num_curves}
+            if layout.is_segmentation:
+                most_by_section = dict.fromkeys(sections, 2 * OFFSET_STEPS * (1 + layout.num_classes))
+                most_by_section["totals"] = MAX_COUNT
             if any(one.sum() > most * most_by_section[name] for name, one in tallies.items()):
                 raise ProtocolError("the counts exceed their number of predictions")
 

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import astuple
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
 from .curves import Curve, Fit, denoise, estimate_auc, list_thresholds, to_probability
-from .intervals import Interval, average_intervals, estimate_rate
+from .intervals import Interval, average_intervals, estimate_rate, estimate_score
 from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
 from .predictions import tabulate_matrix
 from .ranks import Floats, compute_sketch_auc
@@ -36,26 +37,30 @@ class Performance:
         num_examples: The number of examples, or 0 to count the predictions. An example's pixels or tokens are not
             independent, so the intervals rest on this number.
         tolerance: The error that an AUC from exact counts may have.
+        num_sites: The number of sites in the sum.
     """
 
     def __init__(
-        self, layout: CountLayout, values_K: Floats, deviation_K: Floats, num_examples: float, tolerance: float = 0.0
+        self,
+        layout: CountLayout,
+        values_K: Floats,
+        deviation_K: Floats,
+        num_examples: float,
+        tolerance: float = 0.0,
+        num_sites: int = 1,
     ) -> None:
         self.layout, self.values_K, self.deviation_K = layout, values_K, deviation_K
-        self._tolerance = tolerance
-        self._sections = layout.split(values_K)[0]
+        self._tolerance, self.num_sites, self.indices = tolerance, num_sites, layout.indices
+        self._sections, self._noise = layout.split(values_K)[0], layout.split(deviation_K)[0]
+        self.num_examples = num_examples
+        if layout.is_segmentation:
+            return
         num_predictions = max(1.0, _count_predictions(layout, self._sections["table"]))
         self.num_examples = num_examples or num_predictions
         self._scale = 1.0  # clipping has given each example of noisy counts a weight of at most 1
         if not layout.noisy:
             self._scale = min(1.0, max(1.0, self.num_examples) / num_predictions)
-        self._noise = layout.split(deviation_K)[0]
         self.table_C4, self.noise_C4 = _tabulate(layout, self._scale * self._sections["table"], self._noise["table"])
-
-    @property
-    def indices(self) -> range:
-        """The classes that have metrics of their own: neither the negative class nor the background."""
-        return range(self.layout.kind in ("binary", "segmentation"), self.layout.num_classes)
 
     @cached_property
     def present(self) -> list[int]:
@@ -92,9 +97,11 @@ class Performance:
 
     def estimate_class(self, metric: str, index: int) -> Interval | None:
         """Return a metric of one class, or None if it is undefined."""
+        if self.layout.is_segmentation:
+            return self._estimate_scans(metric, 1 + self.indices.index(index))
         if metric == "auc":
             return self._aucs.get(index)
-        if metric in ("f1", "dice"):
+        if metric == "f1":
             iou = self.estimate_class("iou", index)
             return iou and Interval(*(2 * one / (1 + one) for one in (iou.value, iou.low, iou.high)))
         hit, misses = _RATES[metric]
@@ -102,8 +109,30 @@ class Performance:
         return estimate_rate(cells_4[hit], cells_4[misses].sum(), noise_4[hit], noise_4[misses].sum())
 
     def estimate(self, metric: str) -> Interval | None:
-        """Return the macro average of a metric over the classes that have it."""
+        """Return the macro average of a metric over the classes that have it, or else its mean over the scans."""
+        if self.layout.is_segmentation:
+            return self._estimate_scans(metric, 0)
         return self.average(self.estimate_class(metric, index) for index in self.indices)
+
+    def _estimate_scans(self, metric: str, row: int) -> Interval | None:
+        cluster_size = 1.0
+        if not self.layout.noisy:  # an example may hold several patches, and a person may have several examples
+            num_scans, squares, _ = self._sections["totals"]
+            cluster_size = max(1.0, squares / max(1.0, min(num_scans, self.num_examples or num_scans)))
+        sums_3, deviation_3 = (one[metric][row] / OFFSET_STEPS for one in (self._sections, self._noise))
+        return estimate_score(sums_3, deviation_3**2, cluster_size)
+
+    def estimate_fixed_mask(self) -> Interval | None:
+        """Return the Dice of each site's best fixed mask, with an interval for the noise alone.
+
+        A mask is fitted to the scans that score it, which is worth about one perfect scan at each site.
+        """
+        # In fixed-point steps, the sampling variance vanishes.
+        found = estimate_rate(*self._sections["fixed_mask"], *self._noise["fixed_mask"] ** 2)
+        count = self.num_examples or self._sections["fixed_mask"].sum() / OFFSET_STEPS
+        if found is None or count <= self.num_sites:
+            return None
+        return Interval(*(max(0.0, 1 - (1 - one) * count / (count - self.num_sites)) for one in astuple(found)))
 
     def average(self, by_class: Iterable[Interval | None]) -> Interval | None:
         """Return the mean of estimates for several classes, which rest on the same examples."""
@@ -136,11 +165,16 @@ class Performance:
     def list_classes(self, *, with_thresholds: bool = True) -> list[dict[str, Any]]:
         """Return the row of each class, or of the most frequent ones if there are very many."""
         names = {"sensitivity": "recall"} | {name: name for name in ("specificity", "precision", "dice", "auc")}
-        counts_C = self.table_C4[:, TP] + self.table_C4[:, FN]
+        if self.layout.is_segmentation:
+            counts_C = np.pad(self._sections["dice"][1:, :2].sum(axis=1) / OFFSET_STEPS, (self.indices.start, 0))
+        else:
+            counts_C = (self.table_C4[:, TP] + self.table_C4[:, FN]) / self._scale
         rows = []
         for index in sorted(sorted(self.indices, key=lambda index: -counts_C[index])[:MAX_CURVES]):
-            row: dict[str, Any] = {"index": index, "count": max(0.0, float(counts_C[index] / self._scale))}
-            row["share"] = min(1.0, max(0.0, float(counts_C[index] / max(1.0, self.table_C4[index].sum()))))
+            row: dict[str, Any] = {"index": index, "count": max(0.0, float(counts_C[index]))}
+            if not self.layout.is_segmentation:
+                share = self._scale * counts_C[index] / max(1.0, self.table_C4[index].sum())
+                row["share"] = min(1.0, max(0.0, float(share)))
             for name, metric in names.items():
                 if metric in self.layout.metrics and (found := self.estimate_class(metric, index)):
                     row[name] = found.to_json()

@@ -1,6 +1,6 @@
 """A site's predictions, and their counts.
 
-Shape suffixes: N predictions, C classes, V ROC curves, K counters.
+Shape suffixes: N predictions, C classes, V ROC curves, K counters, S scans, M masks, B bytes.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from .layout import NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout, Counts, join_sections
 from .ranks import Booleans, Floats, Integers, build_sketch, count_coarse
+from .segmentation import NUM_POINTS, Masks, score_fixed_mask, score_scans, sum_scores
 
 _CALIBRATION_EDGES = np.linspace(0, 1, NUM_CALIBRATION_BINS + 1)[1:-1]
 
@@ -30,6 +31,8 @@ class Predictions:
         positive_NV: Whether that class is the true one.
         confidence_N: The predicted probabilities that calibration checks. Empty without calibration.
         occurred_N: Whether the predicted event occurred.
+        overlaps: A row with the TP, FP and FN of each structure of each scan. Empty without a segmentation.
+        masks_MB: The true mask of each of these structures that is not empty, on the common grid.
     """
 
     totals_3: Integers
@@ -38,6 +41,8 @@ class Predictions:
     positive_NV: Booleans = field(repr=False)
     confidence_N: Floats = field(repr=False)
     occurred_N: Booleans = field(repr=False)
+    overlaps: Integers = field(default_factory=lambda: np.zeros((0, 3), np.int64), repr=False)
+    masks_MB: Masks = field(default_factory=lambda: np.zeros((0, NUM_POINTS // 8), np.uint8), repr=False)
 
     @staticmethod
     def merge(parts: Sequence[Predictions]) -> Predictions:
@@ -49,7 +54,27 @@ class Predictions:
             np.concatenate([part.positive_NV for part in parts]),
             np.concatenate([part.confidence_N for part in parts]),
             np.concatenate([part.occurred_N for part in parts]),
+            np.concatenate([part.overlaps for part in parts]),
+            np.concatenate([part.masks_MB for part in parts]),
         )
+
+    def score_scans(self, layout: CountLayout, metric: str = "dice") -> Floats:
+        """Return a row for each scan, with the mean of a metric over the structures and then each one's value."""
+        return score_scans(self.overlaps.reshape(-1, len(layout.indices), 3), metric)
+
+    def score_fixed_mask(self, layout: CountLayout, weights_S: Floats | None = None) -> Floats:
+        """Return the sums of Dice and of 1 - Dice over the scans, for the best fixed mask."""
+        present_SC = ~np.isnan(self.score_scans(layout)[:, 1:])
+        return score_fixed_mask(present_SC, self.masks_MB, np.ones(len(present_SC)) if weights_S is None else weights_S)
+
+    def _count_scans(self, layout: CountLayout) -> dict[str, Integers]:
+        """Noisy counts are those of one privacy unit: means over its scans, without the fixed mask of all units."""
+        sums = {"fixed_mask": np.zeros(2) if layout.noisy else self.score_fixed_mask(layout)}
+        for name in layout.scan_metrics:
+            sums[name] = sum_scores(self.score_scans(layout, name))
+            if layout.noisy:
+                sums[name] /= np.maximum(sums[name][:, :2].sum(axis=1, keepdims=True), 1)
+        return {name: np.rint(one * OFFSET_STEPS).astype(np.int64) for name, one in sums.items()}
 
     def list_curves(self) -> list[tuple[Floats, Booleans]]:
         """Return the scores of each ROC curve, and which of them are positive."""
@@ -61,6 +86,8 @@ class Predictions:
         sections = {"table": self.table, "totals": self.totals_3}
         if replace(layout, noisy=False).has_matrix and not layout.has_matrix:
             sections["table"] = tabulate_matrix(self.table)
+        if layout.is_segmentation:
+            sections |= self._count_scans(layout)
         if layout.calibration:
             bins_N = np.searchsorted(_CALIBRATION_EDGES, self.confidence_N)
             offsets_N = (self.confidence_N - (bins_N + 0.5) / NUM_CALIBRATION_BINS) * OFFSET_STEPS
@@ -99,7 +126,9 @@ class CountedMetrics(dict[str, float]):
         """Return whether the predictions are of the layout's kind, and have what its sections need."""
         own = self.layout
         alike = (own.kind, own.num_classes, len(self.source)) == (layout.kind, layout.num_classes, layout.num_models)
-        return alike and own.ranks >= layout.ranks and own.calibration >= layout.calibration
+        return (
+            alike and own.ranks >= layout.ranks and own.calibration >= layout.calibration and own.rates >= layout.rates
+        )
 
     def list_pairs(self) -> list[Floats]:
         """Return each prediction of the first model with its target, if this is a regression."""

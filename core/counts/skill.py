@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -24,12 +25,14 @@ class Skill:
         constant: The value of the best constant predictor.
         shuffled: The model's value if each site's labels were shuffled. It exceeds ``constant`` if the model can
             recognise the sites, and these differ in their case mix.
+        fixed_mask: A segmentation's ``constant``, with the interval of its noise.
     """
 
     metric: str
     estimate: Interval
     constant: float
     shuffled: float = 0.0
+    fixed_mask: Interval | None = None
 
     @property
     def baseline(self) -> float:
@@ -39,11 +42,13 @@ class Skill:
     @property
     def margin(self) -> float:
         """The gain over the baseline, in units of the interval's lower half. Above 1, the gain is significant."""
-        return (self.estimate.value - self.baseline) / max(self.estimate.value - self.estimate.low, 1e-9)
+        doubt = self.fixed_mask.high - self.constant if self.fixed_mask else 0.0
+        return (self.estimate.value - self.baseline) / math.hypot(self.estimate.value - self.estimate.low, doubt, 1e-9)
 
     def to_json(self) -> dict[str, Any]:
         """Return the value of "skill" in a round's performance."""
-        return {**self.estimate.to_json(), "metric": self.metric, "constant": self.constant, "baseline": self.baseline}
+        found = {**self.estimate.to_json(), "metric": self.metric, "constant": self.constant, "baseline": self.baseline}
+        return found | ({"fixed_mask": self.fixed_mask.to_json()} if self.fixed_mask else {})
 
 
 def assess_skill(pooled: Performance, sites: Collection[Performance] = ()) -> Skill | None:
@@ -54,8 +59,8 @@ def assess_skill(pooled: Performance, sites: Collection[Performance] = ()) -> Sk
 
 def _compare(pooled: Performance, sites: Collection[Performance]) -> Iterator[Skill]:
     if pooled.layout.is_segmentation:
-        if dice := pooled.estimate("dice"):
-            yield Skill("dice", dice, 0.0)
+        if (dice := pooled.estimate("dice")) and (mask := pooled.estimate_fixed_mask()):
+            yield Skill("dice", dice, float(mask.value), fixed_mask=mask)
         return
     metric, estimate = "auc", pooled.estimate("auc")
     if not pooled.layout.ranks:

@@ -64,10 +64,23 @@ def average_defined(values_C: Floats) -> float:
     return float(defined.mean()) if len(defined) else math.nan
 
 
+def _summarise_scans(layout: CountLayout, sections: Sections) -> Summary:
+    metrics, per_class = {}, {}
+    for name in layout.scan_metrics:
+        means = [
+            hits / (hits + misses) if hits + misses else None for hits, misses, _ in sections[name].clip(0).tolist()
+        ]
+        metrics[name] = math.nan if means[0] is None else means[0]
+        per_class[name] = [None] * layout.indices.start + means[1:]
+    tables = {"per_class": per_class} if layout.num_classes <= MAX_CURVES else {}
+    return Summary(metrics, tables, 0 if layout.noisy else math.ceil(sections["totals"][2]))
+
+
 def _summarise_model(layout: CountLayout, sections: Sections, noise: Sections) -> Summary:
+    if layout.is_segmentation:
+        return _summarise_scans(layout, sections)
     rates = _compute_rates(layout, sections["table"])
     metrics = {name: _average_classes(layout, name, values_C, rates["f1"]) for name, values_C in rates.items()}
-    metrics["dice"], rates["dice"] = metrics["f1"], rates["f1"]
     tables: dict[str, Any] = {}
     if layout.has_matrix:
         tables["confusion_matrix"] = np.rint(np.maximum(sections["table"], 0)).astype(np.int64).tolist()
@@ -105,7 +118,6 @@ def _compute_rates(layout: CountLayout, table: Floats) -> dict[str, Floats]:
             "recall": tp_C / (tp_C + fn_C),
             "specificity": tn_C / (tn_C + fp_C),
             "f1": 2 * tp_C / (2 * tp_C + fp_C + fn_C),
-            "iou": tp_C / (tp_C + fp_C + fn_C),
         }
 
 

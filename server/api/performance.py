@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ...core.output import rank_metrics
 from ...models.card import Table
+from .gain import map_evaluators
 
 Json = Mapping[str, Any]
 
 MAX_THRESHOLDS = 9
+MAX_SITE_METRICS = 4
 SELF_REPORTED = "The metrics are self-reported by the sites, and have not been verified independently."
 _RISKS = {
     "rate_ratio": ("Predicted over observed rate", "1"),
@@ -64,6 +67,31 @@ def tabulate_metrics(estimates: Mapping[str, Json]) -> Table:
     if not constants:
         return Table(("Metric", "Value"), [row[:2] for row in rows])
     return Table(("Metric", "Value", "Constant predictor"), rows)
+
+
+def tabulate_sites(plan: Json, round: Json, sites: Sequence[str]) -> Table:
+    """Return a row for each site, with the metrics that it has sent without masks in a round."""
+    is_masked, evaluators = plan["evaluation"].get("protection", "none") != "none", map_evaluators(round)
+    sent = {name for part in evaluators.values() for name in part["metrics"]}
+    intervals = (round.get("pooled") or {}).get("performance", {}).get("sites", {})
+    names = rank_metrics(sent.intersection(round["evaluation_metrics"]), plan["evaluation"]["metric"])
+    names = sorted(names, key=lambda name: all(name not in one for one in intervals.values()))[:MAX_SITE_METRICS]
+
+    def format_cell(site: str, name: str) -> str:
+        if (value := evaluators[site]["metrics"].get(name)) is None:
+            return "-"
+        interval = intervals.get(site, {}).get(name)
+        # The interval is from the counts, and a task's own metric of that name may differ.
+        fits = interval is not None and interval["low"] <= value <= interval["high"]
+        return format_estimate((interval if fits else {}) | {"value": value})
+
+    rows = []
+    for site in sorted({*sites, *evaluators}):
+        if site in evaluators and evaluators[site]["metrics"]:
+            rows.append((site, f"{evaluators[site]['num_examples']:,}", *(format_cell(site, name) for name in names)))
+        else:
+            rows.append((site, "masked" if is_masked and site in evaluators else "unreported", *"-" * len(names)))
+    return Table(("Site", "Examples", *names), rows)
 
 
 def name_class(row: Json, labels: Sequence[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Literal
 
 from ...core.counts.gain import GAIN
@@ -15,7 +16,6 @@ USEFUL_SHARE = 0.2  # an interval that reaches this allows a useful model
 MOSTLY = 0.5  # the sensitivity below which a class is mostly missed
 RARE_SHARE = 1 / 3  # the true risk of a rarer outcome is mostly below 0.5, even among its cases
 _MAX_MISSED_HIGH = 0.75  # a class whose interval reaches further has too few examples to tell
-_LEAST_DICE = 0.3  # the counts do not show how well one fixed mask would do
 
 
 def get_performance(round: Json) -> Json:
@@ -57,8 +57,11 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
     figures = f"{skill['metric']} {format_interval(skill)} against {skill['constant']:.2f}"
     if skill["metric"] == GAIN:
         figures = f"gain in loss {format_interval(skill)} over each site's best constant"
-    if skill["metric"] == "dice":
-        figures += " for an empty mask"
+    if "fixed_mask" in skill:
+        rival = "a fixed mask that ignores the image"
+    elif skill["metric"] == "dice":
+        figures += " for an empty mask, as this run did not measure a fixed one"
+        finding = "unclear" if finding == "better" else finding
     if skill["constant"] < skill["low"] <= skill.get("baseline", skill["constant"]):
         rival = "one constant per site"
         figures += f", but {skill['baseline']:.2f} comes from the sites' case mixes alone"
@@ -95,14 +98,15 @@ def _judge(skill: Json) -> Finding:
         return "better" if skill["low"] > 0 else "unclear" if skill["high"] > 0 else "no_better"
     constant = skill["constant"]
     least = constant + LEAST_SHARE * (1 - constant)
-    if skill["metric"] == "dice":
-        least = _LEAST_DICE
-    if skill["low"] > skill.get("baseline", constant) and skill["value"] >= least:
+    value, low, high = skill["value"], skill["low"], skill["high"]
+    if mask := skill.get("fixed_mask"):  # it has noise of its own
+        low = value - math.hypot(value - low, mask["high"] - constant)
+        high = value + math.hypot(high - value, constant - mask["low"])
+    if low > skill.get("baseline", constant) and value >= least:
         return "better"
-    high = skill["high"]
-    if skill["metric"] == "auc" and skill["value"] < constant <= high:
+    if skill["metric"] == "auc" and value < constant <= high:
         # A trained model hardly ranks below chance. Such an estimate is noise, and must not rule out a useful model.
-        high += constant - skill["value"]
+        high += constant - value
     if high < constant + USEFUL_SHARE * (1 - constant):
         return "no_better"
     return "unclear"
@@ -111,7 +115,9 @@ def _judge(skill: Json) -> Finding:
 def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str], bool]:
     """Return the classes that a round's model mostly misses, sentences about them, and whether there may be more."""
     performance = get_performance(round)
-    rows = [row for row in performance.get("classes", ()) if "sensitivity" in row]
+    classes = performance.get("classes", ())
+    metric = "sensitivity" if any("sensitivity" in row for row in classes) else "dice"  # under DP, only Dice is known
+    rows = [row for row in classes if metric in row]
     is_binary = performance.get("kind") == "binary" and bool(rows)
     if is_binary and _only_needs_threshold(rows[0]):
         return (), _suggest_threshold(rows[0]) or ["One class is rare, so choose a threshold other than 0.5."], False
@@ -123,7 +129,7 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str], bool]:
             sentences.append(
                 f"Use a threshold below 0.5 for {_join([name_class(round, row['index']) for row in rare])}."
             )
-    rates = {row["index"]: row["sensitivity"] for row in rows}
+    rates = {row["index"]: row[metric] for row in rows}
     if is_binary and "specificity" in rows[0]:
         rates[0] = rows[0]["specificity"]
     low = {name_class(round, index): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
@@ -133,7 +139,7 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str], bool]:
     if doubtful := [name for name in missed if name not in certain]:
         sentences.append(f"It may miss most examples of {_join(doubtful)}.")
     if missed:
-        sentences.append(f"Its sensitivity for {missed[0]} is {format_interval(low[missed[0]])}.")
+        sentences.append(f"Its {metric} for {missed[0]} is {format_interval(low[missed[0]])}.")
     if missed and is_binary:
         sentences += _suggest_threshold(rows[0])
     wide = [name_class(round, index) for index, rate in rates.items() if rate["low"] < 1 - _MAX_MISSED_HIGH]

@@ -14,6 +14,7 @@ from ...web.axes import fit_axis
 from ...web.templates import make_environment
 from ..api.card import build_card
 from ..api.defences import read_missing_defences
+from ..api.performance import tabulate_sites
 from ..api.verdict import decide_verdict
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
@@ -72,6 +73,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     evaluated = [round for round in rounds if round["evaluation_metrics"]]
     last = evaluated[-1] if evaluated else {"evaluation_metrics": {}, "participations": []}
     plotted = select_curves({name: len(points) for name, points in evaluation.items()}, last.get("pooled"))
+    sites = _summarise_sites(run)
     return environment.get_template("report.html").render(
         run=run,
         preface=preface,
@@ -90,7 +92,8 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         comparison=compare_latest(run),
         pooled=last.get("pooled"),
         pooling=describe_pooling(last["evaluation_metrics"], last.get("pooled")),
-        sites=_summarise_sites(run),
+        sites=sites,
+        by_site=tabulate_sites(plan, last, [one.site for one in sites]),
         evaluations=[
             part for part in last["participations"] if (part["phase"], part["verdict"]) == ("evaluate", "accepted")
         ],

@@ -24,9 +24,11 @@ def test_the_example_learns_and_reports_the_dice_and_loss_of_monai():
     with torch.no_grad():
         scans = [example["segment"](module, batch) for batch in task.test_data()]
         losses = [float(example["criterion"](*scan)) for scan in scans]
-    logits, labels = (torch.cat(parts, dim=2) for parts in zip(*scans, strict=True))  # one large scan
+    logits, labels = (torch.cat(parts) for parts in zip(*scans, strict=True))
     metrics = history.rounds[-1].metrics
-    assert metrics["dice"] == pytest.approx(float(compute_dice(logits.argmax(1, keepdim=True), labels)), abs=1e-5)
+    assert metrics["dice"] == pytest.approx(
+        float(compute_dice(logits.argmax(1, keepdim=True), labels).mean()), abs=1e-5
+    )
     assert metrics["loss"] == pytest.approx(sum(losses) / len(losses), abs=1e-5)
     assert metrics["dice"] > 0.85
     assert not [notice for notice in history.notices if notice.level != "info"]

@@ -547,9 +547,9 @@ MUTATIONS = {
         "ExampleRandomness._get_keys", "test_layers_take_one_pass", "self._seeds", "range(len(self._seeds))"
     ),
     "padded-rows-share-a-batch": Mutation(
-        "DpSgd._open_padding",
+        "Feed._pad_sequences",
         "test_example_losses_never_get_rows_of_different_lengths",
-        "self.losses is not None",
+        "share.planner.plan(select_rows(padded, 0), share.demand).path == BATCHED",
         "False",
     ),
     "padding-without-a-trial": Mutation(
@@ -835,6 +835,12 @@ MUTATIONS = {
         "test_a_range_near_the_threshold_is_random",
         "gaussian.add_noise(flat, gaussian.fresh_secret(), 'ranges')",
         "pass",
+    ),
+    "fixed-mask-counts-each-scan": Mutation(
+        "evaluation_counts.count_scans",
+        "test_a_person_with_many_scans_moves_the_sums_by_at_most_the_sensitivity",
+        "max(1, is_scored_S.sum())",
+        "1",
     ),
     "clipped-count-exceeds-sensitivity": Mutation(
         "evaluation.sum_clipped",

@@ -48,9 +48,6 @@ def check_counts(plan: Plan, layout: CountLayout, summary: Summary, errors: Mapp
     if layout.noisy and summary.tied > MAX_TIED:
         text = "The scores lie too close together for the bins of private evaluation, which pulls auc towards 0.5."
         yield Notice("auc_unresolved", f"{text} Judge the model by another metric.")
-    if layout.noisy and layout.is_segmentation:
-        text = "Private evaluation gives each image's pixel counts the same norm, so large structures weigh less."
-        yield Notice("segmentation_scaled", text, "info")
 
 
 def check_averages(plan: Plan, metrics: Collection[str], counted: Collection[str]) -> Iterator[Notice]:

@@ -65,8 +65,7 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
         except ProtocolError:
             lacking.add(site)
             continue
-        exact = not (layout.noisy or layout.is_segmentation)  # then the counts state their own size
-        size = max(sizes[site], *(one["totals"][0] if exact else 0 for one in layout.split(values_K)))
+        size = max(sizes[site], *(0 if layout.noisy else one["totals"][0] for one in layout.split(values_K)))
         weight = min(1.0, plan.aggregator.max_examples / size)
         total_K += weight * values_K
         squares += weight**2
@@ -76,7 +75,9 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
     if lacking and 2 * len(lacking) >= len(sizes):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
     num_examples = sum(min(sizes[site], plan.aggregator.max_examples) for site in sizes.keys() - lacking)
-    total = Performance(layout, total_K, math.sqrt(squares) * deviation_K, num_examples)
+    total = Performance(
+        layout, total_K, math.sqrt(squares) * deviation_K, num_examples, num_sites=len(sizes) - len(lacking)
+    )
     pooling = _compute_metrics(plan, round, total, sites, POOLED_PREFIX if uses_median(plan) else "")
     if lacking and pooling.details:
         return _report_part(plan, pooling.details["performance"], lacking)
@@ -96,7 +97,7 @@ def pool_sum(plan: Plan, counts: Counts, num_sites: int, num_examples: int = 0, 
     except ProtocolError as error:
         return Pooling(notices=(notices.warn_of_invalid_sum(error),))
     deviation_K = math.sqrt(num_sites) * _find_site_noise(plan, counts.layout)
-    total = Performance(counts.layout, counts.to_floats(), deviation_K, num_examples)
+    total = Performance(counts.layout, counts.to_floats(), deviation_K, num_examples, num_sites=num_sites)
     return _compute_metrics(plan, round, total, {}, "")
 
 

@@ -56,11 +56,18 @@ def assess_counts(
             result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
         if 0 < len(sites) <= MAX_JUDGED_SITES:
             result |= _judge_sites(skill, {name: assess_skill(one) for name, one in sites.items()})
+    if 1 < len(sites) <= MAX_JUDGED_SITES:
+        result["sites"] = {name: _list_intervals(one) for name, one in sites.items()}
     if unlabelled := sorted(name for name, one in sites.items() if _lacks_labels(one)):
         result["lacking_sites"] = unlabelled
     if 1 < len(sites) <= MAX_JUDGED_SITES and len(pooled.risk_curves) == 1:
         result["site_rates"] = {name: compare_rates(one.risk_curves[0], len(sites)) for name, one in sites.items()}
     return result
+
+
+def _list_intervals(site: Performance) -> dict[str, dict[str, float]]:
+    found = {name: site.estimate(name) for name in ("auc", "dice") if name in site.layout.metrics}
+    return {name: one.to_json() for name, one in (found | {"accuracy": site.estimate_accuracy()}).items() if one}
 
 
 def _lacks_labels(site: Performance) -> bool:
@@ -185,7 +192,9 @@ def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, P
         own = sites[name]
         deviation_K = pooled.deviation_K * math.sqrt(1 - 1 / len(sites))
         num_examples = pooled.num_examples - own.num_examples
-        rest = Performance(pooled.layout, pooled.values_K - own.values_K, deviation_K, num_examples, AUC_TOLERANCE)
+        rest = Performance(
+            pooled.layout, pooled.values_K - own.values_K, deviation_K, num_examples, AUC_TOLERANCE, len(sites) - 1
+        )
         other = assess_skill(rest, [one for one in sites.values() if one is not own])
         if _ends_otherwise(skill, other):
             return name

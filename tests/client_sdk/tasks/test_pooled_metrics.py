@@ -137,17 +137,23 @@ def test_multilabel_metrics_ignore_unknown_labels():
     assert round.pooled["per_class"]["auc"][1] == pytest.approx(known, abs=0.002)
 
 
-def test_segmentation_pools_the_pixels_of_the_foreground():
+def test_segmentation_averages_the_foreground_over_the_scans():
     rng = np.random.default_rng(0)
-    masks = rng.choice(3, (30, 8, 8), p=[0.8, 0.15, 0.05])
+    masks = rng.choice(3, (30, 8, 8), p=[0.6, 0.25, 0.15])
     logits = rng.normal(size=(30, 3, 8, 8)) + 2 * np.moveaxis(np.eye(3)[masks], -1, 1)
-    pixels = masks.ravel(), logits.argmax(1).ravel()
+
+    def average(score, truths, guesses, **options):
+        return np.mean(
+            [score(*pair, **options) for pair in zip(truths.reshape(30, -1), guesses.reshape(30, -1), strict=True)]
+        )
+
     metrics = run(PooledMetrics("segmentation", 3), logits, masks, {"metric": "dice"}).rounds[0].metrics
-    assert metrics["dice"] == pytest.approx(reference.f1_score(*pixels, labels=[1, 2], average="macro"))
-    assert metrics["iou"] == pytest.approx(reference.jaccard_score(*pixels, labels=[1, 2], average="macro"))
+    for name, own in {"dice": "f1", "iou": "jaccard", "precision": "precision", "recall": "recall"}.items():
+        wanted = average(getattr(reference, f"{own}_score"), masks, logits.argmax(1), labels=[1, 2], average="macro")
+        assert metrics[name] == pytest.approx(wanted)
     for pooled in (PooledMetrics("segmentation", 2), PooledMetrics("multilabel-segmentation", 1)):
         metrics = run(pooled, logits[:, 1:2], masks == 1, {"metric": "dice"}).rounds[0].metrics
-        assert metrics["dice"] == pytest.approx(reference.f1_score(pixels[0] == 1, logits[:, 1].ravel() > 0))
+        assert metrics["dice"] == pytest.approx(average(reference.f1_score, masks == 1, logits[:, 1] > 0))
 
 
 def test_nan_scores_count_as_wrong_predictions():

@@ -255,14 +255,6 @@ def test_one_site_cannot_decide_under_a_robust_rule(honest, claimed):
     assert outcome.metrics["auc"] == pytest.approx(norm.cdf(honest / 2**0.5), abs=0.1)
 
 
-def test_pixels_do_not_narrow_the_interval_of_dice():
-    rng, pooled = np.random.default_rng(0), PooledMetrics("segmentation", 2)
-    masks = rng.integers(2, size=(20, 32, 32))
-    dice = evaluate(EXACT, [(rng.normal(2 * masks - 1), masks)], pooled).pooled["performance"]["metrics"]["dice"]
-    assert dice["value"] == pytest.approx(norm.cdf(1), abs=0.01)
-    assert dice["high"] - dice["low"] > 0.2
-
-
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(("kind", "number"), [("binary", 2), ("multiclass", 3), ("multilabel", 2)])
 def test_any_counts_give_finite_figures(kind, number):
