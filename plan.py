@@ -674,6 +674,8 @@ class ExamplePrivacy(_Privacy):
         layers: For "auto": what trains in a model that freezes nothing. "auto" trains only the head of a large and
             deep network if the noise would drown the other layers. "all" and "head" make the choice themselves.
         head_schedule: Submission adds it if the run may train only the head.
+        ignore_noise_limit: Spend the sites' budgets even if they have so few records that the noise would drown the
+            gradients. Each site reads this first when it is asked to approve the study.
     """
 
     unit: Literal["example"] = "example"
@@ -687,11 +689,13 @@ class ExamplePrivacy(_Privacy):
     tuned: tuple[TunedKey, ...] | None = None
     layers: Literal["auto", "all", "head"] = "auto"
     head_schedule: HeadSchedule | None = None
+    ignore_noise_limit: bool = False
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Leave out unused keys, which keeps the digests of stored plans."""
-        defaults = {"noise": "local", "tune": "none", "tuned": None, "layers": "auto", "head_schedule": None}
+        keys = ("noise", "tune", "tuned", "layers", "head_schedule", "ignore_noise_limit")
+        defaults = {key: ExamplePrivacy.model_fields[key].default for key in keys}
         return {key: value for key, value in handler(self).items() if (key, value) not in defaults.items()}
 
     @model_validator(mode="after")
@@ -1552,6 +1556,11 @@ class Plan(_AdaptiveSettings):
             "algorithm": AlgorithmPlan.model_validate(self.algorithm.model_dump() | {"rounds": schedule.rounds}),
         }
         return self.model_copy(update=changes)
+
+    @property
+    def ignores_noise_limit(self) -> bool:
+        """True if the plan insists on DP-SGD, however few records the sites have."""
+        return isinstance(self.privacy, ExamplePrivacy) and self.privacy.ignore_noise_limit
 
     @property
     def shares_noise(self) -> bool:

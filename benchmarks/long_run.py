@@ -60,7 +60,10 @@ PLAN = {
     "privacy": {"tune": "auto", "target_epsilon": 8.0},
     "evaluation": {"every": 5, "protection": "masks", "privacy": {"bounds": {"loss": [0, 5]}, "target_epsilon": 8.0}},
 }
-SHORT_STUDY = PLAN | {"privacy": {"unit": "example", "target_epsilon": 8.0}, "training": {"steps": 2, "batch_size": 16}}
+SHORT_STUDY = PLAN | {
+    "privacy": {"unit": "example", "target_epsilon": 8.0, "ignore_noise_limit": True},
+    "training": {"steps": 2, "batch_size": 16},
+}
 PROPOSAL_SECONDS = 120.0  # longest wait for a site to record a study
 SETTLE_SECONDS = 1.0  # between the end of a study and its sample
 SAMPLED_EVENTS = ("round_opened", "round_closed", "round_committed")

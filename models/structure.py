@@ -173,14 +173,6 @@ def has_only_factors(layout: Layout) -> bool:
     return all(shapes.get(tensor) in factors for tensor in layout.of(Role.TRAINABLE))
 
 
-def count_learning_values(layout: Layout) -> int:
-    """Return the number of values that must learn. In a pretrained model with a head, a noisy body barely moves."""
-    structure = find_structure(layout)
-    if structure.head and structure.has_frozen_part:
-        return next(tensor.size for tensor in layout.tensors if tensor.name == structure.head.weight)
-    return layout.num_trainable
-
-
 def count_group_tensors(layout: Layout) -> tuple[int, ...]:
     """Return the number of tensors in each group of a robust rule. A head in the middle splits the body in two."""
     return tuple(map(len, _split_sizes(layout)))

@@ -14,8 +14,8 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
     if plan.buffer is not None and plan.mode.hides_updates and work.phase is Phase.TRAIN:
         staleness = tabulate_staleness_weights(plan.buffer)
     privacy = plan.example_privacy
-    if privacy is not None:  # the model shows what trains
-        privacy = privacy.model_copy(update={"layers": "auto", "head_schedule": None})
+    if privacy is not None:  # these keys have had their effect before the first round
+        privacy = privacy.model_copy(update={"layers": "auto", "head_schedule": None, "ignore_noise_limit": False})
     return Assignment(
         work=work,
         run_name=plan.name,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 
 from ..core.notice import Notice
 from ..core.site_names import format_sites
@@ -21,16 +20,8 @@ from .tuning import choose_steps
 _FREEZE = "freeze the other layers in the task with requires_grad_(False)"
 
 
-@dataclass(frozen=True, slots=True)
-class LayerChoice:
-    """The path of the only layer that trains or "" for all, and whether the run is then unlikely to learn."""
-
-    head: str = ""
-    is_drowned: bool = False
-
-
 def watches_noise(plan: Plan, layout: Layout) -> bool:
-    """Return whether the sites' reviews decide what a run trains, or whether it is worth its budget."""
+    """Return whether the sites' reviews decide what a run trains."""
     privacy = plan.example_privacy
     if privacy is None or not plan.is_tuned or not plan.trains or layout.of(Role.FROZEN):
         return False
@@ -77,19 +68,19 @@ def add_head_schedule(plan: Plan, schedule: HeadSchedule | None) -> Plan:
     return plan.model_copy(update={"privacy": privacy.model_copy(update={"head_schedule": schedule})})
 
 
-def choose_layers(plan: Plan, reports: Mapping[str, LayerReport]) -> LayerChoice:
-    """Return what a run trains, from the reports of its sites.
+def choose_layers(plan: Plan, reports: Mapping[str, LayerReport]) -> str:
+    """Return the path of the only layer that trains or "" for all, from the reports of a run's sites.
 
     Raises:
         ConfigError: The plan asks for the head, and the sites have found none.
     """
     privacy = plan.example_privacy
     if privacy is None or not reports:
-        return LayerChoice()
+        return ""
     head, count = Counter(report.head for report in reports.values()).most_common(1)[0]
     if privacy.layers == "head":
         if head and 2 * count > len(reports):
-            return LayerChoice(head)
+            return head
         others = format_sites([site for site, report in reports.items() if not head or report.head != head])
         raise ConfigError(
             f'privacy.layers = "head", but {others} cannot train only a head',
@@ -100,8 +91,8 @@ def choose_layers(plan: Plan, reports: Mapping[str, LayerReport]) -> LayerChoice
     if plan.aggregator.name == "mean":  # one large site then outweighs the others
         is_drowned = num_drowned == len(reports)
     if is_drowned and head and count == len(reports) and privacy.head_schedule is not None:
-        return LayerChoice(head)
-    return LayerChoice(is_drowned=is_drowned)
+        return head
+    return ""
 
 
 def describe_head_only(plan: Plan, layout: Layout, head: str) -> Notice:
@@ -126,12 +117,3 @@ def check_frozen_start(plan: Plan, base_state: str) -> Iterator[Notice]:
     if plan.example_privacy is not None and plan.example_privacy.layers == "all":
         raise ConfigError(f'privacy.layers = "all", but {cause}', hint=fix)
     yield Notice("only_head", f"The other layers stay frozen, because {cause}. To train them, {fix}.")
-
-
-def describe_drowning(layout: Layout) -> Notice:
-    """Warn that a run is unlikely to learn, and cannot fall back to its head."""
-    text = (
-        f"The noise will drown the gradients of the model's {layout.num_trainable:,} values, and the sites have found "
-        "no head that could learn in their place. Add LoRA adapters, or freeze most layers with requires_grad_(False)."
-    )
-    return Notice("body_drowned", text)

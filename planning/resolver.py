@@ -133,7 +133,7 @@ def resolve(
         *fitting.notices,
         *warn_of_other_keys(fitted, stated),
         *_check_tolerance(fitted, num_sites),
-        *check_hand_tuning(fitted, num_sites, layout),
+        *check_hand_tuning(fitted),
         *check_discarded_updates(fitted, num_sites),
         *check_exposure(fitted, num_sites),
         *(check_savings(fitted, layout) if layout else ()),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 
 from ..algorithms.tuning.algorithm import AutoTune, choose_units, list_measured_rounds
@@ -155,8 +154,8 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
     yield Notice("dp_sgd_tuning", " ".join(sentences), "info")
 
 
-def check_hand_tuning(plan: Plan, num_sites: int, layout: Layout | None) -> Iterator[Notice]:
-    """Warn of DP-SGD with settings that were left as they are without privacy, or whose noise drowns the gradients."""
+def check_hand_tuning(plan: Plan) -> Iterator[Notice]:
+    """Warn of DP-SGD with settings that were left as they are without privacy."""
     privacy, training = plan.example_privacy, plan.training
     if privacy is None or STATISTICS in training.parameters:  # a tabular plan has its own recipe
         return
@@ -168,16 +167,6 @@ def check_hand_tuning(plan: Plan, num_sites: int, layout: Layout | None) -> Iter
             )
             yield Notice("dp_sgd_untuned", text)
         return
-    if layout and num_sites and privacy.noise_multiplier and training.steps:
-        averaged = training.steps * plan.rounds * num_sites ** (2 if plan.shares_noise else 1)
-        relative = privacy.noise_multiplier * math.sqrt(layout.num_trainable / averaged) / training.batch_size
-        if relative > 1:
-            text = (
-                f"The noise of DP-SGD will drown the gradients: averaged over the run, it is at least {relative:.1f} "
-                "times as long as a clipped gradient. Raise training.batch_size, or train fewer parameters."
-            )
-            yield Notice("dp_sgd_noise_dominates", text)
-            return
     has_default_rate = training.learning_rate == LocalTraining.model_fields["learning_rate"].default
     if privacy.target_epsilon and (training.batch_size <= _SMALL_BATCH or has_default_rate):
         text = (

@@ -665,6 +665,7 @@ class StudyReview:
         structure: The encoded model structure that the rehearsal has observed; see ``models.structure``.
         layers: The site's part in the choice of what trains.
         training_seconds: The site's computing time for the run's training, as a power of two, or 0 if unknown.
+        training_size: Its number of training records or people, rounded up by at most 14%, or 0 if unknown.
     """
 
     run: str
@@ -680,6 +681,7 @@ class StudyReview:
     structure: str = ""
     layers: LayerReport = LayerReport()
     training_seconds: int = 0
+    training_size: int = 0
 
     @property
     def accepts(self) -> bool:

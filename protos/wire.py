@@ -520,6 +520,7 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
         structure=message.structure if re.fullmatch(ENCODING, message.structure) else "",
         layers=LayerReport(printable(message.layers.head), message.layers.is_drowned),
         training_seconds=message.training_seconds,
+        training_size=message.training_size,
         code=code_from_pb(message.code) if message.HasField("code") else None,
     )
 

@@ -1,5 +1,6 @@
 """Suite-wide settings: test tiers, and the same random draws and generated examples on every machine."""
 
+import math
 import os
 from pathlib import Path
 
@@ -41,3 +42,23 @@ settings.load_profile("repeatable")
 def without_review(monkeypatch):
     """Make a server in this process ask for no review, like a dishonest one. Sites must still refuse."""
     monkeypatch.setattr("foedus.server.studies.proposals.describe_missing_features", lambda *_: "a feature")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def lifted_noise_limit():
+    """Let tiny federations in this process train however much noise they have, and yield the real limit.
+
+    A server in another process keeps it, so a plan with too few records needs ``privacy.ignore_noise_limit`` there.
+    """
+    from foedus.planning import noise_limit
+
+    limit = noise_limit.NOISE_LIMIT
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(noise_limit, "NOISE_LIMIT", math.inf)
+        yield limit
+
+
+@pytest.fixture
+def noise_limit(monkeypatch, lifted_noise_limit):
+    """Apply the real noise limit in this process."""
+    monkeypatch.setattr("foedus.planning.noise_limit.NOISE_LIMIT", lifted_noise_limit)

@@ -7,13 +7,12 @@ from dataclasses import dataclass, replace
 
 from ...errors import ConfigError
 from ...models.layout import Layout
-from ...models.structure import count_learning_values, find_structure
+from ...models.structure import find_structure
 from ...plan import AlgorithmPlan, ExamplePrivacy
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.events import PoissonSampledGaussian
 from ..tuning.algorithm import AutoTune, list_measured_rounds
 from ..tuning.length import MAX_DOUBLINGS, Lengthening, allows_momentum, choose_lengthening
-from ..tuning.run_structure import bind_structure
 from ..tuning.statistics import count_statistics
 from .interface import DpSgdParameters, PrivateTraining, planned_steps
 
@@ -55,9 +54,6 @@ class AutomaticDpSgd(PrivateTraining):
 
     def count_statistics(self, layout: Layout) -> int:
         return count_statistics(find_structure(layout))
-
-    def count_learning_values(self, layout: Layout) -> int:
-        return count_learning_values(bind_structure(layout, self.algorithm))
 
     def choose_lengthening(self, num_units: int) -> Lengthening:
         """Return what a site adds to the plan's steps, as far as the plan leaves that open."""

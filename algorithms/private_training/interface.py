@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import ClassVar
@@ -12,6 +12,7 @@ from ...errors import ConfigError
 from ...models.layout import Layout
 from ...plan import ExamplePrivacy, LocalTraining
 from ...privacy.accounting.calibration import find_noise_multiplier
+from ...privacy.accounting.pld import gaussian_shift
 from ...privacy.events import Event, PoissonSampledGaussian, self_compose
 from ...privacy.guarantee import Coverage
 from ..scaling.budget import plan_histograms
@@ -134,16 +135,25 @@ class PrivateTraining:
         """Return the number of statistics that a site uploads with its update."""
         return 0
 
-    def count_learning_values(self, layout: Layout) -> int:
-        """Return the number of trainable values whose noise can keep the model from learning."""
-        return layout.num_trainable
+    def estimate_noise(self, site_sizes: Sequence[int]) -> float:
+        """Return the deviation of the noise in each value of the run's mean gradient, in clip norms.
 
-    def compare_noise(self, terms: DpSgdParameters, num_values: int, num_sites: int) -> float:
-        """Return the norm of the noise in the run's mean gradient, in clip norms, if all sites have these terms."""
-        averaged = terms.steps * self.num_training_rounds * num_sites
-        if self.privacy is not None and self.privacy.noise == "shared":
-            averaged *= num_sites
-        return terms.noise_multiplier / terms.batch_size * math.sqrt(num_values / averaged)
+        Each site is weighted by the inverse of its own deviation. No accountant runs, so the result is approximate.
+        """
+        by_size = {size: self.calibrate(size, self.rounds, noise_multiplier=1.0) for size in set(site_sizes)}
+        weights = {size: self._invert_noise(terms) for size, terms in by_size.items()}
+        is_shared = self.privacy is not None and self.privacy.noise == "shared"
+        return (1 if is_shared else math.sqrt(len(site_sizes))) / sum(weights[size] for size in site_sizes)
+
+    def _invert_noise(self, terms: DpSgdParameters) -> float:
+        privacy, steps = terms.privacy, terms.steps * self.num_training_rounds
+        if privacy.noise_multiplier is not None:
+            return terms.batch_size * math.sqrt(steps) / privacy.noise_multiplier
+        shift = gaussian_shift(privacy.target_epsilon or 0.0, privacy.delta)
+        if terms.batch_size == terms.num_examples:
+            return terms.num_examples * shift
+        # The central limit theorem for Poisson sampling, μ² = q² T (exp(1/σ²) − 1), gives the noise multiplier.
+        return terms.batch_size * math.sqrt(steps * math.log1p((shift / terms.sampling_probability) ** 2 / steps))
 
     def calibrate(self, num_units: int, round: int, *, noise_multiplier: float | None = None) -> DpSgdParameters:
         """Return a round's parameters for a dataset size. Their ``events`` are the round's privacy cost.

@@ -17,7 +17,7 @@ from ...aggregators.registry import list_rules
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
-from ...models.structure import Layer, Structure, count_learning_values, find_structure
+from ...models.structure import Layer, Structure, find_structure
 from ...plan import AGREEMENT, MAX_CLIP_NORM, MIN_CLIP_NORM, AlgorithmPlan, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
 from .debiasing import MAX_GROUP_CLIP_NORM, bound_step, clips_proportionally, debias
@@ -36,11 +36,9 @@ STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
 SIZE, DISTANCE = "size", "distance"  # to the server and back, if all sites cover the same distance
 VELOCITY, DECAY = "velocity", "decay"  # in the server's state
-DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
 NOISE_LEVELS_PER_OCTAVE = 8
-_RUN_NOISE = 0.3  # bound on the noise in the run's mean gradient, relative to that of the first measurement
 # These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
 _SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
 _NO_SIGNAL = (
@@ -287,12 +285,7 @@ class AutoTune(Algorithm):
             if start_D is not round.received_D:
                 update_D = (start_D - round.received_D) / np.float32(round.server_learning_rate)
             round.inform(statement)
-            num_steps = (round.training.steps or round.training.epochs or 1) * max(1, self.rounds - 1)
-            path = num_steps * distance.local * distance.server
-            # Sites may choose more steps than the plan states. Their measurement shows how little noise they have.
-            mean_noise = min(noise / path, _RUN_NOISE * measurement_noise / root)
-            drowning = _check_noise(round.layout, mean_noise / scales.share)
-            warnings += [*drowning, *_check_rate(chosen, groups, round.training)]
+            warnings += _check_rate(chosen, groups, round.training)
             if warnings:
                 round.notify(" ".join(warnings))
         return update_D, {
@@ -341,18 +334,6 @@ def _allows_common_distance(plan: Plan) -> bool:
     if privacy is None or not privacy.tunes("distance"):
         return False
     return plan.gossip is None and not plan.shares_noise
-
-
-def _check_noise(layout: Layout, noise: float) -> Iterator[str]:
-    """Warn if the noise in each value of the run's mean gradient, in clip norms, leaves little to learn."""
-    size = count_learning_values(layout)
-    relative = noise * math.sqrt(size)
-    if relative > DROWNED:
-        yield (
-            f"The noise will drown the gradients: averaged over the run, it is {relative:.1f} times as long as a "
-            "clipped gradient. Train fewer parameters, such as only a head on a frozen encoder, add records, "
-            'raise target_epsilon, or set privacy.noise = "shared".'
-        )
 
 
 def choose_units(plan: Plan) -> str | None:

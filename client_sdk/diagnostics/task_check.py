@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.scaling.budget import hides_columns
 from ...algorithms.scaling.measuring_round import HISTOGRAMS, choose_scale
-from ...algorithms.tuning.algorithm import DROWNED
 from ...algorithms.tuning.run_structure import with_structure
 from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
@@ -26,6 +25,7 @@ from ...models.site_state import SiteState
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ...planning.check.duration import describe_run_cost
 from ...planning.layers import choose_layers, describe_head_only
+from ...planning.noise_limit import check_noise, compare_noise, measure_model
 from ...planning.outline import count_sites_needed, outline_round
 from ...protos.messages import LayerReport
 from ..rounds.evaluation import evaluate_task
@@ -55,11 +55,13 @@ class TaskReport:
         findings: One for each check that could run.
         dp_sgd: The parameters of one round on this data, if the plan has DP-SGD and the task supports it.
         tracebacks: Those of the errors in the task's own code, by the name of the finding.
+        stage: The check that is under way.
     """
 
     findings: list[Finding] = field(default_factory=list)
     dp_sgd: DpSgdParameters | None = None
     tracebacks: dict[str, str] = field(default_factory=dict)
+    stage: str = "loading the task and its model"
 
     @property
     def ok(self) -> bool:
@@ -85,6 +87,7 @@ class TaskReport:
         """Turn an error in the block into a failed finding, and the warnings that it logs into passed ones."""
         logger, warnings = logging.getLogger(__name__.rpartition(".diagnostics")[0]), _Warnings()
         logger.addHandler(warnings)
+        self.stage = f"checking: {name}"
         cause: BaseException | None = None
         try:
             yield
@@ -102,7 +105,9 @@ class TaskReport:
             self.add(name, f"warning: {reason}", hint)
 
 
-def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seconds: float) -> TaskReport:
+def check_task(
+    task: Task, stated: Plan, initial: Model, *, num_sites: int, seconds: float, report: TaskReport | None = None
+) -> TaskReport:
     """Run the checks that a site makes before a round, try single examples, train for a step and evaluate.
 
     Args:
@@ -111,11 +116,13 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
         initial: The model to start from.
         num_sites: The number of sites to which the plan is fitted, or 0 if it is not known.
         seconds: The time for trying single examples of each dataset.
+        report: The report to fill, whose stage another thread can follow.
 
     Raises:
         ConfigError: the plan is invalid.
     """
-    spec, report = resolve_plan(stated, num_sites, initial.layout), TaskReport()
+    spec, report = resolve_plan(stated, num_sites, initial.layout), report or TaskReport()
+    report.stage = "checking: layers"
     plan = spec.plan
     if plan.task != task.name:
         report.add("plan", f"is for task {plan.task!r}, not {task.name!r}", "correct the plan's task", ok=False)
@@ -156,7 +163,7 @@ def _choose_head(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> st
         layers = report_layers(task, plan, job, num_sites or DEFAULT_MIN_SITES)
     if plan.example_privacy is None or plan.example_privacy.head_schedule is None:
         return ""
-    return choose_layers(plan, {"this site": layers}).head
+    return choose_layers(plan, {"this site": layers})
 
 
 def _estimate_cost(report: TaskReport, task: Task, plan: Plan, layout: Layout, job: TrainingJob, sites: int) -> None:
@@ -279,17 +286,12 @@ def _check_columns(terms: DpSgdParameters, num_columns: int) -> Finding:
 
 
 def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: int) -> Finding:
-    """Compare the noise in the run's mean gradient with the clip norm, supposing that all sites are like this one."""
-    method = select_private_training(plan, plan.rounds)
-    sites = num_sites or DEFAULT_MIN_SITES
-    relative = method.compare_noise(terms, method.count_learning_values(layout), sites)
-    detail = f"{relative:.2g} times as long as a clipped gradient, averaged over the run and {sites} sites of this size"
-    if relative <= DROWNED:
-        return Finding("noise", True, detail)
-    hint = "train fewer parameters, add records or raise ε"
-    if not method.measuring_rounds:
-        hint += ', or set privacy.tune = "auto"'
-    return Finding("noise", True, f"warning: it will drown the gradients: {detail}", hint)
+    """Compare the run with the noise limit. It only warns, because the other sites may be larger than this one."""
+    dimension, sizes = measure_model(layout), [terms.num_examples] * (num_sites or DEFAULT_MIN_SITES)
+    among = f"among {len(sizes)} sites of this size"
+    if warning := check_noise(plan, dimension, sizes):
+        return Finding("noise", True, f"warning: {among}: {warning.text}")
+    return Finding("noise", True, f"{compare_noise(plan, dimension, sizes):.0%} of the limit, {among}")
 
 
 def _read_examples(report: TaskReport, task: TorchTask, seconds: float) -> None:

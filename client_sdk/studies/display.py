@@ -18,7 +18,11 @@ _UNITS = {
     "unknown": "unknown: ε covers one record unless the task or table names a person, which is not yet established",
     None: "",
 }
-ALERTS = ("refused", "waits because", "conflict", "column differs")  # they precede the summary
+_INSISTS = (
+    "The plan sets privacy.ignore_noise_limit, so it spends our budget even if the noise drowns the gradients and the "
+    "model is useless. Ask the researcher for a simulation which shows that the model learns."
+)
+ALERTS = ("plan insists", "refused", "waits because", "conflict", "column differs")  # they precede the summary
 DECISION = ("decision", "digest")
 SECTIONS = {  # a label that is in none of them goes to the first
     "Request": (),
@@ -53,7 +57,9 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     noisy = [text for name, text in study.exposures.items() if name not in (SERVER_SEAT, NO_DP)]
+    plan = study.basis.terms.plan
     facts = [
+        ("plan insists", _INSISTS if plan and plan.ignores_noise_limit else ""),
         ("exposure", study.exposures.get(NO_DP, "")),
         ("budget", study.remainder),
         ("privacy unit", _UNITS[study.privacy_unit]),

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 from ...algorithms.private_training.selection import select_private_training
 from ...errors import ConfigError
 from ...plan import Plan
+from ...planning.noise_limit import check_noise, has_noise_limit
 from ..storage.home import SiteHome
 from .entries import Proposal
 from .surveys import SurveyStore
@@ -12,16 +15,18 @@ from .surveys import SurveyStore
 
 def forecast_noise(home: SiteHome, proposal: Proposal, plan: Plan) -> tuple[str, ...]:
     """Return a warning for the approval page, if one is due. No record is read."""
-    survey, privacy = SurveyStore(home).read(proposal.task, proposal.code_sha256), plan.example_privacy
-    if survey is None or survey.layers is None or privacy is None or not plan.trains:
+    survey = SurveyStore(home).read(proposal.task, proposal.code_sha256)
+    if survey is None or survey.layers is None or survey.num_records is None or not has_noise_limit(plan):
         return ()
+    layers, num_sites = survey.layers, max(1, proposal.num_sites)
+    size, dimension = min(survey.num_records[0], survey.num_people or survey.num_records[0]), layers.dimension
     try:
-        report = survey.layers.compare_noise(select_private_training(plan, plan.rounds), max(1, proposal.num_sites))
+        privacy = plan.example_privacy
+        if layers.head and privacy and (privacy.head_schedule or privacy.layers == "head"):
+            report = layers.compare_noise(select_private_training(plan), num_sites)
+            if report.head and (report.is_drowned or privacy.layers == "head"):
+                dimension = math.sqrt(layers.head_size)
+        warning = check_noise(plan, dimension, [size] * num_sites)
     except ConfigError:  # the review reports it
         return ()
-    if not report.is_drowned or (report.head and privacy.layers != "all"):
-        return ()
-    return (
-        f"The study may spend its ε and learn little: among sites of this size, the noise will drown the gradients of "
-        f"{survey.layers.body_size:,} weights. The researcher can add LoRA adapters or freeze most layers.",
-    )
+    return (f"Supposing that all sites have our size: {warning.text}",) if warning else ()

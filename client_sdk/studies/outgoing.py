@@ -147,6 +147,7 @@ TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
 DOUBTS = _exact("findings of a trial on synthetic values that have the shapes of a few records", When.DP_SGD)
 DROWNING = _exact("whether the site has too few records to train all of a large network", When.TUNED)
+ROUNDED_SIZE = _exact("the number of training records or people, rounded up by at most 14%", When.DP_SGD)
 STRUCTURE = _exact("the model structure, which can show the size of a vocabulary")
 NUMBERING = _exact("whether the site's class names match the run's, or are as many as the model's outputs")
 
@@ -182,6 +183,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "notes", SETUP),
     ("StudyReview", "warnings structure", (*STRUCTURE, *DOUBTS)),
     ("StudyReview", "training_seconds", TIMING),
+    ("StudyReview", "training_size", ROUNDED_SIZE),
     ("LayerReport", "head", (*STRUCTURE, *DOUBTS)),
     ("LayerReport", "is_drowned", DROWNING),
     ("StudyDecision", "run sha256", CONTROL),

@@ -109,7 +109,7 @@ class Study:
         server_seat: Who can read the update because the server is on the committee, if it is.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
-        cautions: Known costs of the plan's rule in accuracy.
+        cautions: Known costs of the plan's noise and rule in accuracy.
         training_changes: How an open run differs from the code that its task was ported from.
         records: What foedus does with the task's records in an open run, such as renumbering their classes.
         questions: What it cannot know about them, each with the line that answers it.

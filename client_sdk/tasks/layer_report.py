@@ -1,19 +1,22 @@
-"""Ask a task whether a run should train its whole network or only its head."""
+"""Ask a task for its size, and whether a run should train its whole network or only its head."""
 
 from __future__ import annotations
 
 import logging
+import math
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from ...core.logs import log_event
 from ...core.parameters import use_parameters
+from ...core.rounding import round_up
 from ...errors import FoedusError
 from ...models.base_state import BaseState, use_base_state
 from ...models.head_only import freeze_layout, is_large_network
 from ...plan import Plan
 from ...planning.layers import watches_noise
+from ...planning.noise_limit import measure_model
 from ...protos.messages import LayerReport
 from ..task import Task, TrainingJob
 from ..training.algorithm.runner import dp_sgd_parameters
@@ -24,14 +27,21 @@ log = logging.getLogger(__name__)
 
 
 def survey_layers(task: Task) -> LayerSizes | None:
-    """Return the sizes of a large network, from which the approval page forecasts the effect of the noise."""
+    """Return the sizes of a model, from which the approval page forecasts the effect of the noise."""
     torch_task = find_torch_task(task)
     if torch_task is not None and not hasattr(task, "ranks"):  # a cluster's model may not fit in this process
         from .torch_layers import measure_layers  # needs PyTorch
 
         with suppress(Exception):  # the review reports the task's errors
-            return measure_layers(torch_task) if is_large_network(task.layout()) else None
+            layout = task.layout()
+            sizes = measure_layers(torch_task) if is_large_network(layout) else LayerSizes()
+            return replace(sizes, dimension=measure_model(layout))
     return None
+
+
+def report_size(task: Task, job: TrainingJob) -> int:
+    """Return the number of training records or people, rounded up by at most 14%, or 0 if the task does not say."""
+    return math.ceil(round_up(getattr(dp_sgd_parameters(task, job), "num_examples", 0)))
 
 
 def report_layers(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> LayerReport:

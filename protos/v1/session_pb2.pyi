@@ -381,7 +381,7 @@ class ReviewRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ..., queries_json: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StudyReview(_message.Message):
-    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure", "layers", "training_seconds")
+    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure", "layers", "training_seconds", "training_size")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -395,6 +395,7 @@ class StudyReview(_message.Message):
     STRUCTURE_FIELD_NUMBER: _ClassVar[int]
     LAYERS_FIELD_NUMBER: _ClassVar[int]
     TRAINING_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_SIZE_FIELD_NUMBER: _ClassVar[int]
     run: str
     sha256: str
     objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
@@ -408,7 +409,8 @@ class StudyReview(_message.Message):
     structure: str
     layers: LayerReport
     training_seconds: int
-    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ..., structure: _Optional[str] = ..., layers: _Optional[_Union[LayerReport, _Mapping]] = ..., training_seconds: _Optional[int] = ...) -> None: ...
+    training_size: int
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ..., structure: _Optional[str] = ..., layers: _Optional[_Union[LayerReport, _Mapping]] = ..., training_seconds: _Optional[int] = ..., training_size: _Optional[int] = ...) -> None: ...
 
 class LayerReport(_message.Message):
     __slots__ = ("head", "is_drowned")

@@ -68,6 +68,7 @@ def check(
     from ...algorithms.registry import algorithm_for
     from ...core.configuration import read_toml, validate
     from ...planning.check.verdict import Blocked, check_plan
+    from ...planning.noise_limit import describe_needed_records, has_noise_limit, measure_model
     from ...planning.outline import NOMINAL_LAYOUT
     from ...planning.summary import summarise_plan
     from ...privacy.committee.network import SiteLink
@@ -93,6 +94,8 @@ def check(
     data |= _describe_runnable(result, sized=layout is not None)
     fitted = result.outline.plan.model_dump(mode="json")
     data["summary"] = summarise_budget(fitted) | summarise_plan(fitted)
+    if layout is not None and values is None and has_noise_limit(result.outline.plan):
+        data["summary"]["records"] = describe_needed_records(result.outline.plan, measure_model(layout), [1] * sites)
     data["link"] = {"mbit": mbit, "rtt_ms": rtt_ms}
     data |= {"rule": fitted["aggregator"]["name"], "protection": result.outline.plan.protection}  # for these sites
     algorithm = algorithm_for(result.outline.plan.algorithm)

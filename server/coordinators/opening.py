@@ -18,7 +18,7 @@ from ..federation import Federation
 from ..notices import record_notice
 from ..rounds.attendance import choose_reconnect_seconds, expects_all
 from ..rounds.compression.choices import adapt_uploads
-from ..rounds.layers import awaits_choice, settle_layers
+from ..rounds.layers import awaits_choice, enforce_noise_limit, settle_layers
 from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.protection import Attempt, get_protection
 from ..rounds.required_sites import list_replaced_suspects
@@ -85,6 +85,8 @@ async def _open_attempt(fed: Federation, run: Run, attempt: Attempt, states: tup
     """Wait for the sites and store the attempt. ``states`` has the digests of the optimizer's and the rule's state."""
     retrying = fed.runs.find(run.id).reason if attempt.culprits else ""  # keep showing whom the run waits for
     pool, selection = await _wait_for_cohort(fed, run.id, attempt)
+    if attempt.number == 1 and attempt.failed is None:
+        enforce_noise_limit(fed, fed.runs.find(run.id), pool.eligible)
     settle_structure(fed, fed.runs.find(run.id), pool.eligible)
     run = fed.runs.find(run.id)
     if is_starting(fed, run):

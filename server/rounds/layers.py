@@ -1,4 +1,4 @@
-"""Settle what a run trains from the sites' reviews, before its first round."""
+"""Settle what a run trains and whether it can learn, from the sites' reviews before its first round."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Collection
 from pathlib import Path
 
+from ...errors import ConfigError
 from ...models.head_only import freeze_body
 from ...models.modelfile import Model, ModelFile, write_model
-from ...planning.layers import choose_layers, describe_drowning, describe_head_only, watches_noise
+from ...planning.layers import choose_layers, describe_head_only, watches_noise
+from ...planning.noise_limit import check_noise, measure_model
 from ...protos.messages import LayerReport
 from ..federation import Federation
 from ..notices import record_notice
@@ -32,13 +34,20 @@ async def settle_layers(fed: Federation, run: Run, sites: Collection[str]) -> No
     """
     reviews = list_reviews(fed, run.id)
     reports = {site: reviews[site].layers if site in reviews else LayerReport() for site in sites}
-    choice = choose_layers(run.plan, reports)
-    if choice.head:
-        await _train_only_head(fed, run, choice.head)
+    if head := choose_layers(run.plan, reports):
+        await _train_only_head(fed, run, head)
+
+
+def enforce_noise_limit(fed: Federation, run: Run, sites: Collection[str]) -> None:
+    """Raise ConfigError if a run without a round would spend budgets although the noise drowns its gradients."""
+    reviews = {site: review for site, review in list_reviews(fed, run.id).items() if site in sites}
+    sizes = [reviews[site].training_size if site in reviews else 0 for site in sites]
+    warning = check_noise(run.plan, measure_model(fed.layout(run.initial_sha256)), sizes)
+    if warning is None:
         return
-    warning = describe_drowning(fed.layout(run.initial_sha256))
-    if choice.is_drowned and not fed.runs.has_notice(run.id, warning.code):
-        record_notice(fed, run.id, warning)  # only evidence from the rounds pauses a run
+    if any(review.has_budget for review in reviews.values()) and not run.plan.ignores_noise_limit:
+        raise ConfigError(f"the run is refused, and nothing was charged. {warning.text}")
+    record_notice(fed, run.id, warning)
 
 
 async def _train_only_head(fed: Federation, run: Run, head: str) -> None:

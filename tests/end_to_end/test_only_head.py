@@ -16,7 +16,7 @@ from opt_outs import set_policy
 from plain_runs import plain_plan
 from reviewed_sites import list_charges
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.usefixtures("noise_limit")]
 
 BUDGET = "[datasets.site]\nmax_epsilon = 8.0\ndelta = 1e-5\n"
 STRICT = f'protections = ["masks", "committee"]\n{BUDGET}'
@@ -67,6 +67,7 @@ async def test_one_signature_and_one_approval_cover_the_head_and_its_rounds(tmp_
         assert world.fed.runs.find(run).plan.rounds == 6
         for home in world.homes.values():
             await world.until(lambda home=home: list_studies(home), seconds=200)
+            assert not any("drown" in caution for caution in list_studies(home)[0].cautions)
             approve_study(home, run, list_studies(home)[0].sha256)
         stored = await wait_for(world, run)
         assert (stored.plan.rounds, stored.plan.protection) == (31, "committee")
@@ -116,14 +117,14 @@ async def test_sites_with_clusters_choose_and_train_the_head(tmp_path):
     assert deep_site.score(model) > 0.6  # guessing gives 0.1
 
 
-async def test_a_drowned_network_without_a_head_is_announced_before_the_approval_and_then_runs(tmp_path):
+async def test_a_drowned_network_without_a_head_is_announced_before_the_approval_and_then_refused(tmp_path):
     async with Consortium(tmp_path) as world:
         await start_sites(world, BUDGET, SIZES[2:], approves=True, has_head=False)
         run = await submit(world, deep_site.make(has_head=False).initial(0), rounds=2, evaluation={"every": 0})
         for home in world.homes.values():
             await world.until(lambda home=home: [one for one in list_studies(home) if one.cautions], seconds=200)
             (study,) = list_studies(home)
-            assert "the noise will drown the gradients of 1,139,386 weights" in study.cautions[0]
+            assert "The noise would drown the gradients" in study.cautions[0]
             approve_study(home, run, study.sha256)
-        await wait_for(world, run)
-        assert "LoRA" in world.notices(run)["body_drowned"].text
+        assert "a small part of a pretrained model" in (await wait_for(world, run, "failed")).reason
+        assert not any(map(list_charges, world.homes.values()))

@@ -72,7 +72,7 @@ UNCONDITIONAL = {
     "aggregator": "name f m iterations clip selections coordinates parameters weighting clip_norm reject_norm pre "
     "reference buffers",
     "privacy": "unit clip_norm noise_multiplier target_epsilon delta clipping population mechanism separation noise "
-    "tune tuned layers head_schedule",
+    "tune tuned layers head_schedule ignore_noise_limit",
     "server_optimizer": "name learning_rate momentum beta1 beta2 tau",
     "evaluation": "every target",
 }
@@ -205,6 +205,7 @@ ELSEWHERE = {
     "evaluation.favour_last": "client_sdk/rounds/test_final_evaluation.py",
     "privacy.layers": "algorithms/tuning/test_layer_choice.py",
     "privacy.head_schedule": "algorithms/tuning/test_layer_choice.py",
+    "privacy.ignore_noise_limit": "end_to_end/test_noise_limit_runs.py",
     "privacy.tuned": "planning/test_tuned_plans.py",
     "evaluation.protection": "end_to_end/secagg/test_protected_evaluation.py",
     "evaluation.metrics": "end_to_end/secagg/test_protected_evaluation.py",

@@ -119,12 +119,6 @@ def test_settings_of_training_without_privacy_get_a_warning():
     assert "dp_sgd_untuned" not in list_codes(tuned_by_hand) | list_codes(make_plan())
 
 
-def test_noise_that_drowns_the_gradients_gets_a_warning():
-    plan = make_plan(privacy={"unit": "example", "noise_multiplier": 1.0}, training={"steps": 10})
-    assert "dp_sgd_noise_dominates" in list_codes(plan, make_layout({"encoder": (22_000_000,)}))
-    assert "dp_sgd_noise_dominates" not in list_codes(plan, make_layout(HEAD))
-
-
 def test_a_small_batch_that_overrides_the_tuning_gets_a_warning():
     assert "dp_sgd_untuned" in list_codes(make_plan(training={"epochs": 1, "batch_size": 8, "learning_rate": 0.1}))
 

@@ -183,6 +183,7 @@ def test_evaluating_on_one_training_record_voids_the_guarantee():
         combine("central-dp", "private-metrics") | {"rounds": 2},
     ],
 )
+@pytest.mark.usefixtures("noise_limit")
 def test_the_statement_and_warnings_are_those_of_a_real_run(plan):
     tasks = split_task(make_task(), {"a": np.arange(60), "b": np.arange(60, 200), "c": np.arange(200, 360)})
     with foedus.local_federation(tasks, policy=OPEN_POLICY) as federation:

@@ -521,6 +521,12 @@ MUTATIONS = {
         "fresh_secret",
         "lambda: bytes(32)",
     ),
+    "no-noise-limit": Mutation(
+        "enforce_noise_limit", "test_a_drowned_network_without_a_head_is_announced_before_the_approval_and_then_refused"
+    ),
+    "exact-size-in-review": Mutation(
+        "report_size", "test_a_site_states_its_rounded_size_only_after_its_approval", "round_up(", "float("
+    ),
     "no-learnability-check": Mutation("require_learnable", "test_a_task_without_a_gradient_on_one_example_is_refused"),
     "learnability-check-on-records": Mutation(
         "synthetic.synthesize", "test_the_check_shows_the_loss_no_value_of_a_record", "return ", "return template or "

@@ -64,6 +64,7 @@ from .task_facts import (
     plan_training,
     read_doubts,
     read_layers,
+    read_size,
     read_traits,
     time_training,
 )
@@ -166,7 +167,8 @@ class Assessor:
             answer = replace(answer, structure=self._describe(observe_model, "", task, approved, control))
             answer = replace(answer, layers=self._report_layers(task, policy, approved, control))
             seconds = self._describe(partial(time_training, self.budgets.home), 0, task, approved, control)
-            answer = replace(answer, training_seconds=seconds)
+            size = self._describe(read_size, 0, task, approved, control)
+            answer = replace(answer, training_seconds=seconds, training_size=size)
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None, str]:

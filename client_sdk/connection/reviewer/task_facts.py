@@ -11,6 +11,7 @@ from ....algorithms.private_training.selection import select_private_training
 from ....core.parameters import use_parameters
 from ....errors import ConfigError
 from ....plan import LocalTraining, Plan
+from ....planning.noise_limit import has_noise_limit
 from ....planning.outline import outline_round
 from ....privacy.events import Event, event_from_json
 from ....privacy.guarantee import Coverage
@@ -29,7 +30,7 @@ from ...studies.cost import RunWork, plan_rounds
 from ...studies.review import RunRequest, TaskTraits
 from ...task import Task, job_seed
 from ...tasks.duration import estimate_seconds
-from ...tasks.layer_report import report_layers
+from ...tasks.layer_report import report_layers, report_size
 from ...tasks.repeats import require_person
 from ...training.algorithm.structure import read_structure
 
@@ -69,6 +70,8 @@ class ReadStructure(Call[str]):
 class ReportLayers(Call[LayerReport]):
     """Return the result of ``report_layers``."""
 
+    activity = "choosing the layers to train"
+
     plan_json: str
     job: JobSettings
     num_sites: int
@@ -87,8 +90,28 @@ def read_layers(task: SiteTask, request: RunRequest, site: str, control: Control
 
 
 @dataclass(frozen=True, slots=True)
+class ReportSize(Call[int]):
+    """Return the result of ``report_size``."""
+
+    job: JobSettings
+
+    def perform(self, task: Task, control: Control) -> int:
+        return report_size(task, self.job.to_job(control))
+
+
+def read_size(task: SiteTask, request: RunRequest, site: str, control: Control) -> int:
+    """Return the site's rounded size if the run has yet to be compared with the noise limit, and otherwise 0."""
+    plan = request.plan
+    if not has_noise_limit(plan) or request.rounds_done or request.rounds_trained:
+        return 0
+    return call_task(task, ReportSize(_describe_job(plan, request.run, plan.rounds, site, 1)), control)
+
+
+@dataclass(frozen=True, slots=True)
 class EstimateSeconds(Call[float]):
     """Return the result of ``estimate_seconds``."""
+
+    activity = "timing a step"
 
     job: JobSettings
     noise: float

@@ -17,7 +17,7 @@ from foedus.models.head_only import freeze_body, freeze_layout, thaw_body
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.models.modelfile import write_model
 from foedus.plan import Plan
-from foedus.planning.layers import LayerChoice, choose_layers
+from foedus.planning.layers import choose_layers
 from foedus.planning.resolver import resolve
 from foedus.protos.messages import LayerReport
 from foedus.simulations.inprocess.cohort import make_job
@@ -123,9 +123,9 @@ def test_a_plan_that_asks_for_the_head_in_vain_is_refused():
 @pytest.mark.parametrize(
     ("keys", "last", "expected"),
     [
-        (ROBUST, LayerReport("fc"), LayerChoice("fc")),
-        ({}, LayerReport("fc"), LayerChoice()),  # a large site dominates the mean
-        (ROBUST, LayerReport(), LayerChoice(is_drowned=True)),  # that site could not take part
+        (ROBUST, LayerReport("fc"), "fc"),
+        ({}, LayerReport("fc"), ""),  # a large site dominates the mean
+        (ROBUST, LayerReport(), ""),  # that site could not take part
     ],
 )
 def test_the_sites_that_count_in_the_rule_decide(keys, last, expected):
@@ -160,7 +160,9 @@ def test_a_u_net_stays_whole():
         train_data=lambda: data,
     )
     plan = resolve(make_plan(), 4, task.layout()).plan
-    assert choose_layers(plan, dict.fromkeys("abcd", ask(task))) == LayerChoice(head="", is_drowned=True)
+    report = ask(task)
+    assert report.is_drowned
+    assert not choose_layers(plan, dict.fromkeys("abcd", report))
 
 
 def test_a_model_function_that_returns_one_module_keeps_it_trainable():
@@ -209,6 +211,7 @@ def test_a_simulation_hashes_the_frozen_body_no_more_often_in_a_longer_run(monke
     assert 0 < count_hashes(4) <= count_hashes(2)
 
 
+@pytest.mark.usefixtures("noise_limit")
 def test_task_check_states_the_choice_and_its_cost():
     task = make_task()
     report = check_task(task, make_plan(**ROBUST), task.initial(0), num_sites=4, seconds=0.1)

@@ -96,13 +96,15 @@ def test_a_fitted_scale_is_quoted_without_failing_the_check(tmp_path):
     assert f"risk.py, line {line}: `x /= x.std(0)`" in result.stdout
 
 
+@pytest.mark.usefixtures("noise_limit")
 @pytest.mark.parametrize(("multiplier", "warns"), [(1.5, False), (60, True)])
 def test_the_noise_is_compared_with_a_clipped_gradient(tmp_path, multiplier, warns):
     (tmp_path / "private.toml").write_text(PLAN + PRIVACY.replace("1.5", str(multiplier)))
     (detail,) = (check["detail"] for check in report("--sites", "5")[0]["checks"] if check["name"] == "noise")
     draws = np.random.default_rng(0).normal(0, multiplier / 10, (2000, 4 * 3 * 5, 10))  # steps, rounds, sites; weights
-    expected = np.sqrt(np.square(draws.mean(1)).sum(1).mean())
-    assert float(re.search(r"([\d.]+) times", detail)[1]) == pytest.approx(expected, rel=0.05)
+    expected = draws.mean(1).std() * np.sqrt(8**0.5 + 2**0.5) / 0.125
+    assert (expected > 1) == warns
+    assert warns or float(re.search(r"(\d+)% of the limit", detail)[1]) == pytest.approx(100 * expected, rel=0.05)
     assert detail.startswith("warning") == warns
 
 

@@ -15,7 +15,7 @@ from plain_runs import plain_plan
 pytestmark = pytest.mark.slow
 
 PRIVATE = {
-    "privacy": {"unit": "example", "noise_multiplier": 2.0},
+    "privacy": {"unit": "example", "noise_multiplier": 2.0, "ignore_noise_limit": True},
     "evaluation": {"privacy": {"bounds": {"loss": [0, 5]}, "target_epsilon": 1.0}},
 }
 

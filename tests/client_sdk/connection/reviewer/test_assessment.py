@@ -787,7 +787,7 @@ def make_tuned_plan(task):
 
 def test_an_approved_run_is_described_for_its_approved_arguments_alone(site, monkeypatch):
     asked = []
-    for name in ("read_doubts", "observe_model", "read_layers", "time_training"):
+    for name in ("read_doubts", "observe_model", "read_layers", "time_training", "read_size"):
         result = {"read_doubts": (), "read_layers": LayerReport()}.get(name, 0)
         record = lambda *args, result=result: asked.append(args[-3]) or result  # noqa: E731
         monkeypatch.setattr(f"foedus.client_sdk.connection.reviewer.assessment.{name}", record)
@@ -797,7 +797,7 @@ def test_an_approved_run_is_described_for_its_approved_arguments_alone(site, mon
     approve_study(site.home, study.id, study.sha256)
     assert site.review(make_plan(), num_sites=45).accepts
     assert site.review(make_plan(rounds=3), num_sites=46).accepts
-    assert [(one.plan.rounds, one.num_sites) for one in asked] == [(4, 4)] * 8
+    assert [(one.plan.rounds, one.num_sites) for one in asked] == [(4, 4)] * 10
 
 
 def test_the_server_cannot_try_other_noise_against_the_budget(site):
@@ -816,7 +816,7 @@ def test_sites_of_nearly_the_same_size_give_the_same_answers(monkeypatch, timed)
     noise, seconds = [], []
     monkeypatch.setattr(torch_layers, "LEAST_BODY_VALUES", 0)
     monkeypatch.setattr(torch_layers, "LEAST_DEPTH", 0)
-    monkeypatch.setattr(PrivateTraining, "compare_noise", lambda _self, terms, *_: noise.append(terms) or 0)
+    monkeypatch.setattr(PrivateTraining, "estimate_noise", lambda _self, sizes: noise.append(sizes) or 0)
     plan = make_plan()
     job = TrainingJob(
         run="r", round=1, site="a", seed=0, rounds=4, training=plan.training, privacy=plan.example_privacy
@@ -825,8 +825,18 @@ def test_sites_of_nearly_the_same_size_give_the_same_answers(monkeypatch, timed)
         task = make_stays([10] * size)
         torch_layers.inspect_layers(task, job, 4)
         seconds.append(torch_timing.estimate_training_seconds(task, job, None))
-    assert [terms.batch_size for terms in noise] == [110, 110, 120]
+    assert noise == [[110] * 4, [110] * 4, [120] * 4]
     assert seconds == [4400, 4400, 4800]
+
+
+def test_a_site_states_its_rounded_size_only_after_its_approval(site):
+    site.configure(make_stays([10] * 101), approves=True)
+    plan = make_plan(evaluation={"every": 0})
+    assert site.review(plan).training_size == 0
+    (study,) = list_studies(site.home)
+    approve_study(site.home, study.id, study.sha256)
+    assert site.review(plan).training_size == 110
+    assert site.review(plan, rounds_done=1).training_size == 0  # so a run that has begun is never refused
 
 
 def approve(site, plan, share, run="r1"):

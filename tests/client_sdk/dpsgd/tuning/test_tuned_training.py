@@ -293,6 +293,7 @@ def test_a_regression_learns_a_target_in_the_thousands():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("noise_limit")
 def test_the_run_warns_of_drowned_gradients_and_of_a_learning_rate_from_plain_training():
     inputs, labels = make_embeddings()
 
@@ -301,7 +302,7 @@ def test_the_run_warns_of_drowned_gradients_and_of_a_learning_rate_from_plain_tr
 
     _, history = simulate(wide, ClassificationLoss(), inputs, labels, 0.5, training={"steps": 1, "learning_rate": 1e-4})
     (warning,) = [notice.text for notice in history.notices if notice.code == "algorithm_warning"]
-    assert "The noise will drown the gradients" in warning
+    assert "noise_limit" in {notice.code for notice in history.notices}
     assert "times the automatic one" in warning
 
 
