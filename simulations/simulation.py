@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from ..algorithms.personalised import personalise_all
 from ..algorithms.tuning.run_structure import with_structure
+from ..client_sdk.data.cache import read_data_once
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.interchange.importing import import_model
 from ..client_sdk.tasks.interchange.modules import find_torch_task
@@ -46,7 +47,7 @@ from .history import History, Round
 from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
 from .inprocess.loop import run_rounds
-from .layers import settle_layers
+from .layers import report_noise, settle_layers
 from .ledger import describe_spent_privacy
 from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
@@ -154,6 +155,7 @@ def _name_rule(aggregator: str | AggregatorPlan | Mapping[str, Any] | None) -> o
     return {"name": "mean", **aggregator} if isinstance(aggregator, Mapping) else aggregator or "mean"
 
 
+@read_data_once()
 def run(
     plan: Plan,
     tasks: Mapping[str, Task],
@@ -196,6 +198,8 @@ def run(
         plan = spec.plan
     with use_labels(labels), use_form(initial.layout):
         spec = report_doubts(spec, admitted)
+        if runtime is not Runtime.LOCAL_FEDERATION:
+            spec = report_noise(spec, admitted, initial.layout)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:

@@ -143,7 +143,7 @@ class ClusterTask:
         if self.task.train_function is not None:
             return self.task.train(received, job)
         self._refuse_kept_optimizer(job)
-        job = apply_settings(self.task.recipe, job)
+        job = self.task.complete_job(job)
         return train_or_measure(self.task, received, job, None, partial(self._run_training, received, job, None))
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:

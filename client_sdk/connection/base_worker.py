@@ -17,7 +17,8 @@ from ...core.logs import log_event
 from ...errors import NotFound, StaleRound
 from ...protos.bounds import printable
 from ...protos.config_digest import training_sha256
-from ...protos.messages import Assignment, Evaluation, Phase, Refusal, Release, Work
+from ...protos.messages import Assignment, Evaluation, Outcome, Phase, Refusal, Release, Work
+from ..data.cache import DataScope, release_data
 from ..rounds.gossip.peer import LocalTrainer, Peer
 from ..rounds.job import Interrupted, Job, build_refusal
 from ..rounds.timing import Timelines
@@ -41,6 +42,7 @@ class BaseWorker(ABC):
         self._queue = asyncio.Lock()  # admits jobs first in, first out
         self._turn = asyncio.Lock()  # guards the site's data; a global merge takes it ahead of queued jobs
         self._jobs: dict[Work, Job] = {}
+        self._scopes: dict[str, DataScope] = {}  # of each run's latest job
         self._background: set[asyncio.Task[None]] = set()
         self._fatal: asyncio.Queue[BaseException] = asyncio.Queue()
         self._leaving = False
@@ -66,6 +68,7 @@ class BaseWorker(ABC):
                 self.cancel(work)
         if job is None or job.stop.is_set():
             job = Job(assignment, timer=self.timelines.make_timer(work), on_progress=self.add_progress)
+            job.scope = self._choose_scope(work)
             self._jobs[work] = job
         else:
             job.times_assigned += 1
@@ -74,6 +77,16 @@ class BaseWorker(ABC):
             if work.phase is Phase.UNITE:
                 self._peer.report_arrivals(assignment)
         self._schedule(job, assignment, new=job.times_assigned == 1)
+
+    def _choose_scope(self, work: Work) -> DataScope:
+        """Give the jobs of a round one scope. An evaluation that comes late shares that of the next round."""
+        scope = self._scopes.get(work.run, DataScope())
+        self._scopes[work.run] = replace(scope, round=work.round if work.phase.trains else max(work.round, scope.round))
+        return self._scopes[work.run]
+
+    def _end_scope(self, run: str) -> None:
+        if run in self._scopes:
+            release_data(self._scopes.pop(run))
 
     def cancel(self, work: Work) -> None:
         """Cancel the job for ``work``, if there is one."""
@@ -85,6 +98,8 @@ class BaseWorker(ABC):
         for work in [work for work in self._jobs if release.covers(work)]:
             self.cancel(work)
         self._peer.release(release)
+        if release.run_ended or release.outcome is Outcome.REJECTED:
+            self._end_scope(release.work.run)
 
     async def run(self) -> None:
         """Supervise the jobs until cancelled, and raise any error that could not be reported to the server."""
@@ -185,6 +200,7 @@ class BaseWorker(ABC):
             await (self._peer.train if job.work.phase is Phase.TRAIN else self._peer.mix)(assignment, trainer)
 
     async def _refuse(self, work: Work, error: Exception) -> None:
+        self._end_scope(work.run)  # the administrator may repair the data
         refusal = build_refusal(work, error)
         reason = printable(refusal.reason)  # a task's error may contain characters that cannot be encoded
         log_event(log, "work_refused", work=str(work), code=refusal.code, reason=reason)

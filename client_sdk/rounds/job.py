@@ -16,6 +16,7 @@ from ...errors import FoedusError, Objection
 from ...protos.bounds import MAX_EXAMPLES
 from ...protos.config_digest import training_sha256
 from ...protos.messages import Assignment, Refusal, Work
+from ..data.cache import DataScope
 from ..task import TrainingJob, job_seed, no_report
 from .isolation.call import Control
 from .isolation.call import Interrupted as Interrupted
@@ -54,6 +55,7 @@ class Job:
     timer: JobTimer = field(default_factory=JobTimer)
     _sha256: str = ""
     on_progress: Callable[[int], None] = no_report
+    scope: DataScope = field(default_factory=DataScope)
     undo: list[Callable[[], object]] = field(default_factory=list)
     _reported_at: float = field(default_factory=time.monotonic)
 
@@ -96,7 +98,11 @@ class Job:
         """The control of a call into task code that reports no progress."""
         hang_seconds = HANG_SHARE * self.assignment.deadline_seconds
         return Control(
-            check=self.check, should_stop=self.stop.is_set, hang_seconds=hang_seconds, report_setup=self._report_setup
+            check=self.check,
+            should_stop=self.stop.is_set,
+            hang_seconds=hang_seconds,
+            report_setup=self._report_setup,
+            scope=self.scope,
         )
 
     def _report_setup(self) -> None:

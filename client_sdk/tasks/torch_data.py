@@ -13,9 +13,10 @@ import torch
 from torch.utils.data import Subset
 
 from ...core.class_names import get_run_labels
+from ..data.cache import discard_result
 from ..data.held_out.overlap import digest_set, sets_overlap
 from ..data.held_out.records import hash_record
-from ..data.held_out.seed import SPLIT_SEED, draw_training_set, split_seed
+from ..data.held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
 from ..data.people.columns import Person, find_people, hide_person, remove_person
 from ..data.people.contents import hash_examples, reading_alike
 from ..data.people.copies import choose_row_rule
@@ -67,7 +68,8 @@ class TaskData:
             self.task.batches(data, job.training.batch_size, device, job.seed), check=lambda: job.report(0)
         )
         batches = for_poisson_sampling(batches) if private else batches
-        note_batch_size(data, batches)
+        if self.task.recipe is None and job.training.states("batch_size"):
+            note_batch_size(data, batches)
         return batches
 
     def test_batches(self, data: Data, device: torch.device) -> Batches:
@@ -76,9 +78,8 @@ class TaskData:
 
     def draw_training_set(self, job: TrainingJob) -> Data:
         if job.privacy is not None or job.has_checked_split:
-            return (
-                self.task.train_data()
-            )  # the ledger has checked only this draw, and the server chooses the job's seed
+            # The ledger has checked only this draw, and the server chooses the job's seed.
+            return self.task.train_data()
 
         def overlaps(data: Data) -> bool:
             with suppress(Exception), split_seed():  # the check is a diagnostic, and must not fail the round
@@ -86,12 +87,19 @@ class TaskData:
             return True
 
         return draw_training_set(
-            self.task.train_data,
-            self.task.test_data,
+            seed_data(self.task.train_data),
+            seed_data(self.task.test_data),
             lambda data: digest_set(self.list_records(data)),
             overlaps,
             job.seed,
         )
+
+    def lend_training_set(self, job: TrainingJob) -> Data:
+        """Return the training set for a custom loop. It may change or exhaust the set, so no later call gets it."""
+        data = self.task.draw_training_set(job)
+        if not self.task.cache_data:
+            discard_result(self.task.train_data)
+        return data
 
     def list_records(self, data: Data | None) -> Examples | None:
         """Return the examples that one pass over a set reads, or None for a stream."""

@@ -32,6 +32,7 @@ from ..config.cluster import Precision
 from ..config.data_rules import DataNotes, EqualRows
 from ..config.devices.choice import UNSET, parse_device
 from ..config.mean_metrics import MetricFindings
+from ..data.cache import read_data_once
 from ..data.held_out.seed import SPLIT_SEED, seed_data, split_seed
 from ..data.people.columns import Person, find_people
 from ..data.people.identifiers import People
@@ -46,9 +47,7 @@ from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
 from ..training.class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..training.conversion import load_model, module_to_layout, view_frozen, view_module
-from ..training.datasets import (
-    Data,
-)
+from ..training.datasets import Data, own_batch_size
 from ..training.head_only import train_only
 from ..training.optimizer import OptimizerFactory
 from ..training.rng import isolated_randomness
@@ -105,11 +104,13 @@ class TorchTask:
         model: Builds the module. Every call must give the same tensor names, shapes and dtypes.
         loss: ``loss(model, batch)`` returns the mean loss of the batch as a differentiable scalar.
         train_data: Returns the training set: a map-style ``Dataset`` or any sequence, an ``IterableDataset``, or a
-            ``DataLoader``, whose collate function, workers and sampler are used. The plan's batch size applies unless
-            the loader forms its own batches. It is called in every round, so it may return new records.
+            ``DataLoader``, whose collate function, workers and sampler are used. Its batch size applies unless the plan
+            states one or has DP-SGD. The function is called once per round, so it may return new records.
         test_data: Returns the held-out set in any of these forms, or None. Both functions run under
             ``foedus.split_seed``, so an unseeded random split is the same in every call. Prefer
             ``foedus.split_records``, which also keeps each record in its set when the data changes.
+        cache_data: Call both functions once per run instead, for data that is slow to build, such as a MONAI
+            ``CacheDataset``. The run may then miss added or withdrawn records. See docs/guides/records.md.
         metrics: A ``PooledMetrics``, or a function ``metrics(model, batches)`` that returns named metrics of the
             *whole* held-out set, which are averaged over sites. It runs in evaluation mode without gradients, and may
             iterate over ``batches`` repeatedly. If a metric is missing or NaN, the site does not count in its mean. The
@@ -174,6 +175,7 @@ class TorchTask:
     loss: Loss
     train_data: Callable[[], Data]
     test_data: Callable[[], Data | None] = no_test_data
+    cache_data: bool = False
     metrics: Callable[[Any, Batches], Mapping[Any, Any]] | None = None
     evaluation_loss: Loss | None = None
     collate: Collate = default_collate
@@ -236,8 +238,8 @@ class TorchTask:
         object.__setattr__(self, "source_files", tuple(dict.fromkeys([*self.source_files, *list_calling_files()])))
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
-        object.__setattr__(self, "train_data", seed_data(self.train_data))
-        object.__setattr__(self, "test_data", seed_data(self.test_data))
+        object.__setattr__(self, "train_data", seed_data(self.train_data, per_run=self.cache_data))
+        object.__setattr__(self, "test_data", seed_data(self.test_data, per_run=self.cache_data))
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
@@ -345,10 +347,18 @@ class TorchTask:
             ConfigError: the data or optimizer is unsupported, the loss is not a scalar, or the device is unavailable.
             StoreError: a checkpoint could not be written.
         """
-        with use_labels(received.layout.labels):
+        with use_labels(received.layout.labels), read_data_once():
             if self.train_function is not None:
                 return TaskTraining(self).run_function(self.train_function, received, job)
-            return TaskTraining(self).run(received, apply_settings(self.recipe, job), None)
+            return TaskTraining(self).run(received, self.complete_job(job), None)
+
+    def complete_job(self, job: TrainingJob) -> TrainingJob:
+        """Return a job without DP-SGD with the settings of the task's recipe or ``DataLoader`` that the plan omits."""
+        if self.recipe is not None or job.training.states("batch_size"):
+            return apply_settings(self.recipe, job)
+        self.layout()  # first, because the model function may draw a split and cache it
+        size = own_batch_size(self.draw_training_set(job))
+        return job if size is None else replace(job, training=job.training.model_copy(update={"batch_size": size}))
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """Compute the steps, sample rate and noise multiplier that ``job.privacy`` implies for this dataset.

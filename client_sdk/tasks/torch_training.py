@@ -133,7 +133,7 @@ class TaskTraining:
         return train_or_measure(self.task, received, job, None, partial(self._run_function, train, received, job))
 
     def _run_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
-        module, examples = self.task.load_module(received), self.task.draw_training_set(job)
+        module, examples = self.task.load_module(received), TaskData(self.task).lend_training_set(job)
         if length_of(examples) == 0:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         if TaskData(self.task).find_table(examples):

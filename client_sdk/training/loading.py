@@ -206,12 +206,14 @@ class Prefetcher(Generic[T]):
 
 
 def avoid_single_example(data: Batches, job: TrainingJob, micro_batch_size: int | None) -> tuple[Batches, TrainingJob]:
-    """Raise a batch size that the automatic schedule has chosen, until no forward pass gets a single example."""
+    """Under the automatic schedule, adjust the batch size until no forward pass gets a single example."""
     training = job.training
     if not isinstance(training, AutomaticTraining) or not training.avoids_single_example:
         return data, job
     count = length_of(data.examples) or 0
-    for size in range(training.batch_size, 2 * training.batch_size):
+    first = training.batch_size
+    is_own = training.states("batch_size")  # the task's own size may be all that fits into memory
+    for size in range(first, first // 2, -1) if is_own else range(first, 2 * first):
         batch_sizes = min(size, count), count % size
         if all(one % (micro_batch_size or size) != 1 for one in batch_sizes):
             job = replace(job, training=training.model_copy(update={"batch_size": size}))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Protocol, TypeVar
 
+from ...client_sdk.data.cache import read_data_once
 from ...plan import Evaluation
 from ..history import Round
 from ..progress import show_round
@@ -42,8 +43,9 @@ def run_rounds(
     rounds = []
     for number in range(1, num_rounds + 1):
         show_round(number, num_rounds)
-        executor.aggregate(number, executor.train(number))
-        metrics = executor.evaluate(number) if evaluation.due(number, num_rounds) else {}
+        with read_data_once(number):
+            executor.aggregate(number, executor.train(number))
+            metrics = executor.evaluate(number) if evaluation.due(number, num_rounds) else {}
         rounds.append(Round(number=number, metrics=metrics))
         value = metrics.get(evaluation.metric)
         if has_reached_target() if has_reached_target else value is not None and evaluation.reached(value):

@@ -70,14 +70,15 @@ def train_vectorised(
     for site, job in jobs.items():
         task = tasks[site]
         if isinstance(task, TorchTask) and _can_vectorise(task, job):
-            data = task.batches(task.draw_training_set(job), job.training.batch_size, task.checked_device)
+            own = task.complete_job(job)
+            data = task.batches(task.draw_training_set(own), own.training.batch_size, task.checked_device)
             if data.order is not None:
                 continue
-            site_job = SiteJob(task, models[site], job, data)
+            site_job = SiteJob(task, models[site], own, data)
             fixed = job.training.schedule == "constant" and job.training.schedule_span == "round"
             rates = None if fixed else site_job.num_steps  # determines the schedule
             if site_job.num_steps:
-                groups[id(task.model), id(task.loss), rates][site] = site_job
+                groups[id(task.model), id(task.loss), rates, data.batch_size][site] = site_job
     return {site: result for site_jobs in groups.values() for site, result in _train_in_chunks(site_jobs)}
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from ... import __version__
 from ...algorithms.interface import Tensors
 from ...client_sdk.connection.base_worker import BaseWorker, Turn
+from ...client_sdk.data.cache import read_data_once
 from ...client_sdk.data.held_out.overlap import SplitHistory
 from ...client_sdk.rounds.encoding import build_upload_header, encode_upload, find_compressor
 from ...client_sdk.rounds.evaluation import evaluate_task
@@ -349,9 +350,10 @@ class VirtualTrainer:
         site, clock, step_seconds = self.site, ManualClock(self.site.clock.now()), self.site.machine.step_seconds
         training = build_training_job(self.job, site.name, None, lambda steps: clock.advance(steps * step_seconds))
         training = replace(training, clock=clock, state=state or NoSiteState(), broadcast=await self._fetch_broadcast())
-        site.get_ledger(self.job.work.run).charge_training(training)
         show_round(training.round, training.rounds)
-        trained = await run_task_code(train_model, site.task, model, training)
+        with read_data_once(self.job.scope.round):
+            site.get_ledger(self.job.work.run).charge_training(training)
+            trained = await run_task_code(train_model, site.task, model, training)
         result = validate_result(trained, [self.job.assignment.metric])
         await site.spend(self.job.assignment, "train", result.num_steps * step_seconds)
         return result
@@ -382,9 +384,10 @@ class VirtualTrainer:
                 history=site.splits[assignment.work.run],
                 origin=JobOrigin(assignment.work.run, assignment.work.round, site.name),
             )
-            result = await run_task_code(
-                evaluate, site.task, model, settings, assignment.rounds, no_check, parameters, *personal
-            )
+            with read_data_once(self.job.scope.round):
+                result = await run_task_code(
+                    evaluate, site.task, model, settings, assignment.rounds, no_check, parameters, *personal
+                )
             ledger.num_examples[assignment.work.round] = result.num_examples
             if assignment.privacy is not None and settings.privacy is None:
                 ledger.keep_model(assignment.work.round, model, personal[1])

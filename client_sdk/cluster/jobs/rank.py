@@ -28,6 +28,7 @@ from ....core.class_names import use_labels
 from ....core.parameters import use_parameters
 from ....models.base_state import BaseState, use_base_state
 from ...config.data_rules import use_data_rules
+from ...data.cache import read_data_once
 from ...storage.source.importer import unload_tasks
 from ..collective_errors import run_on_rank_0
 from ..elastic.control import ControlStore
@@ -172,6 +173,7 @@ def dispatch_job(rank: RankContext) -> None:
         use_labels(job.labels),
         use_declared_names(job.declared_names),
         use_data_rules(job.data_rules),
+        read_data_once(),
         use_base_state(BaseState(head=job.head).to_json()),
     ):
         with suppress(MetaTensorsKept):

@@ -14,6 +14,7 @@ from ....core.logs import log_event
 from ....errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefused
 from ....protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
 from ....protos.objections import hash_review, list_refusing
+from ...data.cache import read_data_once
 from ...rounds.isolation.call import Control, Interrupted
 from ...rounds.isolation.failures import redact_error
 from ...rounds.task_thread import run_task_code
@@ -192,7 +193,7 @@ class Reviewer:
     async def _survey_tasks(self) -> None:
         control = Control(check=self._closed.check, should_stop=self._closed.is_set)
         async with self._turn:
-            with suppress(Interrupted, FoedusError):  # the first review tries again, and reports the error
+            with suppress(Interrupted, FoedusError), read_data_once():  # the first review reports the error
                 await run_task_code(self.assessor.survey_tasks, control)
 
     async def _answer_draft(self, request: ReviewRequest) -> None:
@@ -206,7 +207,8 @@ class Reviewer:
         try:
             async with self._turn:
                 stop.check()
-                return await run_task_code(assess, Control(check=stop.check, should_stop=stop.is_set))
+                with read_data_once():
+                    return await run_task_code(assess, Control(check=stop.check, should_stop=stop.is_set))
         except Interrupted:
             raise
         except FoedusError as error:

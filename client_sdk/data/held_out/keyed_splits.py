@@ -40,6 +40,12 @@ def record_split(split: KeyedSplit) -> None:
         _unwatched.append((_name_files(list_calling_files()), split))
 
 
+def repeat_splits(splits: list[KeyedSplit]) -> None:
+    """Give the splits behind a cached result to the running data functions."""
+    for found in _watchers.get():
+        found += [split for split in splits if split not in found]
+
+
 @contextmanager
 def watch_splits(latest: list[KeyedSplit]) -> Iterator[None]:
     """Replace ``latest`` with the splits of the block, if it makes any. A function with a cache splits only once."""

@@ -6,14 +6,16 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Generic, TypeVar, cast
 
 import numpy as np
 
 from ...storage.source.import_watch import watch_imports
 from ...training.generators import GENERATOR_LOCK
-from .keyed_splits import KeyedSplit, watch_splits
+from ..cache import DataScope, call_once, discard_result, get_data_scope, read_data_once
+from .keyed_splits import KeyedSplit, repeat_splits, watch_splits
 
 T = TypeVar("T")
 
@@ -48,26 +50,50 @@ def reseed() -> None:
         generator.manual_seed(SPLIT_SEED)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False)
 class SeededData(Generic[T]):
-    """A data function that is called under ``split_seed``. ``splits`` has its latest splits by a key."""
+    """A data function that is called under ``split_seed``, and only once in a ``DataScope``.
+
+    Attributes:
+        per_run: Keep the result for all rounds of a run.
+        splits: The function's latest splits by a key.
+        varies: The last run that has tested whether the function's draws may follow the round's seed, and the answer.
+    """
 
     function: Callable[[], T]
-    splits: list[KeyedSplit] = field(default_factory=list, repr=False, compare=False)
+    per_run: bool = False
+    splits: list[KeyedSplit] = field(default_factory=list, repr=False)
+    varies: tuple[str, bool] = field(default=("", False), repr=False)
 
     def __call__(self) -> T:
-        with split_seed(), watch_splits(self.splits):
-            return self.function()
+        return self.call_and_watch(SPLIT_SEED)[0]
+
+    def call_and_watch(self, seed: int) -> tuple[T, bool]:
+        """Return the result under ``seed``, and whether the function drew from a global generator."""
+        result = call_once(self, partial(self._run, seed), seed, per_run=self.per_run)
+        with suppress(Exception):  # a stream has no length
+            if self.per_run and not len(cast("Any", result[0])):  # its files may not have arrived yet
+                discard_result(self)
+        repeat_splits(self.splits)  # another data function may be calling this one
+        return result
+
+    def _run(self, seed: int) -> tuple[T, bool]:
+        with _seeded(seed), watch_splits(self.splits):
+            before = _read_states()
+            data = self.function()
+            return data, _read_states() != before
 
 
-def seed_data(function: Callable[[], T]) -> SeededData[T]:
+def seed_data(function: Callable[[], T], *, per_run: bool | None = None) -> SeededData[T]:
     """Return a data function that always draws the same random numbers."""
-    return function if isinstance(function, SeededData) else SeededData(function)
+    if not isinstance(function, SeededData):
+        return SeededData(function, bool(per_run))
+    return function if per_run in (None, function.per_run) else replace(function, per_run=bool(per_run))
 
 
 def draw_training_set(
-    training: Callable[[], T],
-    held_out: Callable[[], Any],
+    training: SeededData[T],
+    held_out: SeededData[Any],
     digest: Callable[[Any], str],
     overlaps: Callable[[T], bool],
     seed: int,
@@ -75,35 +101,36 @@ def draw_training_set(
     """Return the training set of a round whose seed is ``seed``.
 
     If only the training set is random, its draws are augmentation or subsampling rather than a split, so they follow
-    the round's seed. ``digest`` returns a value that is equal for equal held-out sets, and ``overlaps`` whether a
-    training set has held-out records.
+    the round's seed. A run tests that once, with further calls. ``digest`` returns a value that is equal for equal
+    held-out sets, and ``overlaps`` whether a training set has held-out records.
     """
-    data, is_random = call_and_watch(training, SPLIT_SEED)
-    if not is_random:
-        return data
 
     def digest_held_out(seed: int) -> str | None:
         with suppress(Exception), split_seed():  # the evaluation reports an error; training needs no held-out set
-            other, is_split = call_and_watch(held_out, seed)
+            other, is_split = held_out.call_and_watch(seed)
             return None if is_split else digest(other)
         return None
 
-    before = digest_held_out(SPLIT_SEED)
-    if before is None:
-        return data
-    del data  # it may be large
-    varied, _ = call_and_watch(training, seed)
-    # A data function may hide its draws by seeding again, or leave the held-out part in a variable.
-    return varied if digest_held_out(seed) == before and not overlaps(varied) else seed_data(training)()
+    def test_variation() -> bool:
+        if training.per_run or not training.call_and_watch(SPLIT_SEED)[1]:
+            return False
+        before = digest_held_out(SPLIT_SEED)
+        if before is None:
+            return False
+        training.call_and_watch(seed)
+        # A data function may hide its draws by seeding again, or leave the held-out part in a variable.
+        return digest_held_out(seed) == before
 
-
-def call_and_watch(function: Callable[[], T], seed: int) -> tuple[T, bool]:
-    """Call a data function under ``seed``. Also return whether it drew from a global generator."""
-    seeded = seed_data(function)
-    with _seeded(seed), watch_splits(seeded.splits):
-        before = _read_states()
-        data = seeded.function()
-        return data, _read_states() != before
+    with read_data_once():
+        run = cast("DataScope", get_data_scope()).run
+        tested, varies = training.varies
+        if tested != run:
+            varies = test_variation()
+        if varies:
+            varied, _ = training.call_and_watch(seed)
+            varies = not overlaps(varied)
+        training.varies = run, varies
+        return varied if varies else training()
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar, get_type_hints
 from pydantic import TypeAdapter
 
 from ...config.data_rules import NO_RULES, DataRules
+from ...data.cache import DataScope
 from ...task import Task, never_stop, no_check, no_report
 
 R = TypeVar("R")
@@ -35,6 +36,7 @@ class Control:
         labels: The class names of the run, which a worker receives with the call.
         base_state: Likewise, the fingerprints of the run's frozen base.
         rules: Likewise, the site's rules for the task's data.
+        scope: The calls with which this one shares the task's data. Defaults to the enclosing scope.
         report_setup: Called while a worker computes in silence before its first step, as when it loads the data.
     """
 
@@ -45,11 +47,14 @@ class Control:
     labels: tuple[str, ...] = ()
     base_state: str = ""
     rules: DataRules = NO_RULES
+    scope: DataScope | None = None
     report_setup: Callable[[], None] = no_check
 
 
 class Call(ABC, Generic[R]):
     """A request to run task code. Subclasses are dataclasses whose fields and result convert to JSON."""
+
+    activity = "checking the task"  # for the site's log, if the call takes long
 
     @abstractmethod
     def perform(self, task: Task, control: Control) -> R:

@@ -26,6 +26,7 @@ from ....errors import FoedusError, TaskFailed
 from ....models.base_state import use_base_state
 from ....protos.bounds import MAX_EXAMPLES
 from ...config.data_rules import DataRules, use_data_rules
+from ...data.cache import DataScope, use_data_scope
 from ...task import Task
 from ...training.examples import watch_reads
 from .call import Control, Interrupted, decode_call, encode_result
@@ -81,7 +82,12 @@ class Host:
                     self._task = call.load()
                 gc.collect()
                 gc.freeze()  # a worker loads one task, so later collections need not visit it or its libraries
-            with use_labels(tuple(message["labels"])), use_base_state(message["base_state"]), use_data_rules(rules):
+            with (
+                use_labels(tuple(message["labels"])),
+                use_base_state(message["base_state"]),
+                use_data_rules(rules),
+                use_data_scope(message["scope"] and DataScope(**message["scope"])),
+            ):
                 return {"result": encode_result(call, call.perform(self._task, self._control))}
         except Interrupted:
             return {"terminated": False}

@@ -26,6 +26,7 @@ from ....planning.ported_training import PortedTraining, describe_ported
 from ...config import SiteConfig
 from ...config.data_rules import NO_RULES, DataRules, use_data_rules
 from ...config.devices.visibility import restrict_gpus
+from ...data.cache import get_data_scope, use_data_scope
 from ...policy.code_approval import list_changed_tasks
 from ...policy.tables.registered import load_data_settings
 from ...storage.home import SiteHome
@@ -276,11 +277,17 @@ def refresh_task(task: SiteTask) -> SiteTask:
 
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:
     """Perform a call in the task's worker, or in this thread for a Python object."""
+    scope = control.scope or get_data_scope()
     if isinstance(task, IsolatedTask):
-        control = replace(control, labels=task.labels, base_state=task.base_state, rules=task.rules)
+        control = replace(control, labels=task.labels, base_state=task.base_state, rules=task.rules, scope=scope)
         return task.pool.call(task.load, call, control)
     try:
-        with use_labels(task.labels), use_base_state(task.base_state), use_data_rules(task.rules):
+        with (
+            use_labels(task.labels),
+            use_base_state(task.base_state),
+            use_data_rules(task.rules),
+            use_data_scope(scope),
+        ):
             return call.perform(task.task, control)
     finally:
         release_gpu_memory()

@@ -21,6 +21,7 @@ from ....core.logs import log_event
 from ....core.memory import disable_thread_cache
 from ....core.supervision.process_tree import ProcessTree, describe_exit
 from ....core.supervision.stacks import DUMP_SIGNAL
+from ....core.waits import Reminder
 from ....errors import TaskFailed
 from .call import Call, Control, Interrupted, decode_result, encode_call
 from .channel import SLOT_BYTES, Channel, Message, Slot, map_slots
@@ -125,9 +126,10 @@ class WorkerProcess:
             context = {"environment": changes, "log_level": log_level, "labels": control.labels}
             context["base_state"] = control.base_state
             context["rules"] = asdict(control.rules)
+            context["scope"] = control.scope and asdict(control.scope)
             self._channel.send(encode_call(call) | context)
         hangs = HangDetector(patience.limit(control.hang_seconds), time.monotonic())
-        reply = self._await_reply(control, hangs, patience)
+        reply = self._await_reply(call.activity, control, hangs, patience)
         self._busy = False
         if "result" in reply:
             self.reusable = True
@@ -150,8 +152,9 @@ class WorkerProcess:
                 while self.is_alive() and time.monotonic() < until:
                     time.sleep(POLL_SECONDS / 5)
 
-    def _await_reply(self, control: Control, hangs: HangDetector, patience: Patience) -> Message:
+    def _await_reply(self, activity: str, control: Control, hangs: HangDetector, patience: Patience) -> Message:
         beats, sampled, stopped_at = 0, hangs.heard, None
+        began, reminder = hangs.heard, Reminder(hangs.heard)
         while True:
             exited, reply = not self.is_alive(), self._receive()
             now = time.monotonic()
@@ -162,6 +165,9 @@ class WorkerProcess:
                     control.check()
             if reply is not None:
                 return reply
+            if reminder.take(activity, now):
+                progress = {"seconds": round(now - began), "steps": self._slots[Slot.STEPS]}
+                log_event(log, "task_busy", logging.INFO, None, task=self.name, activity=activity, **progress)
             if stopped_at is None and (self.cancelled or control.should_stop()):
                 self._slots[Slot.STOP], stopped_at = 1, now
             if stopped_at is not None:

@@ -26,7 +26,7 @@ with explain_imports():
 from ....core.logs import log_event
 from ....core.parameters import current_parameters, to_json
 from ....errors import ConfigError
-from ...data.held_out.seed import split_seed
+from ...data.held_out.seed import seed_data, split_seed
 from ...training.datasets import own_batch_size
 from ..recipe import NOMINAL_POSITION, Recipe, RunPosition
 from ..torch_task import TorchTask
@@ -74,7 +74,7 @@ def from_lightning(
         module: The module's class, a function without arguments that builds it, or a module, which is then copied.
         datamodule: A ``LightningDataModule`` in any of these forms, a ``DataLoader``, or a pair of loaders for
             training and validation. Defaults to the module's own ``train_dataloader`` and ``val_dataloader``. An object
-            is set up once. A class or function is set up whenever the site reads its data, so it can find new records.
+            is set up once. A class or function is set up once per round, so it can find new records.
         trainer: A Lightning ``Trainer``, from which to take ``gradient_clip_val``, ``accumulate_grad_batches``,
             ``precision``, fine-tuning callbacks and the metric that ``ModelCheckpoint`` monitors.
         name: Name by which plans refer to the task. Defaults to the module's class name in lower case.
@@ -142,6 +142,7 @@ class _Source:
         self._module, self._data, self.callbacks = module, data, callbacks
         self._prepared: Any = None
         self._stages: set[str] = set()
+        self._read_data = {stage: seed_data(partial(self._prepare_data, stage)) for stage in ("fit", "test")}
         self._has_warned = False
         self.setup_reads_length = False
         self.calls = LightningCalls(lambda: self._prepare_data("fit") if self._prepared is None else self._prepared)
@@ -192,7 +193,7 @@ class _Source:
 
     def _load(self, stage: str, method: str) -> Any:
         with split_seed():  # an unseeded split must be the same in every call
-            data = self._prepare_data(stage)
+            data = self._read_data[stage]()
             if isinstance(data, _Loaders):
                 return data.training if method == "train_dataloader" else data.held_out
             return getattr(data, method)() if defines(data, method) else None

@@ -21,7 +21,7 @@ with explain_imports():
 from ....core.metrics import is_valid_name
 from ....errors import ConfigError
 from ....planning.ported_training import BestMetric
-from ...data.held_out.seed import split_seed
+from ...data.held_out.seed import seed_data, split_seed
 from ...training.order import SeededShuffle
 from ..recipe import Recipe, RunPosition
 from ..torch_task import TorchTask
@@ -66,7 +66,7 @@ def from_trainer(trainer: Any, *, name: str = "trainer", **options: Any) -> Torc
 
     Args:
         trainer: A function without arguments that returns the trainer, or the trainer itself. A function is called now
-            for the model, and again whenever the site reads its data. Passing the trainer avoids loading a slow model
+            for the model, and once per round for the data. Passing the trainer avoids loading a slow model
             again, but fixes the data.
         name: Name by which plans refer to the task.
         options: Fields of ``TorchTask``, such as ``person`` and ``metrics``, which replace the trainer's.
@@ -90,12 +90,13 @@ def from_trainer(trainer: Any, *, name: str = "trainer", **options: Any) -> Torc
         private_obstacle=_PACKING if any(getattr(args, name, False) for name in ("packing", "eval_packing")) else None,
     )
     person = options.get("person")
+    loaders = seed_data(partial(_load_data, trainer, person))  # one trainer gives both sets
     ported = {
         "name": name,
         "model": ModelBuilder(partial(_copy_model, template, optimizer)),
         "loss": calls.loss,
-        "train_data": partial(_load_training_data, trainer, person),
-        "test_data": partial(_load_held_out_data, trainer, person),
+        "train_data": partial(_select, loaders, 0),
+        "test_data": partial(_select, loaders, 1),
         "metrics": calls.metrics if calls.has_metrics else None,
         "collate": _Collator(_open_training_loader(template, person).collate_fn, template.processing_class),
         "optimizer": optimizer,
@@ -190,8 +191,13 @@ def _copy_model(template: Any, optimizer: PortedOptimizer) -> nn.Module:
     return model  # type: ignore[no-any-return]
 
 
-def _load_training_data(source: Any, person: object) -> DataLoader[Any]:
-    return _open_training_loader(_build(source, quiet=True), person)
+def _load_data(source: Any, person: object) -> tuple[DataLoader[Any], DataLoader[Any] | None]:
+    built = _build(source, quiet=True)
+    return _open_training_loader(built, person), _open_held_out_loader(built, person)
+
+
+def _select(loaders: Callable[[], tuple[Any, Any]], index: int) -> Any:
+    return loaders()[index]
 
 
 def _open_training_loader(built: Any, person: object) -> DataLoader[Any]:
@@ -205,8 +211,8 @@ def _open_training_loader(built: Any, person: object) -> DataLoader[Any]:
     return DataLoader(loader.dataset, sampler=SeededShuffle(len(sampler), seed), **settings)
 
 
-def _load_held_out_data(source: Any, person: object) -> DataLoader[Any] | None:
-    trainer = _keep_column(detach_trainer(_build(source, quiet=True)), person)
+def _open_held_out_loader(built: Any, person: object) -> DataLoader[Any] | None:
+    trainer = _keep_column(detach_trainer(built), person)
     held_out = trainer.eval_dataset
     if isinstance(held_out, Mapping):
         held_out = next(iter(held_out.values()), None)

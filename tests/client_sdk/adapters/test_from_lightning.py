@@ -9,6 +9,7 @@ import lightning
 import pytest
 import torch
 import torchmetrics
+from foedus.client_sdk.data.cache import get_data_scope
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy
 from ported import assert_same_update, load_weights, make_job, read_weights, train_rounds
@@ -332,3 +333,10 @@ def test_mistakes_name_their_fix():
         with pytest.raises(ConfigError, match=message.partition(".*")[0]) as raised:
             foedus.from_lightning(module, Data)
         assert message.partition(".*")[2] in raised.value.hint
+
+
+def test_the_data_module_is_built_once_per_round():
+    builds = []
+    task = foedus.from_lightning(Classifier, lambda: builds.append(get_data_scope()) or Data())
+    foedus.simulate({"north": task}, rounds=3, training={"steps": 1}, evaluation={"every": 1})
+    assert [scope.round for scope in builds if scope and scope.round > 1] == [2, 3]

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from foedus.client_sdk.data.cache import get_data_scope
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy
 from foedus.planning.ported_training import adopt_best_metric, describe_ported
@@ -342,3 +343,10 @@ def test_huggingface_task_has_the_update_of_trl(form, columns):
     )
     build = partial(build_sft, form, per_device_train_batch_size=14, **arguments)
     compare(build, task, learning_rate=0.5, batch_size=14)
+
+
+def test_the_trainer_is_built_once_per_round():
+    builds = []
+    task = foedus.from_trainer(lambda: builds.append(get_data_scope()) or build_trainer())
+    foedus.simulate({"north": task}, rounds=3, training={"steps": 1}, evaluation={"every": 1})
+    assert [scope.round for scope in builds if scope and scope.round > 1] == [2, 3]

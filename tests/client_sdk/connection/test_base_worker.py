@@ -21,9 +21,10 @@ class RecordingWorker(BaseWorker):
 
     def __init__(self, error=None, peer=None):
         super().__init__(peer or Mock(Peer))
-        self.error, self.finished, self.replies = error, [], []
+        self.error, self.finished, self.replies, self.scopes = error, [], [], []
 
     async def _train(self, job):
+        self.scopes.append(job.scope)
         await asyncio.sleep(1)
         job.check()
         if self.error:
@@ -59,6 +60,19 @@ def drive(worker, *messages):
 def test_jobs_run_in_order_and_repeats_are_ignored():
     worker = drive(RecordingWorker(), assignment(2), assignment(1), replace(assignment(2), cohort_size=2))
     assert worker.finished == [(2, 0, 1), (1, 0, 2)]
+
+
+@pytest.mark.parametrize(("error", "num_scopes"), [(None, 2), (OSError("no such file"), 3)])
+def test_the_data_is_read_again_in_the_next_round_and_after_a_failure(error, num_scopes):
+    worker = RecordingWorker(error)
+
+    async def main():
+        for round in (1, 1, 2):
+            worker.assign(assignment(round))
+            await asyncio.sleep(2)
+
+    run_virtually(main())
+    assert len(set(worker.scopes)) == num_scopes
 
 
 def test_changed_assignment_replaces_the_running_job():

@@ -170,7 +170,7 @@ def test_a_weighted_sampler_decides_the_examples_and_adds_no_weight():
 
 def test_a_subset_sampler_limits_training_also_under_dp_sgd():
     loader = DataLoader(range(10), sampler=torch_data.SubsetRandomSampler([2, 5, 7]))
-    result, seen = seen_batches(loader, make_job(epochs=1))
+    result, seen = seen_batches(loader, make_job(epochs=1, batch_size=4))
     assert (sorted(*seen), result.num_examples) == ([2, 5, 7], 3)
     task = make_task(train_data=lambda: loader, loss=lambda model, _batch: model(torch.ones(8)).sum())
     assert task.private_terms(replace(make_job(), privacy=PRIVACY)).num_examples == 3
@@ -274,7 +274,10 @@ def test_evaluation_uses_a_loaders_batch_size_and_sampler_and_drops_nothing():
 def test_simulate_splits_loaders_and_streams(data):
     def run(data):
         return foedus.simulate(
-            make_task(train_data=data, test_data=lambda: None), sites=3, rounds=1, training={"epochs": 1}
+            make_task(train_data=data, test_data=lambda: None),
+            sites=3,
+            rounds=1,
+            training={"epochs": 1, "batch_size": 32},
         ).model.trainable_D
 
     np.testing.assert_allclose(run(data), run(Records), atol=1e-6)
