@@ -41,6 +41,7 @@ __all__ = [
     "local_federation",
     "needs_weights",
     "predict",
+    "segmentation_task",
     "show_dashboard",
     "simulate",
     "simulate_analysis",
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from .extensions.analytics.simulation import simulate_analysis
     from .extensions.no_code.simulation import simulate_tabular
     from .extensions.no_code.site.scoring import predict
+    from .extensions.segmentation.task import segmentation_task
     from .server.api.client import connect
     from .server.api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker
     from .simulations.dashboard import show_dashboard
@@ -111,6 +113,7 @@ _HOMES = {
     "local_federation": ".simulations.launch",
     "needs_weights": ".client_sdk.training.conversion",
     "predict": ".extensions.no_code.site.scoring",
+    "segmentation_task": ".extensions.segmentation.task",
     "show_dashboard": ".simulations.dashboard",
     "simulate": ".simulations.simulation",
     "simulate_analysis": ".extensions.analytics.simulation",

@@ -21,6 +21,8 @@ EXTRAS: Final = {
     "torch": "torch",
     "peft": "huggingface",
     "transformers": "huggingface",
+    "monai": "segmentation",
+    "nibabel": "segmentation",
     "onnx": "onnx",
     "onnx_ir": "onnx",
     "onnxruntime": "onnx",

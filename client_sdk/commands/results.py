@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from ..policy.tables.options import ReadOptions
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
+_PATH = click.Path(path_type=Path)
 _MODEL = Path("model.safetensors")
 
 
@@ -82,10 +85,11 @@ def model(
 
 
 @click.command()
-@click.argument("file", type=_FILE)
-@click.option("--model", type=_FILE, default=_MODEL, show_default=True, help="A model from 'foedus site model'.")
-@click.option("--out", type=_FILE, default=Path("predictions.csv"), show_default=True, help="File to write.")
+@click.argument("file", type=_PATH)
+@click.option("--model", type=_PATH, default=_MODEL, show_default=True, help="A model from 'foedus site model'.")
+@click.option("--out", type=_PATH, help="Where to write.  [default: predictions.csv or predictions/]")
 @force_option
+@click.option("--task", default="", help="For scans: the task's name if the site has several, or FILE.py:NAME.")
 @click.option("--personal", is_flag=True, help="Use the site's latest personal model instead of --model.")
 @click.option("--person", help="The column with the person ID, to combine each person's rows as in training.")
 @click.option("--accept-columns", is_flag=True, help="Accept columns that seem to have other units or categories.")
@@ -95,8 +99,9 @@ def model(
 def predict(
     file: Path,
     model: Path,
-    out: Path,
+    out: Path | None,
     overwrite: bool,
+    task: str,
     personal: bool,
     person: str | None,
     accept_columns: bool,
@@ -104,12 +109,15 @@ def predict(
     home: Path,
     as_json: bool,
 ) -> None:
-    """Score a table with a model of the tabular task.
+    """Score a table, or segment scans. Nothing leaves this machine.
 
-    FILE is a table, such as a CSV file, with the model's features. The output is a CSV file with one line per record:
-    its row number, its columns and the predictions. Nothing leaves this machine. If the site has registered a table
+    For a model of the tabular task, FILE is a table, such as a CSV file, with the model's features. The output is a CSV
+    file with one line per record: its row number, its columns and the predictions. If the site has registered a table
     with these features, its renames, units and spellings of missing values also apply to FILE. A model with a data
     dictionary refuses a file that does not fit it.
+
+    For a segmentation task, FILE is a NIfTI file or a folder of them, and the output is a folder of masks. A folder
+    with imagesTr and labelsTr also gives each scan's Dice and surface distances, in scores.csv.
     """
     from ..connection.results import fetch_site_model
 
@@ -126,12 +134,26 @@ def predict(
             for warning in fetched.warnings:
                 print_warning(warning)
             echo(f"using the personal model of run {fetched.run}, round {fetched.personal_round}", err=True)
+        if file.is_dir() or file.name.lower().endswith((".nii", ".nii.gz")):
+            _segment(file, model, out or Path("predictions"), task, home, overwrite=overwrite, as_json=as_json)
+            return
         site = home if "home" in given or home.exists() else None
         predictions = extensions.no_code.predict(
             model, file, options, home=site, warn=print_warning, person=person, accept_columns=accept_columns
         )
-    predictions.to_csv(out, overwrite=overwrite)
+    predictions.to_csv(out := out or Path("predictions.csv"), overwrite=overwrite)
     data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings, "filled": predictions.filled}
     if predictions.filled:
         print_warning(predictions.describe_filled())
     emit(data, escape(f"{out}: {len(predictions)} rows with {', '.join(predictions.columns)}"), as_json=as_json)
+
+
+def _segment(source: Path, model: Path, out: Path, task: str, home: Path, *, overwrite: bool, as_json: bool) -> None:
+    def track(names: list[str]) -> Iterator[str]:
+        with click.progressbar(names, label="Segmenting", file=sys.stderr) as bar:
+            yield from bar
+
+    paths = extensions.segmentation.write_masks(task, home, model, source, out, overwrite=overwrite, track=track)
+    files = [path.name for path in paths]
+    text = f"{out}: {', '.join(files if len(files) < 4 else [files[0], '…', *files[-2:]])}"
+    emit({"path": str(out), "files": files}, escape(text), as_json=as_json)

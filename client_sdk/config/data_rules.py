@@ -14,6 +14,10 @@ from typing import Literal, TypeAlias
 EqualRows: TypeAlias = Literal["copies", "patients"]
 
 
+class InvalidRecords(ValueError):
+    """A data function's refusal of its files. It names them, so it is no ``FoedusError``, whose text may be sent."""
+
+
 @dataclass(frozen=True, slots=True)
 class DataRules:
     """A site's settings for one task. The defaults are those of a new site and of a simulation.

@@ -13,7 +13,9 @@ from typing import Any, Self
 from ...core.parameters import use_parameters, watch_parameters
 from ...errors import ConfigError
 from ...plan import Plan
+from ..config.data_rules import InvalidRecords
 from ..connection.reviewer.data_survey import try_again
+from ..data.cache import use_data_scope
 from ..data.held_out.overlap import SplitHistory, check_overlap
 from ..data.people.copies import choose_row_rule
 from ..policy.code_approval import load_policy
@@ -47,7 +49,7 @@ class FindFaults(Call[dict[Scope, str]]):
         searches = {
             "parameters": self._describe_misspelling,
             "evaluation": _describe_overlap,
-            "training": _describe_padding,
+            "training": _describe_records,
             "dp-sgd": self._describe_training,
         }
         faults = {}
@@ -55,15 +57,18 @@ class FindFaults(Call[dict[Scope, str]]):
             for scope in self.scopes:
                 control.check()
                 with suppress(Exception):  # the review or the first job reports a crash before any charge
-                    faults[scope] = searches[scope](task, control)
+                    try:
+                        faults[scope] = searches[scope](task, control)
+                    except InvalidRecords as error:
+                        return {"training": str(error)}
         return {scope: fault for scope, fault in faults.items() if fault}
 
     def _describe_misspelling(self, task: Task, _control: Control) -> str:
         """Name a parameter that the model, data and loss do not read, if they look for a similar one in vain."""
         torch_task = find_torch_task(task)
-        if torch_task is None or hasattr(task, "ranks"):
+        if torch_task is None or hasattr(task, "ranks") or not self.parameters:
             return ""
-        with watch_parameters() as requested, suppress(Exception):  # zeros may not suit the loss
+        with watch_parameters() as requested, use_data_scope(None), suppress(Exception):  # zeros may not suit the loss
             torch_task.test_data()
             torch_task.run_on_zeros(torch_task.fresh().eval())
         missing = {name.casefold(): name for name in requested - self.parameters.keys()}
@@ -84,8 +89,13 @@ class FindFaults(Call[dict[Scope, str]]):
         return describe_training_fault(torch_task, compares_batches=self.compares_batches)
 
 
-def _describe_padding(task: Task, _control: Control) -> str:
-    return "" if hasattr(task, "ranks") else describe_padding(task)
+def _describe_records(task: Task, _control: Control) -> str:
+    if hasattr(task, "ranks"):
+        return ""
+    if (torch_task := find_torch_task(task)) is not None:
+        torch_task.layout()  # first, because the model function may draw a split and cache it
+        torch_task.train_data()  # it may raise InvalidRecords
+    return describe_padding(task)
 
 
 def _describe_overlap(task: Task, control: Control) -> str:

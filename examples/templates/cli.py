@@ -18,8 +18,8 @@ TEXT = (".md", ".py", ".toml")  # other files are copied unchanged
 MAX_NAME_LENGTH = 63
 # These templates share the train.py of the template torch, with their own arguments of make_task.
 SITES = {
-    "huggingface": b'{name: {"data": HERE / "data" / f"{name}.csv"} for name in ("north", "south", "east", "west")}',
-    "images": b'{name: {"data": HERE / "data" / name} for name in ("north", "south", "east", "west")}',
+    template: b'{name: {"data": HERE / "data" / %s} for name in ("north", "south", "east", "west")}' % path
+    for template, path in (("huggingface", b'f"{name}.csv"'), ("images", b"name"), ("segmentation", b"name"))
 }
 
 
@@ -31,8 +31,8 @@ SITES = {
 def new(folder: Path, template: str, overwrite: bool, as_json: bool) -> None:
     """Create a working study.
 
-    The templates torch, images and huggingface use DP-SGD, secure aggregation and a robust rule.
-    The project's README.md shows how to run it. FOLDER may exist.
+    The templates torch, images and huggingface use DP-SGD, secure aggregation and a robust rule. The template
+    segmentation has the last two. The project's README.md shows how to run it. FOLDER may exist.
     """
     files = [str(path.relative_to(folder)) for path in create_project(folder, template, overwrite=overwrite)]
     text = f"created {escape(str(folder))}: {', '.join(files)}\nnext, follow {escape(str(folder / 'README.md'))}"

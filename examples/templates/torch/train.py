@@ -2,6 +2,7 @@
 
 import argparse
 import logging
+import tomllib
 from pathlib import Path
 
 import foedus
@@ -9,11 +10,15 @@ from task import make_task
 
 HERE = Path(__file__).parent
 SITES = {"north": {"site": 0}, "south": {"site": 1}, "east": {"site": 2}, "west": {"site": 3}}
-SHOWN_METRICS = ("accuracy", "auc", "loss")
+SHOWN_METRICS = ("accuracy", "auc", "dice", "loss")
 
 
 def make_site_tasks():
     return {name: make_task(**arguments) for name, arguments in SITES.items()}
+
+
+def is_private(plan):
+    return tomllib.loads(Path(plan).read_text(encoding="utf-8-sig")).get("privacy") != "none"
 
 
 def print_round(number, metrics):
@@ -67,7 +72,8 @@ if __name__ == "__main__":
     elif options.where == "gain":
         foedus.simulate_gain(make_site_tasks(), options.plan, epsilons=[2, 8], plot=HERE / "gain.html")
     elif options.where == "local":
-        with foedus.local_federation(make_site_tasks()) as federation:
+        policy = {} if is_private(options.plan) else {"max_epsilon": "none"}  # a real site must agree to this too
+        with foedus.local_federation(make_site_tasks(), policy=policy) as federation:
             train(federation.client, options.plan)
     else:
         train(foedus.connect(options.operator), options.plan)

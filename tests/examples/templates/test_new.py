@@ -26,9 +26,12 @@ def test_project_is_named_after_its_folder_and_relies_on_the_default_defences(tm
     assert result.exit_code == 0, result.output
     plan = tomllib.loads((folder / ("analysis.toml" if template == "statistics" else "plan.toml")).read_text())
     assert plan["name"] == "sepsis-study"
+    if template == "segmentation":  # the noise of DP-SGD would drown its model
+        assert (plan.pop("privacy"), plan.pop("aggregator")) == ("none", "robust")
     assert plan.keys().isdisjoint({"protection", "aggregator"})
     assert template in ("statistics", "tabular") or plan.keys() == {"name", "task", "purpose"}
-    assert not re.search("--profile secure|--max-epsilon|--approve-studies", (folder / "README.md").read_text())
+    flags = re.findall("--profile secure|--max-epsilon|--approve-studies", (folder / "README.md").read_text())
+    assert set(flags) == ({"--max-epsilon"} if template == "segmentation" else set())
     assert not [name for name, content in list_contents(folder).items() if b"{{name}}" in content]
 
 
@@ -46,7 +49,9 @@ def test_git_ignores_the_private_key_of_any_home(tmp_path, template):
     assert any(SiteHome(tmp_path / "any").key.match(line) for line in (tmp_path / ".gitignore").read_text().split())
 
 
-@pytest.mark.parametrize(("template", "data"), [("images", "data/north"), ("huggingface", "data/north.csv")])
+@pytest.mark.parametrize(
+    ("template", "data"), [("images", "data/north"), ("segmentation", "data/north"), ("huggingface", "data/north.csv")]
+)
 def test_the_shared_script_names_the_data_of_its_template(tmp_path, template, data):
     create_project(tmp_path, template)
     (line,) = re.findall(r"^SITES = (.*)", (tmp_path / "train.py").read_text(), re.MULTILINE)
@@ -114,6 +119,21 @@ def test_readme_trains_with_all_defences_in_a_simulation_and_a_local_federation(
     exact = re.search(r"^exact loss.*: (.*)", simulated, re.MULTILINE)[1].split()
     assert float(exact[-1]) < float(exact[0])
     assert list((folder / "exported").glob("*.safetensors"))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_segmentation_readme_predicts_masks_after_a_simulation_and_a_local_federation(tmp_path):
+    create_project(tmp_path, "segmentation")
+    plan = tmp_path / "plan.toml"
+    plan.write_text(f"rounds = 8\n{plan.read_text()}")
+    simulated, local = run_readme(tmp_path)
+    assert float(re.findall(r"^round 8: dice ([\d.]+)", simulated, re.MULTILINE)[0]) > 0.6
+    assert "uses secure aggregation mode 'committee'" in local
+    with (tmp_path / "predictions" / "scores.csv").open() as file:
+        scores = [float(row["dice"]) for row in csv.DictReader(file)]
+    assert len(scores) == 2 * len(list(tmp_path.glob("predictions/*.nii.gz"))) == 24
+    assert sum(scores) / len(scores) > 0.6
 
 
 def test_tabular_plan_is_the_same_with_automatic_settings_stated(tmp_path):
