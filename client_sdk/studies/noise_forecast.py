@@ -16,17 +16,16 @@ from .surveys import SurveyStore
 def forecast_noise(home: SiteHome, proposal: Proposal, plan: Plan) -> tuple[str, ...]:
     """Return a warning for the approval page, if one is due. No record is read."""
     survey = SurveyStore(home).read(proposal.task, proposal.code_sha256)
-    if survey is None or survey.layers is None or survey.num_records is None or not has_noise_limit(plan):
+    if survey is None or survey.layers is None or not has_noise_limit(plan):
         return ()
     layers, num_sites = survey.layers, max(1, proposal.num_sites)
-    size, dimension = min(survey.num_records[0], survey.num_people or survey.num_records[0]), layers.dimension
+    dimension, privacy = layers.dimension, plan.example_privacy
     try:
-        privacy = plan.example_privacy
         if layers.head and privacy and (privacy.head_schedule or privacy.layers == "head"):
             report = layers.compare_noise(select_private_training(plan), num_sites)
             if report.head and (report.is_drowned or privacy.layers == "head"):
                 dimension = math.sqrt(layers.head_size)
-        warning = check_noise(plan, dimension, [size] * num_sites)
+        warning = check_noise(plan, dimension, [layers.num_units] * num_sites)
     except ConfigError:  # the review reports it
         return ()
     return (f"Supposing that all sites have our size: {warning.text}",) if warning else ()

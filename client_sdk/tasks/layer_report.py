@@ -13,7 +13,7 @@ from ...core.parameters import use_parameters
 from ...core.rounding import round_up
 from ...errors import FoedusError
 from ...models.base_state import BaseState, use_base_state
-from ...models.head_only import freeze_layout, is_large_network
+from ...models.head_only import freeze_layout
 from ...plan import Plan
 from ...planning.layers import watches_noise
 from ...planning.noise_limit import measure_model
@@ -30,12 +30,11 @@ def survey_layers(task: Task) -> LayerSizes | None:
     """Return the sizes of a model, from which the approval page forecasts the effect of the noise."""
     torch_task = find_torch_task(task)
     if torch_task is not None and not hasattr(task, "ranks"):  # a cluster's model may not fit in this process
-        from .torch_layers import measure_layers  # needs PyTorch
+        from .torch_layers import survey_sizes  # needs PyTorch
 
         with suppress(Exception):  # the review reports the task's errors
             layout = task.layout()
-            sizes = measure_layers(torch_task) if is_large_network(layout) else LayerSizes()
-            return replace(sizes, dimension=measure_model(layout))
+            return replace(survey_sizes(torch_task, layout), dimension=measure_model(layout))
     return None
 
 

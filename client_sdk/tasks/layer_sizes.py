@@ -15,10 +15,10 @@ DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, ab
 class LayerSizes:
     """The rounded size of a site's training set, and the numbers of values in its model's body and head.
 
-    A survey adds ``dimension``, the result of ``measure_model``. For a small model, it has nothing else.
+    A survey adds ``dimension``, the result of ``measure_model``. It omits the layers of a small model.
     """
 
-    num_units: int = 0
+    num_units: int
     body_size: int = 0
     is_deep: bool = False
     head: str = ""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from torch import nn
 
 from ...algorithms.private_training.selection import select_private_training
-from ...models.head_only import LEAST_BODY_VALUES
+from ...models.head_only import LEAST_BODY_VALUES, is_large_network
 from ...models.layout import Layout
 from ...protos.messages import LayerReport
 from ..dpsgd.checks.probe import Runner
@@ -33,10 +33,14 @@ def inspect_layers(task: TaskInterface, job: TrainingJob, num_sites: int) -> Lay
     return measure_layers(task, data).compare_noise(select_private_training(job), num_sites)
 
 
-def measure_layers(task: TaskInterface, data: Batches | None = None) -> LayerSizes:
-    """Return the sizes of a task's model and of ``data``, which is by default its training set."""
-    if data is None:
-        data = for_poisson_sampling(task.batches(task.train_data(), 1, task.checked_device))
+def survey_sizes(task: TaskInterface, layout: Layout) -> LayerSizes:
+    """Return the size of a task's training set, and those of its layers if the network is large."""
+    data = for_poisson_sampling(task.batches(task.train_data(), 1, task.checked_device))
+    return measure_layers(task, data) if is_large_network(layout) else LayerSizes(_count_units(task, data))
+
+
+def measure_layers(task: TaskInterface, data: Batches) -> LayerSizes:
+    """Return the sizes of a task's model and of ``data``."""
     module = task.fresh().to(task.checked_device)
     state = ModelState(module, parameters=False)  # the model function may return the same module every time
     try:
@@ -54,17 +58,22 @@ def inspect_model(
 
 
 def _measure(task: TaskInterface, runner: Runner, layout: Layout, data: Batches) -> LayerSizes:
-    people, module = task.find_units(data.examples, data.check), runner.model
+    module = runner.model
     head = find_only_output(runner, task.private_losses, keep_typical(data), layout, task.head)
     linear = None if head is None else module.get_submodule(head.path)
     body = _list_dense_parameters(module, linear)
     size = sum(parameter.numel() for parameter in body)
     is_deep = size >= LEAST_BODY_VALUES and sum(parameter.ndim > 1 for parameter in body) >= LEAST_DEPTH
-    sizes = LayerSizes(round_size(len(data.examples if people is None else people)), size, is_deep)
+    sizes = LayerSizes(_count_units(task, data), size, is_deep)
     if head is None or linear is None:
         return sizes
     head_size = sum(parameter.numel() for parameter in linear.parameters())
     return replace(sizes, head=head.path, head_size=head_size, is_wide=head.width >= LEAST_HEAD_INPUTS)
+
+
+def _count_units(task: TaskInterface, data: Batches) -> int:
+    people = task.find_units(data.examples, data.check)
+    return round_size(len(data.examples if people is None else people))
 
 
 def _list_dense_parameters(module: nn.Module, head: nn.Module | None) -> list[nn.Parameter]:

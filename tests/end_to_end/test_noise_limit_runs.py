@@ -13,7 +13,7 @@ from reviewed_sites import approve, find_study, list_charges, list_homes, list_r
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("noise_limit")]
 
-PLAN = {"rounds": 2, "evaluation": {"every": 0}}
+PLAN = {"rounds": 2, "aggregator": "mean", "evaluation": {"every": 0}}
 
 
 def build_model():
@@ -34,6 +34,7 @@ def test_a_drowned_study_is_refused_before_any_charge_unless_it_insists(tmp_path
         for coordinator in ("synchronous", "asynchronous", "gossip"):
             run = submit(coordinator=coordinator)
             for home in homes:
+                until(lambda home=home, run=run: find_study(home, run).cautions)  # once the site has surveyed its data
                 study = find_study(home, run)
                 assert "The noise would drown" in study.cautions[0]
                 approve_study(home, run, study.sha256, accept_exposure=bool(study.exposures))

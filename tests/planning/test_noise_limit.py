@@ -136,7 +136,7 @@ def test_a_large_site_makes_up_for_small_ones_and_an_unknown_size_refuses_nothin
     [
         {},
         {"privacy": {"target_epsilon": 2.0}, "training": {"steps": 20, "batch_size": 64}, "rounds": 10},
-        {"privacy": {"noise_multiplier": 1.3}, "training": {"epochs": 2, "batch_size": 32}, "rounds": 5},
+        {"privacy": {"unit": "example", "noise_multiplier": 1.3}, "training": {"epochs": 2}, "rounds": 5},
     ],
     ids=["automatic", "small batches", "noise multiplier"],
 )
