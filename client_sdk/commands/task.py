@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...core.output import echo, emit, enter_home, escape, force_option, json_option, print_warning, skip_option
+from ...core.waits import announce_waits
 from ...errors import EXIT_FAILED, ConfigError
 from .export_options import describe_graph, export_options
 
@@ -73,14 +75,15 @@ def check(
     from ...core.configuration import load
     from ...plan import Plan
     from ...planning.epsilon_meaning import FITS_NOTHING
-    from ..diagnostics.task_check import check_task
+    from ..diagnostics.task_check import TaskReport, check_task
     from ..tasks.interchange.importing import import_model
     from ..training.frozen_source import with_own_base
 
-    stated = load(Plan, plan)
-    found = _load_checked_task(entry, parameters, home)
-    initial = with_own_base(import_model(model, found), found) if model else found.initial(0)
-    report = check_task(found, stated, initial, num_sites=sites or 0, seconds=seconds)
+    stated, report = load(Plan, plan), TaskReport()
+    with announce_waits(lambda: "" if as_json else report.stage, partial(echo, err=True)):
+        found = _load_checked_task(entry, parameters, home)
+        initial = with_own_base(import_model(model, found), found) if model else found.initial(0)
+        check_task(found, stated, initial, num_sites=sites or 0, seconds=seconds, report=report)
     if stated.example_privacy or stated.evaluation.privacy:
         report.add("ε assumes", FITS_NOTHING)
         for quote in _quote_source(entry, home):
@@ -159,7 +162,7 @@ def init(
 
 @task.command()
 @click.argument("entry", nargs=-1, metavar="[ENTRY]")
-@click.argument("model", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("model", type=click.Path(path_type=Path))
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 @_parameters_option
 @export_options
@@ -169,8 +172,8 @@ def export(
 ) -> None:
     """Write a trained model for transformers, PyTorch or onnxruntime.
 
-    ENTRY is FILE.py:NAME or MODULE:NAME; omit it for a tabular model. MODEL is a file from 'foedus run fetch'. FOLDER
-    must be new or empty.
+    ENTRY is FILE.py:NAME or MODULE:NAME; omit it for a tabular model. MODEL is a file from 'foedus run fetch', or an
+    earlier export. FOLDER must be new or empty.
     """
     from ..tasks.interchange.export import export_model
 

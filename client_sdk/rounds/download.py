@@ -22,6 +22,7 @@ from ...algorithms.personalised import find_personal
 from ...algorithms.scaling.measuring_round import require_expected_scale
 from ...core.files import private_folder, storage_errors, sync_file, write
 from ...core.logs import log_event
+from ...core.waits import QUIET_SECONDS
 from ...errors import BaseUnavailable, CorruptTransfer, DiskFull, FoedusError, LayoutMismatch, NotFound, StoreError
 from ...models.frozen_base import FrozenBase, describe_tensors, hash_tensor
 from ...models.layout import Layout
@@ -296,6 +297,8 @@ async def _retry(job: Job, attempt: Callable[[], Awaitable[R]], max_corrupt: flo
     backoff, num_corrupt = Backoff(), 0
     while True:
         job.check()
+        announce = partial(log_event, log, "download_continues", work=str(job.work))
+        reminder = asyncio.get_running_loop().call_later(QUIET_SECONDS, announce)
         try:
             with job.timer.measure(ActivityKind.DOWNLOAD):
                 return await attempt()
@@ -305,6 +308,8 @@ async def _retry(job: Job, attempt: Callable[[], Awaitable[R]], max_corrupt: flo
                 raise
             log_event(log, "download_interrupted", work=str(job.work), reason=str(error))
             await job.pause(backoff)
+        finally:
+            reminder.cancel()
 
 
 async def fetch_parcel(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:

@@ -129,6 +129,8 @@ class Summary:
 class TrainUpdate(Call[Summary]):
     """Train from ``state``, and write the encoded update to ``output`` and the next state to ``state_output``."""
 
+    activity = "training"
+
     model: StoredModel
     job: JobSettings
     metric: str
@@ -161,6 +163,8 @@ class TrainUpdate(Call[Summary]):
 class TrainModel(Call[Summary]):
     """Train, and write the trained model to ``output``."""
 
+    activity = "training"
+
     model: StoredModel
     job: JobSettings
     metric: str
@@ -178,6 +182,8 @@ class TrainModel(Call[Summary]):
 @dataclass(frozen=True, slots=True)
 class Evaluate(Call[Summary]):
     """Evaluate a model, as ``evaluate_task`` does. ``history`` is the file with the run's ``SplitHistory``."""
+
+    activity = "evaluating"
 
     model: StoredModel
     evaluation: Evaluation
@@ -276,6 +282,8 @@ class ListMissingTensors(Call[list[str]]):
 class PlanDpSgd(Call[tuple[list[str], Coverage]]):
     """Return the privacy events of a job with DP-SGD, each as JSON, and their privacy unit."""
 
+    activity = "rehearsing DP-SGD"
+
     job: JobSettings
 
     def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
@@ -289,6 +297,8 @@ class PlanDpSgd(Call[tuple[list[str], Coverage]]):
 @dataclass(frozen=True, slots=True)
 class ListDoubts(Call[tuple[str, ...]]):
     """Return the warnings of a run's rehearsal, which takes place now unless it already has."""
+
+    activity = "rehearsing DP-SGD"
 
     job: JobSettings
 

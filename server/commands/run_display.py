@@ -23,13 +23,15 @@ from ...core.counts.labels import label_averages
 from ...core.output import escape, format_metrics
 from ...errors import FoedusError, ServerUnreachable
 from ...protos.v1 import common_pb2, operations_pb2
+from ..api.client import Client
 from ..api.credentials import OperatorHome
 from ..api.operator import operations
 from ..api.results import Event, RunSummary
+from ..monitoring.approvals import awaits_approval
 
 POLL_SECONDS = 1.0
 TIMED_ROUNDS = 10  # recent rounds from which the time left is estimated
-MAX_SITE_ROWS = 12
+MAX_SITE_ROWS, MAX_NAMED_SITES = 12, 4
 BAR_WIDTH = 30
 STATE_STYLES = {"done": "green", "waiting": "dim", "late": "yellow", "offline": "yellow", "absent": "yellow"} | {
     "rejected": "red",
@@ -100,7 +102,7 @@ class RunView:
             shown = format_metrics(self.metrics, run.plan["evaluation"]["metric"])
             yield _line(f"evaluation: {shown}" + (f" ({self.label})" if self.label else ""), max_lines=2)
         if self.progress is not None and self.progress.round.number and not run.ended:
-            yield _line(_describe_phase(self.progress))
+            yield _line(_describe_phase(self.progress) + _describe_deadline(self.progress))
             yield from _render_sites(self.progress, max(1, min(MAX_SITE_ROWS, console.height - 10)))
 
 
@@ -153,6 +155,23 @@ async def _poll_server(operator: Path, id: str, view: RunView) -> None:
             await asyncio.sleep(POLL_SECONDS)
 
 
+def describe_wait(client: Client, id: str) -> str:
+    """Return one line on what a run is busy with, or "" if it is not running or waits for a person."""
+    try:
+        progress = client.call(lambda stub: stub.ShowProgress(operations_pb2.RunRequest(run=id)))
+    except FoedusError:  # the event stream reports it
+        return ""
+    run = progress.run
+    if run.state != "running" or awaits_approval(run.reason):
+        return ""
+    if run.reason or not progress.round.number:
+        return escape(run.reason)
+    busy = [f"{site.site} {site.state}" for site in progress.sites if site.awaited]
+    others = [f"and {len(busy) - MAX_NAMED_SITES} more"] if len(busy) > MAX_NAMED_SITES else []
+    sites = ", ".join([*busy[:MAX_NAMED_SITES], *others])
+    return escape(_describe_phase(progress) + (f" ({sites})" if sites else ""))
+
+
 def _describe_phase(progress: operations_pb2.RunProgress) -> str:
     text = f"round {progress.round.number}"
     if not progress.phase:
@@ -161,9 +180,13 @@ def _describe_phase(progress: operations_pb2.RunProgress) -> str:
     text += f", {phase}: {progress.num_accepted} of {progress.target or len(progress.sites)} sites done"
     if 0 < progress.quorum < progress.target:
         text += f", quorum {progress.quorum}"
-    if progress.HasField("seconds_left") and any(site.awaited for site in progress.sites):
-        text += f", deadline in {format_duration(max(0.0, progress.seconds_left))}"
     return text
+
+
+def _describe_deadline(progress: operations_pb2.RunProgress) -> str:
+    if progress.HasField("seconds_left") and any(site.awaited for site in progress.sites):
+        return f", deadline in {format_duration(max(0.0, progress.seconds_left))}"
+    return ""
 
 
 def _render_sites(progress: operations_pb2.RunProgress, num_rows: int) -> RenderResult:

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import sys
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial, wraps
@@ -15,6 +16,7 @@ from typing import Any
 import click
 
 from ...core.output import echo, escape, force_option, print_warning
+from ...core.waits import announce_waits
 from ...errors import FoedusError
 from ..api.results import Event, Run, RunSummary, describe_notices
 from ..api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker, Tracker
@@ -107,11 +109,21 @@ def _print_json(operator: Path, events: Iterable[Event]) -> RunSummary:
 
 
 def _print_plain(operator: Path, id: str, trackers: Sequence[Tracker]) -> RunSummary:
-    lines = WatchLines()
-    with closing(open_client(operator).watch(id, trackers=trackers, warn=print_warning)) as events:
+    lines, client = WatchLines(), open_client(operator)
+
+    def describe() -> str:
+        from .run_display import describe_wait
+
+        return describe_wait(client, id)
+
+    with (
+        announce_waits(describe, partial(echo, err=True)) as reminder,
+        closing(client.watch(id, trackers=trackers, warn=print_warning)) as events,
+    ):
         for event in events:
             for line in lines.format(event):
                 echo(line)
+                reminder.shown_at = time.monotonic()
     return event.run
 
 

@@ -45,6 +45,8 @@ class SumTerms:
 class SumGradients(Call[list[SumTerms]]):
     """Take a step with shared noise, and write the parts of its clipped sum to ``output`` as consecutive arrays."""
 
+    activity = "training"
+
     model: StoredModel
     job: JobSettings
     output: Path

@@ -39,6 +39,8 @@ class SiteFile:
 class LoadTask(Call[DeviceReport]):
     """Import the task ``name``, but only if its code has the digest ``code_sha256``."""
 
+    activity = "loading the task"
+
     site: SiteFile
     name: str
     code_sha256: str
@@ -68,6 +70,8 @@ class LoadTask(Call[DeviceReport]):
 class ReadLayout(Call[str]):
     """Return the layout of the task's model as JSON."""
 
+    activity = "loading the model"
+
     training: LocalTraining | None = None
 
     def perform(self, task: Task, _control: Control) -> str:
@@ -96,6 +100,8 @@ class ReadClasses(Call[TaskClasses | None]):
 @dataclass(frozen=True, slots=True)
 class SurveyData(Call[DataSurvey]):
     """Read the task's data with the parameters of ``training``, or else with none."""
+
+    activity = "reading the data"
 
     training: LocalTraining | None = None
 

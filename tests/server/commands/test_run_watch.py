@@ -12,12 +12,13 @@ import sys
 import termios
 import time
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import foedus
 import pytest
 from foedus.protos.v1 import common_pb2, operations_pb2
 from foedus.server.api.messages import read_summary
-from foedus.server.commands.run_display import RunView, format_duration
+from foedus.server.commands.run_display import RunView, describe_wait, format_duration
 from loopback import plan
 from opt_outs import PLAIN
 from real_sites import TASK
@@ -69,6 +70,18 @@ def test_many_sites_fit_a_small_terminal_with_the_stragglers_first():
     assert len(lines) < 15
     assert lines[4].split() == ["slow", "uploading", "2", "min", "05", "s"]
     assert lines[-1].strip() == "and 95 done"
+
+
+def test_a_pipe_is_told_what_the_run_waits_for():
+    def describe(state="running", reason=""):
+        sites = [{"site": "a", "state": "done"}, {"site": "b\x1b", "state": "training", "awaited": True}]
+        progress = make_view(sites).progress
+        progress.run.state, progress.run.reason, progress.num_accepted = state, reason, 1
+        return describe_wait(SimpleNamespace(call=lambda _: progress), "3fa9")
+
+    assert describe() == r"round 5, train: 1 of 2 sites done (b\x1b training)"
+    assert describe(reason="waiting for b (reviewing the study)") == "waiting for b (reviewing the study)"
+    assert describe(reason="waiting for b (approval pending)") == describe("paused") == ""
 
 
 def test_markup_and_control_codes_are_shown_as_text():

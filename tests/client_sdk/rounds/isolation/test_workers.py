@@ -22,6 +22,7 @@ from foedus.client_sdk.rounds.isolation.site_tasks import SiteWorkers, call_task
 from foedus.client_sdk.rounds.isolation.task_spec import SiteFile
 from foedus.client_sdk.rounds.task_calls import JobSettings, StoredModel, TrainUpdate
 from foedus.client_sdk.task import TrainingJob
+from foedus.core import waits
 from foedus.core.logs import JsonLines
 from foedus.errors import ConfigError, InvalidUpdate, TaskFailed
 from foedus.models.modelfile import Model, write_model
@@ -148,6 +149,20 @@ def test_the_worker_writes_the_update_and_stays_warm(bench):
     assert steps[-1] == 7  # every sign of life repeats the current count
     assert result.sha256 == hashlib.sha256((bench.home / "update").read_bytes()).hexdigest()
     assert os.getpid() != result.metrics["pid"] == bench.pid()
+
+
+def test_the_log_says_what_a_long_call_is_doing(bench, monkeypatch, caplog, tmp_path):
+    def release(record):
+        if record.msg == "task_busy":
+            (tmp_path / "logged").touch()
+        return True
+
+    monkeypatch.setattr(waits, "QUIET_SECONDS", 0)
+    monkeypatch.setattr(caplog.handler, "filters", [release])
+    with caplog.at_level(logging.INFO, "foedus"):
+        bench.train(f"while not os.path.exists({str(tmp_path / 'logged')!r}): time.sleep(0.01)")
+    busy = [record.fields for record in caplog.records if record.msg == "task_busy"]
+    assert (busy[0]["task"], busy[0]["activity"], busy[0]["steps"]) == ("toy", "training", 0)
 
 
 def test_the_worker_has_no_grpc_no_thread_and_no_open_file_of_the_site(new_bench, tmp_path):
