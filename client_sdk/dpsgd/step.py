@@ -320,15 +320,12 @@ class DpSgd:
         """Return the padding, if any."""
         if self._is_alone or is_stacking(self.data.collate):
             return None
-        # example_losses sees all rows of a batch, and promises independence only for rows of one shape.
-        if self.losses is not None:
-            return None
         if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED or can_cache(self.module):
             return None
         if sum(parameter.numel() for parameter in self.module.parameters()) > _MOST_PADDED:
             return None
-        # A trial would need all ranks at once, or would depend on the rank or the step in which it runs.
-        if self._runner.is_sharded or self.ranks.num_replicas > 1 or trains_spectral_norm(self.module):
+        # A trial would need all ranks at once, or would depend on the step in which it runs.
+        if self._runner.is_sharded or trains_spectral_norm(self.module):
             return None
         return Padding(self.module, self._losses, self.data, self._passes.remove_centres, self._has_substitutes())
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
+from typing import Any
 
 import numpy as np
 
@@ -15,8 +16,10 @@ from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import Batches, Load, Prefetcher
 from ...training.schedule import Indices, step_seed
 from ..checks.metadata import strip_metadata
+from ..checks.path_trial import BATCHED
 from ..checks.synthetic import describe_shapes
 from ..loading.failures import FailureLog
+from ..loading.outline import Outline
 from ..loading.sampling import MicroBatch, PoissonSampler, list_loads
 from ..passes.fixed import FixedPass, ReplayError, Stack, divide_pass
 from ..passes.planning import Demand, Planner
@@ -185,7 +188,15 @@ class Feed:
 
     def _stack(self, step: int, parts: Sequence[MicroBatch]) -> Iterator[Stack]:
         key = hashlib.blake2b(f"foedus/dp-sgd/slots/{step}".encode(), key=self._share.secret, digest_size=8).digest()
-        return stack_parts(parts, self._share.padding, int.from_bytes(key))
+        return stack_parts(parts, self._pad_sequences, int.from_bytes(key))
+
+    def _pad_sequences(self, stacked: Any, outline: Outline) -> Any:
+        """Return a stack padded, unless it would take the batched path, whose rows may compare their lengths."""
+        share = self._share
+        padded = share.padding.pad(stacked, outline) if share.padding else None
+        if padded is None or share.planner is None:
+            return stacked if padded is None else padded
+        return stacked if share.planner.plan(select_rows(padded, 0), share.demand).path == BATCHED else padded
 
     def _set_aside(self, step: int, stack: Stack, rows: Iterable[int]) -> None:
         # A stack keeps only the strings of its first example, which vmap hides.

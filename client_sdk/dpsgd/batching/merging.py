@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ...training.batch_types import batch_leaves, map_batch
+from ..loading.outline import Outline
 from ..loading.sampling import MicroBatch
 from ..passes.fixed import Stack
 from ..passes.slots import draw_slots
 from ..vmap.group import is_dense
 from ..vmap.stacks import list_stackable
-from .padding import Padding
 
 
 def can_stack(part: MicroBatch) -> bool:
@@ -22,13 +22,12 @@ def can_stack(part: MicroBatch) -> bool:
     return all(is_dense(leaf) for leaf in batch_leaves(part.batch) if isinstance(leaf, Tensor))
 
 
-def stack_parts(parts: Sequence[MicroBatch], padding: Padding | None, key: int) -> Iterator[Stack]:
+def stack_parts(parts: Sequence[MicroBatch], pad: Callable[[Any, Outline], Any], key: int) -> Iterator[Stack]:
     """Yield the examples in as few stacks as their shapes allow. ``key`` seeds their draws of a slot."""
     stacks = []
     for part in parts:
         stacked = select_rows(part.batch, None) if part.size == 1 else part.batch
-        longer = padding.pad(stacked, part.outline) if padding and part.outline else None
-        stacks.append(stacked if longer is None else longer)
+        stacks.append(pad(stacked, part.outline) if part.outline else stacked)
     for places in list_stackable([select_rows(stacked, 0) for stacked in stacks]):
         joined = stacks[places[0]] if len(places) == 1 else map_batch(_join, *(stacks[place] for place in places))
         members = [member for place in places for member in parts[place].members]

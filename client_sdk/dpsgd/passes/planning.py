@@ -37,6 +37,7 @@ from .slots import VECTOR, bound_sample, choose_size, count_collisions, round_si
 _GPU_SHARE, _HOST_SHARE = 0.5, 0.25  # of the free memory; a fragmented heap can be twice as large as its tensors
 _NUM_CHECKS = 8  # passes that compare the slots; they run once as many have been lost to collisions
 _REPLAY_SPEED = 3  # at which a recorded pass calls its operators
+_LEAST_OVERHEAD = 0.5  # of a pass, in examples; with less, a group of a rare shape would not pay even for its trial
 _MOST_MODELS = 4  # whose trials are kept
 
 
@@ -159,9 +160,10 @@ class TrialPlanner(Planner):
         key = describe_shapes(single)
         if key is None or demand.fit(math.inf) == 1:
             return PassPlan()
+        key = key, demand.has_one_shape
         shape = self._findings.shapes.get(key)
         if shape is None:
-            shape = self._findings.shapes[key] = self._find_example(single)
+            shape = self._findings.shapes[key] = self._find_example(single, has_one_shape=demand.has_one_shape)
         if demand not in shape.plans:
             if shape.path is None and (shape.cost is None or self._choose_size(shape, demand).size > 1):
                 self._choose_path(shape)
@@ -189,7 +191,7 @@ class TrialPlanner(Planner):
             )
         return super().fill(plan, examples)
 
-    def _find_example(self, template: Any) -> _Shape:
+    def _find_example(self, template: Any, *, has_one_shape: bool) -> _Shape:
         # A single example has a gradient for every weight, which a group does not store.
         gradient_bytes = self._passes.trains * sum(p.nbytes for p in self._passes.model.parameters() if p.requires_grad)
         for is_positive in (False, True):  # some weights have a domain, as a standard deviation does
@@ -200,6 +202,8 @@ class TrialPlanner(Planner):
                     if alone is None:
                         continue
                     if 2 * (alone.peak_bytes - gradient_bytes) > self._findings.budget:
+                        return _Shape()
+                    if not has_one_shape and alone.calls + alone.weights < _LEAST_OVERHEAD * alone.work:
                         return _Shape()
                     cost = None  # a pass under vmap could end between two entries of a log
                     if self._passes.find_logging(single, state) is None:

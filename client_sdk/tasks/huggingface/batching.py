@@ -117,7 +117,10 @@ class _EncodedStream(_Encoded, IterableDataset[Example]):
 
 @dataclass(frozen=True, eq=False)
 class Collator:
-    """Pads a batch to a multiple of ``PAD_MULTIPLE`` tokens. Padding goes on the right, so it shifts no position."""
+    """Pads a batch to a multiple of ``PAD_MULTIPLE`` tokens, and a long one to one of four lengths per power of two.
+
+    Padding goes on the right, so it shifts no position.
+    """
 
     source: ModelSource
     max_length: int | None
@@ -135,7 +138,8 @@ class Collator:
             return torch.stack(values)
         virtual = self.source.num_virtual_tokens if key == "labels" and self.source.objective != "seq2seq" else 0
         longest = max(map(len, values)) - virtual
-        rounded = min(longest + -longest % PAD_MULTIPLE, self.max_length or self.source.max_length)
+        multiple = max(PAD_MULTIPLE, (1 << longest.bit_length()) // 8)
+        rounded = min(longest + -longest % multiple, self.max_length or self.source.max_length)
         padding = IGNORED if key == "labels" else self.source.pad_id if key.endswith("input_ids") else 0
         batch = values[0].new_full((len(values), virtual + max(longest, rounded), *values[0].shape[1:]), padding)
         for row, value in zip(batch, values, strict=True):

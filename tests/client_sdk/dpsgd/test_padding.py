@@ -15,6 +15,7 @@ from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.client_sdk.task import DpSgdParameters
@@ -298,16 +299,49 @@ def test_padded_passes_respect_the_physical_batch():
     assert shapes == [(1, 16, 3), (1, 16, 3), (1, 24, 3)]
 
 
-def test_example_losses_never_get_rows_of_different_lengths():
+def test_example_losses_are_padded_under_vmap():
+    def each(model, batch):
+        return F.cross_entropy(model.head(masked_mean(model, *batch[:2])), batch[2], reduction="none")
+
+    shapes = compare(Network(), each, draw_series(), is_batched=True)
+    assert [shape[1] for shape in shapes] == [16, 24]
+
+
+@pytest.mark.parametrize("under_vmap", ["raises", "loops"])
+def test_example_losses_never_get_rows_of_different_lengths(under_vmap):
     def each(model, batch):
         x, lengths, labels = batch
-        if get_group() is not None:
+        if get_group() is not None and under_vmap == "raises":
             raise RuntimeError("this loss has to take the batched path")
         features = masked_mean(model, x, lengths) * (lengths / lengths.max())[:, None]
+        features = torch.special.bessel_j0(x[:, 0]) + features  # the allow-list lacks this function
         return F.cross_entropy(model.head(features), labels, reduction="none")
 
     shapes = compare(Network(), each, draw_series([9, 9, 15]), is_batched=True)
     assert [(size > 1, length) for size, length, _ in shapes] == [(True, 9), (True, 15)]
+
+
+def test_each_replica_pads_its_own_examples():
+    model, loss, records, total = Network(), classify(masked_mean), draw_series(), 0
+    for replica in range(2):
+        ranks = Ranks()
+        ranks.num_replicas, ranks.replica = 2, replica
+        found, shapes = run_step(model, loss, records, ranks=ranks)
+        assert {shape[1] for shape in shapes} == {16, 24}
+        total = total + found
+    torch.testing.assert_close(total, sum_with_pytorch(model, loss, records), atol=1e-5, rtol=0)
+
+
+def test_a_shape_with_much_work_costs_one_trial_and_has_no_empty_slots():
+    calls, wide = [], torch.randn(3, 1 << 13, generator=torch.Generator().manual_seed(0))
+
+    def features(model, x, lengths):
+        calls.append(get_group())
+        return masked_mean(model, (x @ wide).tanh() @ wide.T / 1e4, lengths)
+
+    records = draw_series([600] * 3)
+    run_step(Network(), classify(features), records)
+    assert calls == [None] * (1 + 2 * len(records))
 
 
 def test_nothing_is_padded_if_the_policy_requires_one_example_at_a_time():

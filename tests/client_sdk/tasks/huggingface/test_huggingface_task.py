@@ -189,6 +189,24 @@ def test_long_rows_are_truncated_and_keep_their_target(folders, classify):
     assert example["labels"].tolist() == [-100] * 3 + ids("take rest >")
 
 
+@pytest.mark.parametrize(("prompt", "note"), [(1, 200), (200, 1), (200, 200)])
+def test_truncation_leaves_a_target_and_a_prompt(folders, prompt, note):
+    rows = [{"text": "no " * prompt, "note": "rest " * note}]
+    (example,) = read(make_case(folders, "completion", train_data=rows, max_length=16)[0])
+    assert len(example["labels"]) == 16
+    assert example["labels"][0] == -100
+    assert (example["labels"] == ids("rest")[0]).sum() >= min(note, 8)
+
+
+def test_texts_are_padded_to_a_few_lengths(classify):
+    collate, lengths = classify(max_length=500).collate, range(1, 501)
+    padded = [collate([{"input_ids": torch.ones(length)}])["input_ids"].shape[1] for length in lengths]
+    assert sorted(set(padded)) == [*range(16, 129, 16), 160, 192, 224, 256, 320, 384, 448, 500]
+    assert all(
+        length <= longer <= max(length + 15, 1.25 * length) for length, longer in zip(lengths, padded, strict=True)
+    )
+
+
 def test_every_form_of_data_gives_the_same_examples(classify):
     table = datasets.Dataset.from_list(ROWS)
     forms = [
