@@ -176,7 +176,7 @@ class TrialPlanner(Planner):
         plain, schema = strip_metadata(single), describe_schema(single)
         if self.plan(plain, demand).size == 1:
             return False
-        shape = self._findings.shapes[describe_shapes(plain)]
+        shape = self._findings.shapes[describe_shapes(plain), demand.has_one_shape]
         if schema not in shape.ignored:
             with self._open_trial(0, is_positive=shape.is_positive):
                 shape.ignored[schema] = self._passes.ignores_metadata(single, shape.fill)
