@@ -105,10 +105,13 @@ def remove_subclass(value: Any) -> Any:
 
 
 def copy_leaf(value: Any) -> Any:
-    """Return a deep copy. ``copy.deepcopy`` rejects many subclasses of a tensor."""
+    """Return a deep copy. ``copy.deepcopy`` rejects many tensor subclasses, and their ``clone`` gives a view."""
     if not has_subclass(value):
         return copy.deepcopy(value)
-    clone = remove_subclass(value).clone().as_subclass(type(value))
+    plain = remove_subclass(value)
+    clone = Tensor._make_subclass(type(value), torch.empty_like(plain))
+    with torch._C.DisableTorchFunctionSubclass():
+        clone.copy_(plain)
     vars(clone).update(copy.deepcopy(vars(value)))
     return clone
 

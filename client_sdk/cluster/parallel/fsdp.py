@@ -14,6 +14,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError
+from ...training.batch_types import copy_leaf, has_subclass
 from ...training.standardize import list_layers
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
@@ -149,4 +150,5 @@ def _clone_views(_module: nn.Module, _inputs: Any, output: Any) -> Any:
 
     After an in-place change to a view, FSDP would not gather the weights for the backward pass.
     """
+    output = tree_map_only(has_subclass, copy_leaf, output)
     return tree_map_only(Tensor, lambda tensor: tensor.clone() if tensor._is_view() else tensor, output)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ....core.memory import is_out_of_memory
 from ...training.attention_masks import keep_attention_masks
-from ...training.batch_types import remove_subclass
+from ...training.batch_types import has_subclass
 from ...training.trainer import Loss
 from ..loading.failures import release_frames
 from ..loading.sampling import concatenate, group_by_shape
@@ -60,7 +60,7 @@ class Losses:
         """
         try:
             with keep_attention_masks(), self.weights.use():
-                losses: Tensor = remove_subclass(self._compute(model, batch, size))
+                losses = self._compute(model, batch, size)
         except ValueError as error:
             if NEEDS_BATCH not in str(error):
                 raise
@@ -68,7 +68,7 @@ class Losses:
                 "a BatchNorm layer without running statistics cannot normalize a single example",
                 hint="use GroupNorm or LayerNorm",
             ) from error
-        return losses
+        return losses.as_subclass(Tensor).clone() if has_subclass(losses) else losses  # FSDP warns of a view
 
     def _compute(self, model: Any, batch: Any, size: int) -> Tensor:
         if self.example_losses is not None:
