@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, cast
@@ -164,6 +164,8 @@ class TorchLearner:
         if held_out not in self._metrics:
             observed = task if held_out else replace(task, evaluation_loss=None)
             self._metrics[held_out] = find_pooled_metrics(observed, task.fresh(), batches)
+            if not held_out and not self._predicts_training_set():
+                self._metrics[held_out] = None
         module = task.load_module(model)
         base = hash_base(model)
         collector = ScoreCollector(groups)
@@ -191,6 +193,18 @@ class TorchLearner:
                 for pack in packs:
                     collector.loss_G[pack] = divide_loss(groups[pack], sum_losses)
         return collector.finish()
+
+    def _predicts_training_set(self) -> bool:
+        """Return False if the task's ``predict`` suits only held-out batches, as when it inverts their transforms."""
+        metrics, device = self._metrics[False], self._training.device
+        if metrics is None or metrics.predict is None:
+            return True
+        module = self._task.fresh().to(device)
+        with module_mode(module, training=False), torch.no_grad(), isolated_randomness(0, device), suppress(Exception):
+            with autocast(self._task.precision, device):
+                metrics.predict(module, self._training.batch([0, 1]))
+            return True
+        return False
 
     def _find_physical_batch(self, model: Model) -> int:
         """Return the most examples per pass that the task allows and the device's free memory holds."""
