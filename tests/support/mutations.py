@@ -1851,6 +1851,9 @@ MUTATIONS = {
         "cast_forward_inputs=False",
         "cast_forward_inputs=True",
     ),
+    "used-metadata-is-dropped": Mutation(
+        "metadata.ignores_metadata", "test_each_example_has_the_gradient_of_its_own_metadata", "reads or ", ""
+    ),
     "every-function-on-the-group": Mutation(
         "allow_list.is_listed",
         "test_only_calls_that_are_not_listed_run_for_each_example",

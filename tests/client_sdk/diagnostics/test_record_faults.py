@@ -109,6 +109,11 @@ def test_a_simulation_refuses_a_site_with_over_five_percent_of_unreadable_exampl
         foedus.simulate(tasks, **PRIVATE)
 
 
+def test_a_fault_in_the_step_of_a_study_is_found(monkeypatch):
+    monkeypatch.setattr("foedus.client_sdk.dpsgd.passes.training.forward_apart", None)
+    assert "would count 100% of the 300 training examples" in find_fault(make_task())
+
+
 def test_gaps_are_no_fault_with_an_imputer_which_stays_as_it_was():
     module = nn.Sequential(foedus.Standardize(6), nn.Linear(6, 2))
     before = module(torch.ones(1, 6))
