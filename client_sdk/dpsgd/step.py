@@ -188,6 +188,22 @@ class DpSgd:
         sums = self._sum_one_sample(feed, clip, rate, outputs)
         return {name: self.ranks.sum_over_replicas(values) for name, values in sums.items()}
 
+    def measure_norms(self, indices: Indices) -> dict[int, float]:
+        """Run a step's passes on some examples, and return the exact gradient norm of each that does not raise.
+
+        The result is not private, and must stay at the site. The step must have no ``people``.
+        """
+        norms: dict[int, float] = {}
+
+        def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = self._clip(units, part, bound)
+            norms.update(zip(part.members, clipped.norms_B.tolist(), strict=True))
+            return clipped
+
+        with module_mode(self.module, training=True):
+            self._sum_clipped(self._feed, clip, 0, indices, self._get_shards())
+        return norms
+
     def try_example(self) -> bool | None:
         """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
         self.module.zero_grad()
@@ -304,15 +320,12 @@ class DpSgd:
         """Return the padding, if any."""
         if self._is_alone or is_stacking(self.data.collate):
             return None
-        # example_losses sees all rows of a batch, and promises independence only for rows of one shape.
-        if self.losses is not None:
-            return None
         if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED or can_cache(self.module):
             return None
         if sum(parameter.numel() for parameter in self.module.parameters()) > _MOST_PADDED:
             return None
-        # A trial would need all ranks at once, or would depend on the rank or the step in which it runs.
-        if self._runner.is_sharded or self.ranks.num_replicas > 1 or trains_spectral_norm(self.module):
+        # A trial would need all ranks at once, or would depend on the step in which it runs.
+        if self._runner.is_sharded or trains_spectral_norm(self.module):
             return None
         return Padding(self.module, self._losses, self.data, self._passes.remove_centres, self._has_substitutes())
 

@@ -521,6 +521,12 @@ MUTATIONS = {
         "fresh_secret",
         "lambda: bytes(32)",
     ),
+    "no-noise-limit": Mutation(
+        "enforce_noise_limit", "test_a_drowned_network_without_a_head_is_announced_before_the_approval_and_then_refused"
+    ),
+    "exact-size-in-review": Mutation(
+        "report_size", "test_a_site_states_its_rounded_size_only_after_its_approval", "round_up(", "float("
+    ),
     "no-learnability-check": Mutation("require_learnable", "test_a_task_without_a_gradient_on_one_example_is_refused"),
     "learnability-check-on-records": Mutation(
         "synthetic.synthesize", "test_the_check_shows_the_loss_no_value_of_a_record", "return ", "return template or "
@@ -547,9 +553,9 @@ MUTATIONS = {
         "ExampleRandomness._get_keys", "test_layers_take_one_pass", "self._seeds", "range(len(self._seeds))"
     ),
     "padded-rows-share-a-batch": Mutation(
-        "DpSgd._open_padding",
+        "Feed._pad_sequences",
         "test_example_losses_never_get_rows_of_different_lengths",
-        "self.losses is not None",
+        "share.planner.plan(select_rows(padded, 0), share.demand).path == BATCHED",
         "False",
     ),
     "padding-without-a-trial": Mutation(
@@ -835,6 +841,12 @@ MUTATIONS = {
         "test_a_range_near_the_threshold_is_random",
         "gaussian.add_noise(flat, gaussian.fresh_secret(), 'ranges')",
         "pass",
+    ),
+    "fixed-mask-counts-each-scan": Mutation(
+        "evaluation_counts.count_scans",
+        "test_a_person_with_many_scans_moves_the_sums_by_at_most_the_sensitivity",
+        "max(1, is_scored_S.sum())",
+        "1",
     ),
     "clipped-count-exceeds-sensitivity": Mutation(
         "evaluation.sum_clipped",
@@ -1838,6 +1850,9 @@ MUTATIONS = {
         "test_sharding_does_not_round_raw_columns",
         "cast_forward_inputs=False",
         "cast_forward_inputs=True",
+    ),
+    "used-metadata-is-dropped": Mutation(
+        "metadata.ignores_metadata", "test_each_example_has_the_gradient_of_its_own_metadata", "reads or ", ""
     ),
     "every-function-on-the-group": Mutation(
         "allow_list.is_listed",

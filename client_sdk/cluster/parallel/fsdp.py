@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 
 from ....errors import ConfigError
-from ...training.batch_types import map_batch
+from ...training.batch_types import copy_leaf, has_subclass, map_batch
 from ...training.standardize import list_layers
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
@@ -146,4 +146,10 @@ def _list_sharded(roots: Iterable[nn.Module]) -> list[FSDPModule]:
 
 def _clone_outputs(_module: nn.Module, _inputs: Any, output: Any) -> Any:
     """Clone the outputs. If a view is changed in place, FSDP does not gather the weights for the backward pass."""
-    return map_batch(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) and leaf.requires_grad else leaf, output)
+
+    def clone(leaf: Any) -> Any:
+        if not isinstance(leaf, Tensor) or not leaf.requires_grad:
+            return leaf
+        return copy_leaf(leaf) if has_subclass(leaf) else leaf.clone()
+
+    return map_batch(clone, output)

@@ -21,8 +21,9 @@ from torch import nn
 from ...config.devices.memory import free_bytes
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
+from ..checks.metadata import strip_metadata
 from ..checks.path_trial import BATCHED, LOOP, VMAP
-from ..checks.synthetic import FILLS, Fill, describe_shapes, imitate, vary
+from ..checks.synthetic import FILLS, Fill, can_synthesize, describe_schema, describe_shapes, imitate, vary
 from ..gradients.model_state import ModelState
 from ..gradients.substitutes import substitute_values
 from ..loading.failures import release_frames
@@ -36,6 +37,7 @@ from .slots import VECTOR, bound_sample, choose_size, count_collisions, round_si
 _GPU_SHARE, _HOST_SHARE = 0.5, 0.25  # of the free memory; a fragmented heap can be twice as large as its tensors
 _NUM_CHECKS = 8  # passes that compare the slots; they run once as many have been lost to collisions
 _REPLAY_SPEED = 3  # at which a recorded pass calls its operators
+_LEAST_OVERHEAD = 0.5  # of a pass, in examples; with less, a group of a rare shape would not pay even for its trial
 _MOST_MODELS = 4  # whose trials are kept
 
 
@@ -54,6 +56,7 @@ class Passes(Protocol):
     def open_trial(self) -> AbstractContextManager[None]: ...
     def find_logging(self, single: Any, state: ModelState) -> str | None: ...
     def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str: ...
+    def ignores_metadata(self, single: Any, fill: Fill) -> bool: ...
     def prepare_trial(self, part: MicroBatch) -> Trial: ...
 
 
@@ -89,6 +92,7 @@ class _Shape:
         single: A synthetic batch of one that suits the task, with the ``fill`` and the sign of the weights that it had.
         cost: That of a pass with two slots.
         slot_bytes: The memory of each further slot, if that had to be measured.
+        ignored: Whether the task ignores the metadata of examples that have this shape without it, by their schema.
     """
 
     path: str | None = LOOP
@@ -98,6 +102,7 @@ class _Shape:
     cost: CostMeter | None = None
     slot_bytes: float | None = None
     plans: dict[Demand, PassPlan] = field(default_factory=dict)
+    ignored: dict[Hashable, bool] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -117,6 +122,10 @@ class Planner:
         if not demand.has_one_shape or describe_shapes(single) is None:
             return PassPlan()
         return PassPlan(self._path, demand.fit(max(2, demand.expected / 4)))  # few slots waste little to collisions
+
+    def may_strip(self, single: Any, demand: Demand) -> bool:  # noqa: ARG002
+        """Return whether a batch of one can share a pass only without its metadata, and then keeps its gradient."""
+        return False
 
     def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
         """Return the passes for all examples of a stack."""
@@ -151,14 +160,27 @@ class TrialPlanner(Planner):
         key = describe_shapes(single)
         if key is None or demand.fit(math.inf) == 1:
             return PassPlan()
+        key = key, demand.has_one_shape
         shape = self._findings.shapes.get(key)
         if shape is None:
-            shape = self._findings.shapes[key] = self._find_example(single)
+            shape = self._findings.shapes[key] = self._find_example(single, has_one_shape=demand.has_one_shape)
         if demand not in shape.plans:
             if shape.path is None and (shape.cost is None or self._choose_size(shape, demand).size > 1):
                 self._choose_path(shape)
             shape.plans[demand] = self._choose_size(shape, demand)
         return shape.plans[demand]
+
+    def may_strip(self, single: Any, demand: Demand) -> bool:
+        if describe_shapes(single) is not None or not can_synthesize(single):
+            return False
+        plain, schema = strip_metadata(single), describe_schema(single)
+        if self.plan(plain, demand).size == 1:
+            return False
+        shape = self._findings.shapes[describe_shapes(plain), demand.has_one_shape]
+        if schema not in shape.ignored:
+            with self._open_trial(0, is_positive=shape.is_positive):
+                shape.ignored[schema] = self._passes.ignores_metadata(single, shape.fill)
+        return shape.ignored[schema]
 
     def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
         lost = plan.num_surplus + count_collisions(examples.draws, plan.size) if plan.checked is None else 0
@@ -169,7 +191,7 @@ class TrialPlanner(Planner):
             )
         return super().fill(plan, examples)
 
-    def _find_example(self, template: Any) -> _Shape:
+    def _find_example(self, template: Any, *, has_one_shape: bool) -> _Shape:
         # A single example has a gradient for every weight, which a group does not store.
         gradient_bytes = self._passes.trains * sum(p.nbytes for p in self._passes.model.parameters() if p.requires_grad)
         for is_positive in (False, True):  # some weights have a domain, as a standard deviation does
@@ -180,6 +202,8 @@ class TrialPlanner(Planner):
                     if alone is None:
                         continue
                     if 2 * (alone.peak_bytes - gradient_bytes) > self._findings.budget:
+                        return _Shape()
+                    if not has_one_shape and alone.calls + alone.weights < _LEAST_OVERHEAD * alone.work:
                         return _Shape()
                     cost = None  # a pass under vmap could end between two entries of a log
                     if self._passes.find_logging(single, state) is None:
