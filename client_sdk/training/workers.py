@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import itertools
 import logging
+import os
+import signal
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -145,6 +147,8 @@ def _unchanged(result: Any) -> Any:
 
 def _start_worker(initialize: Callable[[int], None] | None, number: int) -> None:
     forget_watchers()
+    if "TORCHELASTIC_RUN_ID" in os.environ:  # torchrun signals a rank's whole process group, but the rank must save
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
     ForkingPickler.register(Tensor, _reduce_tensor)
     info: Any = get_worker_info()
     object.__setattr__(info, "dataset", info.dataset.dataset)  # the task's code expects its own dataset there

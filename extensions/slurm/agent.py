@@ -39,8 +39,8 @@ def serve_session(address: str, allocation: Path, command: Sequence[str]) -> Non
     dumps = SiteHome(first.base_folder).cluster / "dumps"
     torchrun = Torchrun(allocation / secrets.token_hex(8), dumps, command, shared=allocation)
 
-    def start(launch: Launch) -> None:
-        setup = RankSetup(
+    def set_up(launch: Launch) -> RankSetup:
+        return RankSetup(
             launch=launch,
             store=address,
             entry=first.entry,
@@ -48,14 +48,15 @@ def serve_session(address: str, allocation: Path, command: Sequence[str]) -> Non
             session=session,
             device="cpu" if os.environ.get("SLURM_GPUS_ON_NODE", "0") == "0" else "cuda",
         )
-        torchrun.start(setup, launch.processes)
 
     def is_leaving() -> bool:
         signal.alarm(SILENCE_SECONDS)
+        if store.check([f"released/{allocation.name}"]):  # the next launch is for other nodes
+            sys.exit()
         store.add(allocation.name, 1)  # see SlurmRequest.is_lost
         return leaving.is_set()
 
-    follow_launches(ControlStore(store), torchrun, start, is_leaving)
+    follow_launches(ControlStore(store), torchrun, set_up, None, is_leaving)
 
 
 def main() -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from ...client_sdk.cluster.elastic.job_folder import ClusterJob
+from ...client_sdk.cluster.elastic.restarts import LOST_SECONDS
 from ...core.files import private_folder
 from ...core.logs import log_event
 from ...core.recency import sort_oldest_first
@@ -23,7 +24,6 @@ log = logging.getLogger(__name__)
 
 AGENT_COMMAND = (sys.executable, "-P", "-m", "foedus.extensions.slurm.agent")
 POLL_SECONDS = 15.0  # between calls to Slurm's controller; machines announce themselves when they start
-LOST_SECONDS = 10.0  # without a heartbeat of any node; Slurm ends the job when one of them fails
 MAX_FAILED_STARTS = 3
 MAX_LOSSES = 10  # of allocations in a row that did not advance the job
 KEPT_LOGS = 20
@@ -96,12 +96,14 @@ class SlurmRequest:
         else:
             self._submit(job)
 
-    def replace(self, job: ClusterJob, steps: int) -> None:
+    def replace(self, store: Store, job: ClusterJob, steps: int) -> None:
         """Give up nodes that are leaving or lost, so that ``follow`` requests others.
 
         Raises:
             TaskFailed: This keeps happening before ``job`` gets any further than ``steps``.
         """
+        if self._record is not None:
+            store.set(f"released/{self._record.name}", "")
         self.release()
         if (job.number, steps) > self._furthest:
             self._furthest, self._num_losses = (job.number, steps), 0

@@ -95,6 +95,18 @@ class ControlStore:
     def read_launch(self) -> Launch | None:
         return self._read("launch", Launch)
 
+    def admit(self, launch: int) -> int:
+        """Return this machine's place among those that have offered themselves to the client, from 1."""
+        return self.store.add(f"machines/{launch}", 1)
+
+    def send_heartbeat(self, launch: int, place: int) -> None:
+        self.store.add(f"heartbeats/{launch}/{place}", 1)
+
+    def count_heartbeats(self, launch: int) -> list[int]:
+        """Return the heartbeats of each machine that takes part in a launch, apart from the client's."""
+        places = range(1, self.store.add(f"machines/{launch}", 0) + 1)
+        return [count for place in places if (count := self.store.add(f"heartbeats/{launch}/{place}", 0))]
+
     def publish_job(self, number: int) -> None:
         """Announce that rank 0 can read this job from ``job.json``."""
         self.store.set("job", str(number))

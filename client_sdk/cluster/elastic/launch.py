@@ -14,7 +14,7 @@ from ....core.logs import log_event
 from .control import ControlStore, Launch, RankFailure
 from .idle import IdleLock, end_idle_ranks
 from .job_folder import ClusterJob, JobFolder, JobResult, LocalJob, job_folder
-from .restarts import RANK_LOST, RestartBudget, StallDetector
+from .restarts import RANK_LOST, RestartBudget, SilenceDetector, StallDetector
 from .store import host_store
 from .torchrun import RANK_COMMAND, RankSetup, Torchrun
 
@@ -58,7 +58,7 @@ class ClusterSession:
         self._num_jobs = self._num_launches = self._steps = 0
         self._launch = 0  # the number of the current one, if any
         self._is_idle = self._has_world = False
-        self._last_call_seconds = JOIN_SECONDS
+        self._last_call_seconds, self._silence = JOIN_SECONDS, SilenceDetector()
         end_idle_ranks(jobs)  # they may hold the GPUs and the address
         with ExitStack() as resources:
             self._folder = folder = resources.enter_context(job_folder(jobs))
@@ -116,12 +116,17 @@ class ClusterSession:
                 if not self._launch:
                     self._begin_launch(job)
                 failure = self._watch(job, poll_stop)
-                if result := folder.result():  # a later failure does not matter
-                    report(result.num_steps)
-                    return result
                 if not self._launch:
                     break
-                self._recover(job, failure, restarts, may_be_stale=is_reused and not self._steps)
+                if not self._is_idle:
+                    failure = self._wind_up(job, failure)  # first, so that no rank can commit a result later
+                if result := folder.result():
+                    report(result.num_steps)
+                    return result
+                if self._is_idle:
+                    failure = self._wind_up(job, RankFailure(kind="lost", what="all ranks ended without a result"))
+                if failure is not None:
+                    self._count(failure, restarts, may_be_stale=is_reused and not self._steps)
                 is_reused = False
             return None
         finally:
@@ -147,7 +152,7 @@ class ClusterSession:
         self._resources.close()
 
     def _begin_launch(self, job: ClusterJob) -> None:
-        settings = job.settings
+        settings, self._silence = job.settings, SilenceDetector()
         self._launch = self._num_launches = self._num_launches + 1
         launch = Launch(
             number=self._launch,
@@ -216,9 +221,8 @@ class ClusterSession:
         return self._is_idle or self._control.is_marked("left", self._launch)
 
     def _find_failure(self) -> RankFailure | None:
-        is_lost = self._torchrun.has_exited or (
-            self._request is not None and self._request.is_lost(self._control.store)
-        )
+        is_lost = self._silence.is_silent(self._control.count_heartbeats(self._launch), time.monotonic())
+        is_lost |= self._torchrun.has_exited or bool(self._request and self._request.is_lost(self._control.store))
         return self._control.read_failure(self._launch) or (RANK_LOST if is_lost else None)
 
     def _drain(self, job: ClusterJob) -> None:
@@ -228,25 +232,24 @@ class ClusterSession:
         while not (self._has_left(job) or self._find_failure()) and time.monotonic() < until:
             time.sleep(POLL_SECONDS)
 
-    def _recover(
-        self, job: ClusterJob, failure: RankFailure | None, restarts: RestartBudget, *, may_be_stale: bool
-    ) -> None:
-        """End a launch that has left its job without a result, and count a restart if it has failed."""
+    def _wind_up(self, job: ClusterJob, failure: RankFailure | None) -> RankFailure | None:
+        """End the launch. Return its failure, unless a change of machines explains that."""
         has_machine_left = self._control.is_marked("leave", self._launch)
-        if self._is_idle:
-            failure = RankFailure(kind="lost", what="all ranks ended without a result")
         if self._request is not None and (has_machine_left or self._request.is_lost(self._control.store)):
-            self._request.replace(job, self._steps)
+            self._request.replace(self._control.store, job, self._steps)
             has_machine_left = True
         self._last_call_seconds = REJOIN_SECONDS if failure or has_machine_left else JOIN_SECONDS
         if failure is None or has_machine_left:  # a scheduler signals the ranks too, so their exit is no failure
             log_event(log, "machines_changed", task=self.task, steps=self._steps)
             self._end_launch()
-            return
+            return None
         until = time.monotonic() + REPORT_SECONDS * (failure == RANK_LOST)
         while self._torchrun.launch and not self._torchrun.has_exited and time.monotonic() < until:
             time.sleep(POLL_SECONDS)
         self._end_launch(dump=failure.kind in ("hung", "lost"))
+        return failure
+
+    def _count(self, failure: RankFailure, restarts: RestartBudget, *, may_be_stale: bool) -> None:
         if failure.frames:
             log_event(log, "rank_failed", logging.WARNING, code=failure.code, frames=failure.frames[-8:])
         if may_be_stale:  # an earlier job may be the cause, as when the task's code cannot run twice in a process

@@ -35,18 +35,29 @@ def default_processes() -> int:
 
 
 def follow_launches(
-    control: ControlStore, torchrun: Torchrun, start: Callable[[Launch], None], leaving: Callable[[], bool]
+    control: ControlStore,
+    torchrun: Torchrun,
+    set_up: Callable[[Launch], RankSetup | None],
+    processes: int | None,
+    leaving: Callable[[], bool],
 ) -> None:
-    """Call ``start`` for each launch, until the store closes or ``leaving`` returns True and the ranks have saved."""
+    """Take part in each launch, until the store closes or ``leaving`` returns True and the ranks have saved."""
     current: Launch | None = None
-    until = math.inf
+    place, until = 0, math.inf
     try:
         while True:
             is_leaving, launch = leaving(), control.read_launch()
             if launch != current:
                 torchrun.stop(dump=current is not None and control.is_marked("dump", current.number))
-                if (current := launch) and not is_leaving:
-                    start(current)
+                if (current := launch) and not is_leaving and (setup := set_up(current)):
+                    place = control.admit(current.number)
+                    if place + (setup.session is None) <= current.machines:  # the client's machine needs a place
+                        torchrun.start(setup, processes or current.processes)
+                        log_event(log, "job_joined", task=current.task, launch=current.number)
+                    else:
+                        log_event(log, "machine_not_needed", task=current.task, hint="see cluster.machines")
+            if torchrun.launch:
+                control.send_heartbeat(torchrun.launch.number, place)
             if is_leaving and current and torchrun.launch:
                 control.mark("leave", current.number)  # a second signal would end torchrun before the ranks have saved
                 until = min(until, time.monotonic() + current.grace_seconds)
@@ -89,25 +100,20 @@ class SiteMachine:
                     self._serve_session(ControlStore(join_store(self.address)))
 
     def _serve_session(self, control: ControlStore) -> None:
-        def start(launch: Launch) -> None:
-            try:
-                torchrun.start(self._set_up(launch), self.processes)
-            except ConfigError as error:
-                log_event(log, "job_refused", logging.ERROR, error, task=launch.task)
-            else:
-                log_event(log, "job_joined", task=launch.task, launch=launch.number)
-
         with job_folder(self.home.cluster / "jobs") as folder:
             torchrun = Torchrun(folder.path, self.home.cluster / "dumps", self.command)
-            follow_launches(control, torchrun, start, self.leaving)
+            follow_launches(control, torchrun, self._set_up, self.processes, self.leaving)
 
-    def _set_up(self, launch: Launch) -> RankSetup:
-        """Find the task on this machine. Raise ``ConfigError`` if it is missing or differs from the client's."""
-        entry = load(SiteConfig, self.home.config).tasks.get(launch.task)
-        if entry is None:
-            raise ConfigError(
-                f"there is no task {launch.task!r} in {self.home.config}",
-                hint="copy the task's entry from site.toml on the machine that runs 'foedus site up'",
-            )
-        require_code(entry.entry, self.home.path, launch.code_sha256)
+    def _set_up(self, launch: Launch) -> RankSetup | None:
+        """Find the task on this machine. Return None if it is missing or differs from the client's."""
+        try:
+            if (entry := load(SiteConfig, self.home.config).tasks.get(launch.task)) is None:
+                raise ConfigError(
+                    f"there is no task {launch.task!r} in {self.home.config}",
+                    hint="copy the task's entry from site.toml on the machine that runs 'foedus site up'",
+                )
+            require_code(entry.entry, self.home.path, launch.code_sha256)
+        except ConfigError as error:
+            log_event(log, "job_refused", logging.ERROR, error, task=launch.task)
+            return None
         return RankSetup(launch=launch, store=self.address, entry=entry, base_folder=self.home.path)

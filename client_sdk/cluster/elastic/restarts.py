@@ -17,6 +17,7 @@ GPU_FAULTS = (
     "cuda error: unspecified launch failure",
     "cuda error: unknown error",
 )
+LOST_SECONDS = 10.0
 RANK_LOST = RankFailure(kind="lost", what="a rank or a machine was lost")
 
 
@@ -71,6 +72,20 @@ class RestartBudget:
                 hint="see the causes of the restarts in the site's log",
             )
         self._used += 1
+
+
+@dataclass(slots=True)
+class SilenceDetector:
+    """Detector for a machine whose count of heartbeats has stopped growing."""
+
+    _heard: dict[int, tuple[int, float]] = field(default_factory=dict)
+
+    def is_silent(self, counts: Sequence[int], now: float) -> bool:
+        """Record each machine's count at time ``now``, and return True if one has stood for ``LOST_SECONDS``."""
+        for machine, count in enumerate(counts):
+            if self._heard.get(machine, (0, now))[0] != count:
+                self._heard[machine] = count, now
+        return any(now - since > LOST_SECONDS for _, since in self._heard.values())
 
 
 @dataclass(slots=True)

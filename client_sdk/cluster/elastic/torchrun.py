@@ -29,6 +29,7 @@ from ...config import TaskEntry
 from ...config.devices.visibility import select_gpus
 from .control import Launch
 from .network import find_interface, resolves_to_loopback
+from .world import fit_layout
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +93,9 @@ class Torchrun:
         """Start up to ``processes`` ranks, without the GPUs that have reported two faults."""
         launch, tp = setup.launch, setup.launch.layout.tp
         gpus = [gpu for gpu in range(processes) if self._gpu_faults[gpu] < 2] or [0]
-        count = min(len(gpus) // tp * tp or len(gpus), launch.layout.num_ranks)  # keep tensor parallelism local
+        count = min(len(gpus), launch.layout.num_ranks)
+        if fit_layout(launch.layout, count // tp * tp * launch.machines):  # keep tensor parallelism within machines
+            count -= count % tp
         self._gpus, folder = gpus[:count], private_folder(self._folder / f"launch-{launch.number}")
         write_private(folder / "setup.json", setup.model_dump_json())
         environment = _build_environment(count, setup) | {FOLDER_VARIABLE: str(folder)}

@@ -44,7 +44,7 @@ class Queue:
         self.request.follow(job, is_working=False)
 
     def preempt(self, steps):
-        self.request.replace(JOB, steps)
+        self.request.replace(HashStore(), JOB, steps)
         self.poll()
 
 

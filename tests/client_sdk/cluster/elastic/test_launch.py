@@ -5,12 +5,17 @@ import logging
 import os
 import signal
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
 import pytest
-from cluster_jobs import Toy, result_of
+from cluster_jobs import TOY, Toy, result_of
+from foedus.client_sdk.cluster.elastic.machine import SiteMachine
+from foedus.client_sdk.cluster.elastic.torchrun import RankSetup
 from foedus.client_sdk.rounds.job import Interrupted
+from foedus.client_sdk.storage.home import SiteHome
 from foedus.errors import ConfigError, InvalidUpdate, TaskFailed
 from services import reserve_port
 
@@ -49,6 +54,26 @@ def test_ranks_are_children_of_torchrun_and_nothing_listens_beyond_loopback(tmp_
 def test_a_layout_that_cannot_fit_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="does not fit the 1 processes"):
         Toy(tmp_path, layout={"tp": 2}, settings={"processes_per_machine": 1}).run()
+
+
+@pytest.mark.slow
+def test_a_tensor_parallel_group_may_span_machines_and_a_spare_machine_stays_out(tmp_path: Path) -> None:
+    address, done = f"127.0.0.1:{reserve_port()}", threading.Event()
+    settings = {"address": address, "machines": 2, "min_machines": 2}
+    toy = Toy(tmp_path, steps=3, layout={"tp": 2, "pp": 3}, settings=settings)
+
+    class Machine(SiteMachine):
+        def _set_up(self, launch):
+            return RankSetup(launch=launch, store=address, entry=toy.entry(), base_folder=tmp_path)
+
+    with ThreadPoolExecutor() as pool:
+        served = [pool.submit(Machine(address, SiteHome(tmp_path / name), 3, done.is_set, TOY).serve) for name in "ab"]
+        try:
+            assert toy.run() == result_of(3)
+        finally:
+            done.set()
+    assert [one.result() for one in served] == [None, None]
+    assert toy.worlds() == [6]
 
 
 def test_an_error_of_the_task_comes_back_as_it_is_and_is_not_tried_again(tmp_path: Path) -> None:

@@ -1,7 +1,13 @@
 """Rank failure attribution and the restart policy of elastic training."""
 
 import pytest
-from foedus.client_sdk.cluster.elastic.restarts import RANK_LOST, RestartBudget, StallDetector, classify_failure
+from foedus.client_sdk.cluster.elastic.restarts import (
+    RANK_LOST,
+    RestartBudget,
+    SilenceDetector,
+    StallDetector,
+    classify_failure,
+)
 from foedus.errors import InvalidUpdate, StoreError, TaskFailed
 
 
@@ -43,6 +49,15 @@ def test_repeated_task_exception_fails_the_job() -> None:
         restarts.charge(failure, 0)
     with pytest.raises(TaskFailed, match="twice in a row"):
         restarts.charge(on_another_rank, 1)
+
+
+def test_one_silent_machine_is_noticed_while_others_are_heard() -> None:
+    silence = SilenceDetector()
+    assert not silence.is_silent([], 0.0)
+    assert not silence.is_silent([1, 1], 100.0)
+    assert not silence.is_silent([2, 5], 500.0)
+    assert not silence.is_silent([3, 5], 510.0)
+    assert silence.is_silent([4, 5], 510.5)
 
 
 def test_ranks_are_stuck_after_ten_slowest_steps_and_the_timeout() -> None:
