@@ -16,7 +16,7 @@ from ...task import no_check
 from ...training.examples import read_example
 from ...training.loading import Collate, Examples
 from ...training.rng import isolated_randomness
-from .identifiers import UNREADABLE, People, group_by_person
+from .identifiers import UNREADABLE, People, group_by_person, spell_id
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +94,15 @@ def read_id(example: Any, person: Person) -> Any:
     """Return the ID in one example."""
     if callable(person):
         return person(example)
+    if _is_patch_list(example, person):
+        [value] = {spell_id(patch[person]): patch[person] for patch in example}.values()  # raises if they differ
+        return value
     return example[person] if isinstance(person, int) or isinstance(example, Mapping) else getattr(example, person)
+
+
+def _is_patch_list(example: Any, person: Person | None) -> bool:
+    """Return whether an example is a list of mappings, as MONAI's random crops make of one scan."""
+    return isinstance(person, str) and type(example) is list and all(isinstance(one, Mapping) for one in example)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +119,8 @@ class CollateWithoutPerson:
 
 def remove_person(example: Any, person: Person | None) -> Any:
     """Return an example without the key or position of its person ID."""
+    if _is_patch_list(example, person):
+        return [remove_person(patch, person) for patch in example]
     if isinstance(person, str | int) and isinstance(example, Mapping) and person in example:
         return {key: value for key, value in example.items() if key != person}
     if isinstance(person, int) and isinstance(example, tuple | list):

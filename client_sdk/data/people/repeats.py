@@ -68,6 +68,8 @@ def _list_id_columns(source: Any) -> Iterator[tuple[str, Sequence[Any]]]:
     if has_class(source, "datasets.arrow_dataset", "Dataset"):
         for name in select(source.column_names):
             yield name, list(source.with_format(None)[name])
+    elif has_class(source, "monai.data.dataset", "Dataset") and len(getattr(source, "data", ())) == len(source):
+        yield from _list_id_columns(source.data)
     elif type(source) in (list, tuple):  # a subclass may load its items
         for name in select(source[0] if source and isinstance(source[0], dict) else ()):
             yield name, [row.get(name) if isinstance(row, dict) else None for row in source]
