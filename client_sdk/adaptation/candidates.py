@@ -12,7 +12,7 @@ from .averaging import average
 from .calibration import recalibrate
 from .choice import clearly_beats, count_wins, find_objection
 from .likelihood import MIN_CASES
-from .recipe import MAX_SCORED_PEOPLE, MAX_TRIALS, NUM_GROUPS, Fit, Progress, Split, refit, search
+from .recipe import MAX_SCORED_PEOPLE, MAX_TRIALS, MIN_PEOPLE, NUM_GROUPS, Fit, Progress, Split, refit, search
 from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED
 from .scores import Learner, deal_groups
 
@@ -42,8 +42,9 @@ def build_candidates(
     max_trainings: int | None,
 ) -> Candidates:
     """Fit the candidates to ``examples``, which are either all training examples or the split's part to fit."""
-    network = learner.open_network(federated)
     person_N = learner.list_people(held_out=False)
+    is_small = len(np.unique(person_N)) < MIN_PEOPLE
+    network = None if is_small else learner.open_network(federated)
 
     def regress(examples: Integers) -> dict[str, Model]:
         if network is None:
@@ -71,7 +72,7 @@ def build_candidates(
 
     result = Candidates({FEDERATED: federated}, FEDERATED, [])
     groups = deal_groups(person_N, examples, NUM_GROUPS, 2 * MAX_SCORED_PEOPLE)
-    if recalibrated := recalibrate(learner, federated, groups):
+    if recalibrated := None if is_small else recalibrate(learner, federated, groups):
         result.models[RECALIBRATED] = recalibrated
     result.models |= regress(examples)
     if network is not None and FINE_TUNED in result.models:
@@ -104,9 +105,12 @@ def build_candidates(
         is_done = len(examples) == len(split.fitting)
         return fit.model if is_done else refit(learner, fit, examples, seed, track(step)) or fit.model
 
-    if learner.lacks_labels(federated):
+    if is_small or learner.lacks_labels(federated):
         result.models[ALONE] = finish(search(learner, initial, split, seed, track(0), limit), 1)
-        result.notes.append("No layer was trained further, because that would change an output without labels here.")
+        reason = "that would change an output without labels here"
+        if is_small:
+            reason = f"this site has fewer than {MIN_PEOPLE} people to train on"
+        result.notes.append(f"No layer was trained further, because {reason}.")
         return check_choice()
     start = result.models[result.chosen]
     unvalidated = fit_without_validation()

@@ -21,7 +21,8 @@ from .scores import Learner, Scores, deal_groups
 
 Progress = Callable[[float], None]  # receives the completed share of a piece of work
 
-MIN_PEOPLE = 16
+MIN_PEOPLE = 16  # to choose among the candidates
+MIN_PEOPLE_ALONE = 8  # to tune a model that only serves the comparison
 VALIDATION_SHARE = 0.25
 MAX_SCORED_PEOPLE = 2000
 NUM_GROUPS = 20
@@ -67,9 +68,9 @@ class Fit:
 def split_people(person_N: Integers, seed: int) -> Split:
     """Set aside some people of the training set for validation; raise ConfigError if there are too few."""
     people = np.random.default_rng(seed).permutation(np.unique(person_N))
-    if len(people) < MIN_PEOPLE:
+    if len(people) < MIN_PEOPLE_ALONE:
         raise ConfigError(
-            f"the training set has {len(people)} people, but comparing models needs {MIN_PEOPLE}",
+            f"the training set has {len(people)} people, but comparing models needs {MIN_PEOPLE_ALONE}",
             hint="use the federation's model at this site, or add records",
         )
     is_aside_N = np.isin(person_N, people[: min(math.ceil(VALIDATION_SHARE * len(people)), MAX_SCORED_PEOPLE)])
