@@ -25,19 +25,19 @@ from ....errors import ConfigError, StoreError
 from ....models.card import ModelCard, Sections, Table, extend_card, locate_card, read_card, tabulate_classes
 from ....models.head_only import thaw_body
 from ....models.interchange.adapted import mark_folder
+from ....models.interchange.checkpoint import is_foedus_model
 from ....models.kinds import PREPROCESSING, read_class_names
 from ....models.layout import Role
 from ....models.modelfile import NOT_PRIVATE, Model, ModelFile
 from ...task import Task
 from ..column_check import list_column_names
+from .importing import LABELS, WEIGHTS, import_model
 from .modules import find_torch_task, is_instance
 
 CHECKPOINT = "model.ckpt"
 
 log = logging.getLogger(__name__)
 
-WEIGHTS = "model.safetensors"
-LABELS = "labels.json"
 README = "README.md"
 UNKNOWN = "This model was exported without a run's record, so this card states no sites, metrics or privacy guarantee."
 
@@ -68,7 +68,8 @@ def export_model(
     18, and weights over 1.5 GB go to ``model.onnx.data``. An output may differ by 10⁻⁴ of its largest magnitude.
 
     Args:
-        model: A model, or a file from ``foedus run fetch``. The task supplies a frozen base that it only names.
+        model: A model, a file from ``foedus run fetch``, or an earlier export or other source of ``import_model``. The
+            task supplies a frozen base that it only names.
         folder: The folder to create. It appears only when it is complete.
         task: The task that trained the model. A tabular model has none.
         merge: Merge a peft adapter into its base, and write the whole model.
@@ -87,7 +88,12 @@ def export_model(
     target = Path(folder).resolve()
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ConfigError(f"{folder} already exists", hint="export to a new or empty folder")
-    trained = model if isinstance(model, Model) else ModelFile.open(Path(model)).view()
+    if isinstance(model, Model):
+        trained = model
+    elif task is None or is_foedus_model(Path(model)):
+        trained = ModelFile.open(Path(model)).view()
+    else:
+        trained = import_model(model, task, warn=warn)
     if (inputs or categories) and not onnx:
         raise ConfigError("inputs and categories apply only to ONNX", hint="add --onnx (onnx=True in Python)")
     if task is None:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ....core.class_names import Names, parse_names
+from ....errors import ConfigError
 from ....models.frozen_base import Manifest, TensorViews, hash_tensor
 from ....models.head_only import is_head_only_form, thaw_body
 from ....models.interchange.adapted import is_adapted
 from ....models.interchange.assembly import assemble_model
-from ....models.interchange.checkpoint import Checkpoint, is_foedus_model, open_checkpoint
+from ....models.interchange.checkpoint import ADAPTER_WEIGHTS, Checkpoint, is_foedus_model, open_checkpoint
 from ....models.interchange.matching import Match, match_checkpoint
 from ....models.interchange.schema import ModelSchema
 from ....models.modelfile import Model, ModelFile
@@ -23,6 +26,9 @@ from .description import ModuleDescription
 from .modules import find_torch_task
 
 log = logging.getLogger(__name__)
+
+WEIGHTS = "model.safetensors"
+LABELS = "labels.json"
 
 
 def import_model(
@@ -61,12 +67,21 @@ def import_model(
     if match.new or match.base:
         initial = task.initial(seed)
     model = assemble_model(schema, match, seed=seed, initial=initial)
-    model = replace(model, frozen=_read_base(model, match, initial)).with_labels(choose_labels(read_classes(task)))
+    labels = (not match.new and _read_labels(path)) or choose_labels(read_classes(task))
+    model = replace(model, frozen=_read_base(model, match, initial)).with_labels(labels)
     if (torch_task := find_torch_task(task)) is not None:
         model = model.with_base_state(torch_task.base_state.to_json())
     for warning in match.warnings:
         warn(warning)
     return model.with_adapted(is_adapted(path))
+
+
+def _read_labels(source: Path) -> Names:
+    """Return the class names of an export. The task's data may number its classes differently."""
+    path = (source.parent if source.name in (WEIGHTS, ADAPTER_WEIGHTS) else source) / LABELS
+    with suppress(OSError, ConfigError):  # another tool may have written a file of that name
+        return parse_names(path.read_text(errors="replace"))
+    return ()
 
 
 def _read_base(model: Model, match: Match, initial: Model | None) -> Mapping[str, bytes]:
