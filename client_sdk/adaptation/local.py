@@ -69,7 +69,7 @@ def evaluate_site_model(
 
     Args:
         home: The site's home folder. The site and the server may be running or not.
-        run: The run's name, its ID or a prefix of its ID. By default, the site's latest run.
+        run: The run's name, its ID or a prefix of its ID. By default, the site's latest training run.
         model: A model file or a checkpoint to use instead of the run's model.
         task: Consider only this task and its runs.
         last: Use the site's last model of the run, whatever the verdict.
@@ -248,9 +248,13 @@ def _check_held_out(home: SiteHome, task: Task, run: str, file: str | Path | Non
 
 
 def _find_run(home: SiteHome, key: str, task: str) -> str:
-    """Return the kept run that ``key`` names, by default the latest one, or else ""."""
+    """Return the kept run that ``key`` names, or else "". The default is the latest one that trains, if any does."""
     store = ReceivedStore(home)
-    runs = [run for run in store.list_runs() if task in ("", getattr(store.read(run), "task", ""))]
+    runs = [
+        run
+        for run in store.list_runs(trained=False) + store.list_runs(trained=True)
+        if task in ("", getattr(store.read(run), "task", ""))
+    ]
     with StudyRecord(home).read() as histories:
         names = {run: one.subject.name for run, one in histories.by_run.items() if run in runs and one.subject}
     prefix = resolve_name(key, names)

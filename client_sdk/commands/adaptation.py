@@ -29,7 +29,7 @@ _task_option = click.option("--task", default="", help="The name of the task, if
 def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
     """Score a model on this site's held-out records.
 
-    RUN is the run's name or ID; by default the site's latest run. The results are exact, and have 95% intervals.
+    RUN is the run's name or ID; by default the last training run. The results are exact, and have 95% intervals.
     No result is sent, and nothing is charged.
     """
     from ..adaptation.local import evaluate_site_model
@@ -58,7 +58,7 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
 def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None:
     """Adapt a run's model to this site's own records.
 
-    RUN is the run's name or ID; by default the site's latest run. This averages the federation's model with the
+    RUN is the run's name or ID; by default the last training run. This averages the federation's model with the
     site's own fit, and compares the result with both. No result is sent, and nothing is charged. The adapted model is
     not private.
     """

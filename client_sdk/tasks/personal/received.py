@@ -73,7 +73,7 @@ class ReceivedStore:
         )
         write(folder / "run.json", record.model_dump_json(), mode=0o600)
         mark_newest(folder / "run.json", self.home.received.glob("*/run.json"))
-        for run in self.list_runs()[:-RUNS_KEPT]:
+        for run in self.list_runs(trained=assignment.rounds > 0)[:-RUNS_KEPT]:
             remove_path(self.home.received / run)
 
     def record_end(self, end: StudyEnd) -> None:
@@ -91,9 +91,15 @@ class ReceivedStore:
         """Return whether the server has said that a run's verdict judged an earlier model than the last."""
         return (self.home.received / run / "prefers-best").exists()
 
-    def list_runs(self) -> list[str]:
-        """Return the IDs of the runs, oldest first."""
-        return [path.parent.name for path in sort_oldest_first(self.home.received.glob("*/run.json"))]
+    def list_runs(self, *, trained: bool | None = None) -> list[str]:
+        """Return the IDs of the runs, oldest first. ``trained`` selects those that train, or that only evaluate."""
+        runs = [path.parent.name for path in sort_oldest_first(self.home.received.glob("*/run.json"))]
+        return [run for run in runs if trained is None or self._trains(run) == trained]
+
+    def _trains(self, run: str) -> bool:
+        with suppress(FoedusError):  # a damaged record must still make way for newer runs
+            return getattr(self.read(run), "rounds", 1) > 0
+        return True
 
     def read(self, run: str) -> ReceivedRun | None:
         """Return the record of a run, if it is kept."""

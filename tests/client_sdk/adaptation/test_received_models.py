@@ -44,9 +44,9 @@ def home(tmp_path, monkeypatch):
     return home
 
 
-def receive(home, round, phase=Phase.TRAIN, rounds=31, privacy=None):
+def receive(home, round, phase=Phase.TRAIN, rounds=31, privacy=None, run="r1"):
     assignment = SimpleNamespace(
-        work=Work("r1", round, phase), rounds=rounds, task="toy", training=LocalTraining(steps=1), privacy=privacy
+        work=Work(run, round, phase), rounds=rounds, task="toy", training=LocalTraining(steps=1), privacy=privacy
     )
     ReceivedStore(home).keep(assignment, Path("model"))
 
@@ -73,6 +73,17 @@ def test_an_early_model_is_adapted_only_on_request(home, round, phase, rounds):
 def test_a_site_that_only_trains_adapts_the_last_model_that_it_received(home):
     receive(home, 31)
     assert "round 30 of 31" in foedus.adapt_site_model(home.path).notes[1]
+
+
+def test_evaluation_runs_neither_hide_nor_evict_the_last_training_run(home):
+    receive(home, 1, Phase.EVALUATE, rounds=0, run="e0")
+    assert foedus.evaluate_site_model(home.path).notes[0] == "The model is from run e0."
+    receive(home, 31, Phase.EVALUATE)
+    for number in range(1, 8):
+        receive(home, 1, Phase.EVALUATE, rounds=0, run=f"e{number}")
+    assert foedus.evaluate_site_model(home.path).notes[0] == "The model is from run r1."
+    assert foedus.evaluate_site_model(home.path, "e7").notes[0] == "The model is from run e7."
+    assert ReceivedStore(home).list_runs() == ["r1", "e3", "e4", "e5", "e6", "e7"]
 
 
 def test_a_file_that_exists_is_refused_before_adapting(home):
