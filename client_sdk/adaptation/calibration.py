@@ -64,7 +64,9 @@ def fit_calibration(found: Classified) -> tuple[float, Floats]:
 def _fold(model: Model, scale_O: Floats, bias_O: Floats) -> Iterator[Model]:
     """Yield the model with the calibration applied to each layer that has the shape of an output layer."""
     tensors = model.layout.of(Role.TRAINABLE)
-    layers = [pair for pair in pairwise(tensors) if pair[0].shape[:1] == pair[1].shape == bias_O.shape]
+    # Pruning and weight normalisation register the weight anew, and so after the bias.
+    pairs = [ordered for pair in pairwise(tensors) for ordered in (pair[::-1], pair)]
+    layers = [pair for pair in pairs if pair[0].shape[:1] == pair[1].shape == bias_O.shape]
     if tensors[-1].shape[1:] == bias_O.shape:  # a tabular model keeps its biases in the last row
         layers.append((tensors[-1], tensors[-1]))
     for weight, bias in reversed(layers):

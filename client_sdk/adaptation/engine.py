@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -22,7 +23,7 @@ from ..task import Task
 from ..tasks.column_check import describe_mismatches
 from ..tasks.placement import find_torch_task
 from .candidates import build_candidates
-from .metrics import measure_decisions, resample, to_interval
+from .metrics import measure_decisions, resample
 from .recipe import Progress, Split, refit, search, split_people
 from .report import FEDERATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
@@ -164,13 +165,17 @@ def _score_held_out(learner: Learner, models: Mapping[str, Model]) -> dict[str, 
     person_N = learner.list_people(held_out=True)
     if not len(person_N):
         return {}
-    groups = deal_groups(person_N, np.arange(len(person_N)), NUM_HELD_OUT_GROUPS)
+    min_people = 2
+    with suppress(Exception):  # some models and losses fail on a single example
+        if math.isfinite(learner.score(models[FEDERATED], [np.arange(1)], held_out=True).loss):
+            min_people = 1
+    groups = deal_groups(person_N, np.arange(len(person_N)), NUM_HELD_OUT_GROUPS, min_people=min_people)
     return {name: learner.score(model, groups, held_out=True) for name, model in models.items()}
 
 
 def _summarise(task: Task, model: Model, scores: Scores, threshold: tuple[int, float] | None = None) -> SiteEvaluation:
     samples = resample(scores)
-    metrics = {name: to_interval(values) for name, values in samples.metrics.items()}
+    metrics = {name: samples.estimate(name) for name in samples.metrics}
     own = {}
     if scores.classified is None:
         measured = task.evaluate(model).metrics
@@ -197,11 +202,11 @@ def _compare(
     results = {name: _summarise(task, models[name], one, thresholds.get(name)) for name, one in scores.items()}
     if "sensitivity" in results[chosen].metrics:
         notes.append(f"On the held-out records, that gives a sensitivity of {results[chosen].metrics['sensitivity']}.")
-    others = {name: resample(one).metrics for name, one in scores.items()}
+    others = {name: resample(one) for name, one in scores.items()}
     own = others.pop(chosen)
     gains = {}
     for name, other in others.items():
-        gains[name] = {metric: to_interval(own[metric] - other[metric]) for metric in own if metric in other}
+        gains[name] = {metric: own.estimate_gain(other, metric) for metric in own.metrics if metric in other.metrics}
         if "loss" in gains[name] and gains[name]["loss"].low > 0:
             notes.append(f"The {name} model has a clearly lower loss on the held-out records.")
     if scores[chosen].classified is not None:

@@ -150,12 +150,12 @@ class Learner(Protocol):
 
 
 def deal_groups(
-    person_N: Integers, examples: Integers, max_groups: int, max_people: int | None = None
+    person_N: Integers, examples: Integers, max_groups: int, max_people: int | None = None, *, min_people: int = 2
 ) -> list[Integers]:
-    """Deal the people of ``examples`` into groups of two or more, because some models fail on a single example."""
+    """Deal the people of ``examples`` into groups. The default is two or more, as some models fail on one example."""
     people, numbers = np.unique(person_N[examples], return_inverse=True)
     places = np.random.default_rng(0).permutation(len(people))[numbers]
-    num_groups = max(1, min(max_groups, len(people) // 2))
+    num_groups = max(1, min(max_groups, len(people) // min_people))
     is_kept = places < (max_people or len(people))
     return [examples[is_kept & (places % num_groups == group)] for group in range(num_groups)]
 

@@ -10,13 +10,15 @@ from foedus.client_sdk.adaptation import candidates, recipe
 from foedus.client_sdk.adaptation.calibration import PRIOR, fit_calibration, recalibrate
 from foedus.client_sdk.adaptation.choice import count_wins
 from foedus.client_sdk.adaptation.engine import adapt, evaluate, open_learner
-from foedus.client_sdk.adaptation.metrics import resample, to_interval
+from foedus.client_sdk.adaptation.metrics import resample
 from foedus.client_sdk.adaptation.scores import Classified, Scores, deal_groups
 from foedus.errors import ConfigError
 from foedus.models.modelfile import Model
+from scipy import stats
 from sklearn.metrics import recall_score, roc_auc_score
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, l1_loss, mse_loss
+from torch.nn.utils import parametrizations, prune
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, WeightedRandomSampler
 
 
@@ -47,6 +49,13 @@ def make_federated(task):
     return Model.of(task.layout(), {"weight": [[0] * 8, [0.6] * 8], "bias": [0, -1.44]})
 
 
+def test_a_small_site_keeps_the_model_and_compares_it_with_training_alone():
+    task = make_task(train_data=lambda: draw(10, 0))
+    comparison = adapt(task, make_federated(task)).comparison
+    assert (comparison.chosen, list(comparison.gains)) == ("federated", ["alone"])
+    assert comparison.gains["alone"]["loss"].value < 0
+
+
 @pytest.mark.parametrize("metrics", [PooledMetrics("binary"), None])
 def test_metrics_match_scikit_learn(metrics):
     task = make_task(metrics=metrics)
@@ -66,9 +75,58 @@ def test_intervals_cover_the_mean_if_a_persons_examples_are_equal():
     covered = []
     for losses in np.random.default_rng(0).normal(size=(400, 300)):
         scores = Scores(losses[person][np.array(groups)].sum(axis=1), np.full(100, 30.0))
-        interval = to_interval(resample(scores).metrics["loss"])
+        interval = resample(scores).estimate("loss")
         covered.append(interval.low < 0 < interval.high)
     assert 0.92 < np.mean(covered) < 0.98
+
+
+@pytest.mark.parametrize("size", [12, 30])
+@pytest.mark.parametrize(
+    ("distribution", "least"),
+    [(stats.norm(), 0.92), (stats.beta(16, 4), 0.91), (stats.expon(), 0.84)],
+    ids=["normal", "dice", "skewed"],
+)
+def test_intervals_cover_the_mean_at_a_small_site(distribution, least, size):
+    samples = distribution.rvs((400, size), random_state=0)
+    intervals = [resample(Scores(losses, np.ones(size))).estimate("loss") for losses in samples]
+    coverage = np.mean([one.low < distribution.mean() < one.high for one in intervals])
+    assert least < coverage < 0.98
+
+
+@pytest.mark.middle
+def test_intervals_cover_the_rates_and_their_gains_at_a_small_site():
+    generator, size, covered = np.random.default_rng(0), 12, []
+    true = {"accuracy": stats.norm.cdf([1.3, 0.8]), "auc": stats.norm.cdf(np.sqrt(2) * np.array([1.3, 0.8]))}
+    true["mean_recall"] = true["accuracy"]
+    for _ in range(100):
+        labels = generator.permutation(size) % 2
+        noise = (generator.normal(size=size) + generator.normal(size=(2, size))) / np.sqrt(2)
+        own, other = (
+            resample(
+                Scores(
+                    np.ones(size), np.ones(size), Classified(row[:, None], np.eye(2)[labels], np.arange(size), False)
+                )
+            )
+            for row in np.outer([1.3, 0.8], 2 * labels - 1) + noise
+        )
+        pairs = [(own.estimate(name), values[0]) for name, values in true.items()]
+        pairs += [(own.estimate_gain(other, name), values[0] - values[1]) for name, values in true.items()]
+        covered.append([interval.low <= value <= interval.high for interval, value in pairs])
+    assert np.mean(covered, axis=0).min() > 0.9
+
+
+@pytest.mark.parametrize("needs_two", [False, True])
+def test_a_small_sites_interval_is_as_wide_as_students(needs_two):
+    values = torch.tensor(stats.norm.ppf(np.linspace(0.04, 0.96, 12)), dtype=torch.float32)[:, None]
+
+    def loss(model, batch):
+        assert len(batch) > needs_two
+        return batch.mean() + 0 * model(batch).sum()
+
+    task = make_task(model=lambda: nn.Linear(1, 1), loss=loss, metrics=None, test_data=lambda: values)
+    found = evaluate(replace(task, train_data=lambda: values + 1), task.initial(0)).metrics["loss"]
+    expected = stats.ttest_1samp(values[:, 0].numpy(), 0).confidence_interval()
+    assert (found.low, found.high) == pytest.approx(expected, rel=0.6 if needs_two else 0.1)
 
 
 @pytest.mark.parametrize("names_people", [True, False])
@@ -404,3 +462,25 @@ def test_a_frozen_encoder_runs_far_less_often_with_the_cache(monkeypatch):
     plain = adapt(replace(task, encoder_cache_bytes=0), task.initial(0))
     assert num_cached < sum(rows) / 10
     np.testing.assert_allclose(cached.model.trainable_D, plain.model.trainable_D, atol=1e-3)
+
+
+HEADS = {
+    "spectral_norm": nn.utils.spectral_norm,
+    "weight_norm": nn.utils.weight_norm,
+    "remove_weight_norm": lambda head: nn.utils.remove_weight_norm(nn.utils.weight_norm(head)),
+    "parametrized spectral_norm": parametrizations.spectral_norm,
+    "parametrized weight_norm": parametrizations.weight_norm,
+    "prune": lambda head: prune.l1_unstructured(head, "weight", 0.25),
+    "prune.remove": lambda head: prune.remove(prune.l1_unstructured(head, "weight", 0.25), "weight"),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm.*deprecated")
+@pytest.mark.parametrize("name", HEADS)
+def test_a_reparametrised_head_is_adapted(name):
+    task = make_task(model=lambda: HEADS[name](nn.Linear(8, 2)))
+    result = adapt(task, task.initial(0), max_trainings=4)
+    features, labels = task.test_data().tensors
+    logits = task.load_module(result.model).eval()(features).detach()
+    assert roc_auc_score(labels, logits[:, 1] - logits[:, 0]) > 0.75  # the best possible is 0.88
+    assert "spectral" in name or "recalibrated" in result.models
