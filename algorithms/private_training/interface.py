@@ -146,7 +146,8 @@ class PrivateTraining:
         return (1 if is_shared else math.sqrt(len(site_sizes))) / sum(weights[size] for size in site_sizes)
 
     def _invert_noise(self, terms: DpSgdParameters) -> float:
-        privacy, steps = terms.privacy, terms.steps * self.num_training_rounds
+        privacy = self.privacy or terms.privacy  # the latter may hold the placeholder for the noise
+        steps = terms.steps * self.num_training_rounds
         if privacy.noise_multiplier is not None:
             return terms.batch_size * math.sqrt(steps) / privacy.noise_multiplier
         shift = gaussian_shift(privacy.target_epsilon or 0.0, privacy.delta)
