@@ -519,6 +519,8 @@ def make_cluster_task(
             "only a TorchTask can have a layout for distributed training",
             hint=f"remove layout from [tasks.{task.name}]",
         )
+    if task.cache_data:  # the ranks read the data in every job, and the privacy checks must see the same
+        task = replace(task, cache_data=False)
     return ClusterTask(
         task=task,
         entry=entry,

@@ -108,8 +108,14 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
     def measure_batch(self, model: Any, batch: Any) -> Predictions:
         """Run a PyTorch model on a batch, and return its predictions."""
         from ..losses import predict  # imports torch, which array tasks do not need
+        from ..training.batch_types import batch_leaves
 
-        return self.reduce(*(self.predict or predict)(model, batch))
+        scores, labels = (self.predict or predict)(model, batch)
+        if self.layout.is_segmentation and np.shape(scores) == np.shape(labels) and np.shape(labels)[:1] != (1,):
+            shapes = [getattr(leaf, "shape", ()) for leaf in batch_leaves(batch)]
+            if any(one[:1] == (1,) and tuple(n for n in one if n > 1) == np.shape(labels) for one in shapes):
+                scores, labels = scores[None], labels[None]  # a bare squeeze() has dropped the batch dimension
+        return self.reduce(scores, labels)
 
     def combine(self, parts: Sequence[Predictions], model: Any, batches: Iterable[Any]) -> CountedMetrics:
         """Return the metrics of all batches' predictions, and those of ``extra``."""

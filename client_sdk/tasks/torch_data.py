@@ -95,7 +95,7 @@ class TaskData:
         )
 
     def lend_training_set(self, job: TrainingJob) -> Data:
-        """Return the training set for a custom loop. It may change or exhaust the set, so no later call gets it."""
+        """Return the training set for a custom loop. It may change the set, so only ``cache_data`` keeps it."""
         data = self.task.draw_training_set(job)
         if not self.task.cache_data:
             discard_result(self.task.train_data)

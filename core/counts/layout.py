@@ -165,6 +165,7 @@ class CountLayout:
         parts = ["a confusion matrix" if self.has_matrix else "the correct and wrong predictions of each class"]
         if self.is_segmentation:
             parts = [f"sums over the scans of each structure's {', '.join(self.scan_metrics)}", "a fixed mask's dice"]
+            parts += [] if self.noisy else ["how the scans are divided among people"]
         parts += ["outcomes by predicted probability"] if self.calibration else []
         if self.ranks:
             parts.append(

@@ -74,6 +74,8 @@ class SeededData(Generic[T]):
         with suppress(Exception):  # a stream has no length
             if self.per_run and not len(cast("Any", result[0])):  # its files may not have arrived yet
                 discard_result(self)
+        if _is_stream(result[0]):
+            discard_result(self)
         repeat_splits(self.splits)  # another data function may be calling this one
         return result
 
@@ -82,6 +84,12 @@ class SeededData(Generic[T]):
             before = _read_states()
             data = self.function()
             return data, _read_states() != before
+
+
+def _is_stream(data: object) -> bool:
+    """Return whether one pass may exhaust the data. It does not import torch, which array tasks do not need."""
+    kinds = (*type(data).__mro__, *type(getattr(data, "dataset", None)).__mro__)
+    return isinstance(data, Iterator) or any(kind.__name__ == "IterableDataset" for kind in kinds)
 
 
 def seed_data(function: Callable[[], T], *, per_run: bool | None = None) -> SeededData[T]:

@@ -11,7 +11,7 @@ from foedus.client_sdk.task import TrainingJob
 from foedus.core.parameters import use_parameters
 from foedus.plan import LocalTraining
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(1))
 PRIVATE = {"target_epsilon": 8.0, "tune": "none", "clip_norm": 1.0}
@@ -149,3 +149,17 @@ def test_no_message_names_a_batch_size_that_the_plan_lacks(caplog):
     task = make_task(Counter(), lambda: DataLoader(TensorDataset(X[:300]), 3, shuffle=True))
     foedus.simulate({"north": task}, rounds=1, training={"steps": 1}, privacy=PRIVATE)
     assert not [record for record in caplog.records if "plan's batch_size" in f"{vars(record)}"]
+
+
+@pytest.mark.parametrize("wrap", [lambda stream: stream, lambda stream: DataLoader(stream, batch_size=10)])
+def test_a_stream_that_can_be_read_once_is_opened_again(wrap):
+    class Stream(IterableDataset):
+        def __init__(self):
+            self.rows = iter(TensorDataset(X[300:]))
+
+        def __iter__(self):
+            return self.rows
+
+    task = replace(make_task(Counter(), cache_data=True), test_data=lambda: wrap(Stream()))
+    with read_data_once():
+        assert [task.evaluate(task.initial(0)).num_examples for _ in range(2)] == [100, 100]
