@@ -47,7 +47,7 @@ class AutomaticTraining(LocalTraining):
 
     Attributes:
         is_damped: Use ``DampedAdam`` for the optimizer "adam".
-        avoids_single_example: Raise the batch size if an epoch would end with one example, which BatchNorm rejects.
+        avoids_single_example: Adjust the batch size if an epoch would end with one example, which BatchNorm rejects.
     """
 
     is_damped: bool
