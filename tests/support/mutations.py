@@ -354,7 +354,7 @@ MUTATIONS = {
     "unclipped-counts": Mutation(
         "clip_counts",
         "test_no_example_moves_the_counts_by_more_than_the_sensitivity",
-        "max(1.0, float(np.linalg.norm(weighted_K)))",
+        "max(1.0, float(np.linalg.norm(weighted_K)) / limit)",
         "1.0",
     ),
     "counts-against-policy": Mutation(
@@ -769,13 +769,19 @@ MUTATIONS = {
     ),
     "foreign-resident-base": Mutation("ResidentBase.select", "test_ranks_keep_only_unchanged_tensors_of_the_same_base"),
     "changed-resident-base": Mutation(
-        "ResidentBase.find_intact", "test_ranks_keep_only_unchanged_tensors_of_the_same_base", "if not flag", ""
+        "ResidentBase.find_intact",
+        "test_ranks_keep_only_unchanged_tensors_of_the_same_base",
+        "found[name] == self._fingerprints[name]",
+        "True",
     ),
     "endless-queue": Mutation(
         "QueueWait.extend", "test_run_that_needs_a_site_that_stays_queued_fails", "not self.is_over", "True"
     ),
-    "foreign-slurm-node": Mutation(
-        "SlurmRequest.select", "test_only_machines_of_the_current_job_get_ranks", "machine.id in known", "True"
+    "rendezvous-on-the-network": Mutation(
+        "Torchrun.start",
+        "test_ranks_are_children_of_torchrun_and_nothing_listens_beyond_loopback",
+        "self._shared is not None",
+        "False",
     ),
     "lingering-ranks": Mutation("end_idle_ranks", "test_ranks_run_jobs_until_they_are_ended"),
     "assignment-not-derived": Mutation(

@@ -36,17 +36,19 @@ def test_a_job_brings_one_result_and_leaves_nothing_behind(tmp_path: Path, monke
 
 
 def test_ranks_are_children_of_torchrun_and_nothing_listens_beyond_loopback(tmp_path: Path) -> None:
-    toy, parents, listening = Toy(tmp_path, steps=10_000), set(), set()
+    toy, parents, listening, meetings = Toy(tmp_path, steps=10_000), set(), set(), []
 
     def look(steps: int) -> None:
         if steps and not parents:
             parents.update(psutil.Process(pid).parent() for pid in toy.pids())
+            meetings.extend(tmp_path.glob("jobs/*/rendezvous-*"))
             for process in (psutil.Process(), *parents, *map(psutil.Process, toy.pids())):
                 listening.update(one.laddr.ip for one in process.net_connections() if one.status == "LISTEN")
 
     toy.run(report=look, should_stop=lambda: bool(parents))
     assert len(parents) == 1
     assert "TORCHELASTIC_RUN_ID" in toy.notes(1)[0]["environment"]
+    assert meetings  # in a private file, because torchrun unpickles what it finds in its store
     assert listening
     assert listening <= {"127.0.0.1", "::1"}
 
