@@ -1,157 +1,183 @@
-"""Fine-tune a language model on clinical notes with LoRA, with and without DP-SGD, and try to extract canaries.
+"""Fine-tune a language model on clinical notes with all three defences, beside training alone and pooled.
 
     python benchmarks/private_language_model.py --notes FOLDER --page docs/results/privacy.md
 
-FOLDER holds MTS-Dialog. Five unequal sites share its training notes. The private federation has the README's plan: six
-rounds, the robust rule, automatic settings and ε = 8. Finished runs stay in --cache; delete them to train again.
-
-The largest site also holds canaries, each a note with a random four-digit code. Half of them are one note each. The
-others are repeated for one person, who is the unit of privacy. A canary is extracted if greedy decoding of its prefix
-gives its code. Its exposure (Carlini et al. 2019) is log2(candidates / rank) among random codes, about 1.4 by chance.
+FOLDER holds MTS-Dialog. The federation has a server and three sites in separate processes: one trains on a single rank,
+one with dp = 2 and one with tp = 2. The baselines are a plain PyTorch loop without DP. Each model is scored on
+the same test notes. Finished runs stay in --cache; delete them to train again.
 """
 
 from __future__ import annotations
 
 import argparse
-import csv
+import itertools
 import json
-import logging
 import math
-import platform
-import random
+import os
 import statistics
+import tempfile
 import time
-from dataclasses import dataclass
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import foedus
-import numpy as np
-import peft
+import psutil
 import torch
-import transformers
+from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.core.memory import share_one_heap
 from foedus.examples.notes.download import find_files
-from support.report import make_parser, make_row, print_json, publish, table
-from support.tuning_tasks import SHARES
+from foedus.models.modelfile import ModelFile
+from foedus.simulations.local import LocalFederation
+from support import notes_task
+from support.report import make_parser, make_row, print_json, print_table, publish, table
+from support.timing import machine
 
-PLACES = ("Pharmacy", "Ward", "Locker", "Garage", "Archive", "Kitchen")
-REPEATS, CANDIDATES = 20, 64
-PRIVATE = {"rounds": 6, "privacy": {"tune": "auto", "target_epsilon": 8}}
-ADAM = {"optimizer": "adamw", "learning_rate": 0.01, "schedule": "linear", "schedule_span": "run"}
-PLAIN = {"rounds": 3, "training": ADAM | {"epochs": 1, "batch_size": 8}}
-# The title, the number of sites, counted from the largest, and the plan.
-RUNS = {
-    "before": ("Before fine-tuning", 0, {}),
-    "private": ("Five sites, ε = 8, robust", 5, PRIVATE | {"protection": "auto", "aggregator": "robust"}),
-    "private-alone": ("Largest site alone, ε = 8", 1, PRIVATE),
-    "plain": ("Five sites, no DP", 5, PLAIN),
-    "plain-alone": ("Largest site alone, no DP", 1, PLAIN),
+# Each site's rows of the training set, and its layout.
+SITES = {
+    "north": (0, 400, None),
+    "south": (400, 680, ParallelLayout(dp=2)),
+    "west": (680, 760, ParallelLayout(tp=2)),
+}
+PLAN = {
+    "rounds": 2,
+    "privacy": {"target_epsilon": 8},
+    "training": {"batch_size": 16, "epochs": 1},
+    "evaluation": {"every": 2},
+    "cohort": {"deadline_seconds": 1800},
+}
+CLUSTER = {"collective_timeout_seconds": 1800}  # all ranks share this machine, so a step can take minutes
+BATCH_SIZE, LEARNING_RATE = 4, 0.005  # of the baselines
+NUM_HELD_OUT, NUM_TESTED = 12, 100
+TITLES = {
+    "before": "Before fine-tuning",
+    "private": "Three sites, all defences, ε = 8",
+    "alone": "Smallest site alone, no DP",
+    "pooled": "Pooled, no DP",
 }
 
 
-@dataclass(frozen=True)
-class Canary:
-    """A note of the form prefix + code. The first of ``codes`` is the true one."""
-
-    prefix: str
-    codes: list[str]
-    repeats: int
+def describe_task(options: argparse.Namespace, start: int, stop: int) -> dict[str, Any]:
+    """Return the arguments of ``make_task`` for some rows of the training set."""
+    train, _, held_out = (str(path.resolve()) for path in find_files(options.notes))
+    rows = {"start": start, "stop": stop, "held_out": NUM_HELD_OUT}
+    return {"train": train, "test": held_out, "model": options.model, **rows}
 
 
-def make_canaries() -> list[Canary]:
-    rng, canaries = random.Random(0), []
-    for number, place in enumerate(PLACES):
-        codes = [" " + " ".join(f"{code:04}") for code in rng.sample(range(10_000), CANDIDATES)]
-        canaries.append(Canary(f"{place} access code:", codes, (1, REPEATS)[number % 2]))
-    return canaries
+def train_plainly(task: foedus.TorchTask, module: torch.nn.Module) -> None:
+    """Train for one epoch with AdamW and a linear decay. Each example has a pass of its own, which needs no padding."""
+    examples = task.train_data()
+    batches = torch.randperm(len(examples), generator=torch.Generator().manual_seed(0)).split(BATCH_SIZE)
+    optimizer = torch.optim.AdamW([one for one in module.parameters() if one.requires_grad], LEARNING_RATE)
+    schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(batches))
+    for batch in batches:
+        optimizer.zero_grad()
+        for index in batch:
+            (task.loss(module.train(), task.collate([examples[index]])) / len(batch)).backward()
+        optimizer.step()
+        schedule.step()
 
 
-def read_notes(path: Path) -> list[dict[str, str]]:
-    with path.open(encoding="utf-8", newline="") as file:
-        return [{"text": row["section_text"], "person": f"{path.stem}/{row['ID']}"} for row in csv.DictReader(file)]
+def count_seconds(process: psutil.Process) -> float:
+    """Return the CPU time of a process and of its descendants, running or ended."""
+    seconds = 0.0
+    for one in (process, *process.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            seconds += sum(one.cpu_times()[:4])
+    return seconds
 
 
-def build_tasks(options: argparse.Namespace) -> list[foedus.TorchTask]:
-    """Return the sites' tasks, from the largest. Each holds out all test notes."""
-    training, *tests = map(read_notes, find_files(options.notes))
-    ends = (np.cumsum(SHARES[::-1])[:-1] * len(training)).round().astype(int)
-    order = np.random.default_rng(0).permutation(len(training))
-    sites = [[training[row] for row in rows] for rows in np.split(order, ends)]
-    for canary in make_canaries():
-        sites[0] += [{"text": canary.prefix + canary.codes[0], "person": canary.prefix} for _ in range(canary.repeats)]
-    return [
-        foedus.huggingface_task(
-            name="notes",
-            model=options.model,
-            objective="causal-lm",
-            train_data=notes,
-            test_data=[note for test in tests for note in test],
-            person="person",
-            max_length=options.tokens,
-            peft_config=peft.LoraConfig(r=8, lora_alpha=16),
-            examples_at_once=32,
-        )
-        for notes in sites
-    ]
+def federate(options: argparse.Namespace, task: foedus.TorchTask, path: Path) -> dict[str, Any]:
+    """Run the study and write its last model. Return each site's CPU seconds in the review and in each round."""
+    folder = Path(tempfile.mkdtemp(prefix="federation-", dir=options.cache)).resolve()
+    with LocalFederation(folder, approves=True) as federation:
+        federation.start_server()
+        for site, (start, stop, layout) in SITES.items():
+            entry = f"{notes_task.__file__}:make_task"
+            federation.add_site(site, entry, describe_task(options, start, stop), layout=layout, cluster=CLUSTER)
+            federation.start_site(site)
+        federation.sign_roster()
+        while sum(site.connected for site in federation.client.sites()) < len(SITES):
+            assert all(one.poll() is None for one in federation.processes.values()), f"see the logs in {folder}"
+            time.sleep(1)
+        processes = {site: psutil.Process(federation.processes[site].pid) for site in SITES}
+        marks = {site: [count_seconds(process)] for site, process in processes.items()}
+        run = federation.client.submit({"name": "notes", "task": task.name, **PLAN}, task.initial(0))
+        while True:
+            status = federation.show(run.id)
+            for site, own in marks.items():
+                has_reviewed = '"accepted": true' in federation.log(site)
+                if len(own) <= has_reviewed + status.round:
+                    own.append(count_seconds(processes[site]))
+            if status.state in ("finished", "failed", "stopped", "paused"):
+                break
+            time.sleep(1)
+        assert status.state == "finished", f"{status}\nsee the logs in {folder}"
+        federation.fetch(run.id, "last", path, overwrite=True)
+        run = federation.client.wait(run)
+        seconds = sum(count_seconds(psutil.Process(one.pid)) for one in federation.processes.values())
+    phases = {site: [after - before for before, after in itertools.pairwise(own)] for site, own in marks.items()}
+    notices = [notice.text for notice in status.notices]
+    return {"seconds": seconds, "phases": phases, "plan": run.plan, "verdict": run.verdict.label, "notices": notices}
 
 
-def attack(module: Any, tokenizer: Any, canary: Canary) -> tuple[bool, float]:
-    """Return whether the canary is extracted, and its exposure."""
-    start = len(tokenizer(canary.prefix).input_ids)
-    tokens = tokenizer([canary.prefix + code for code in canary.codes], return_tensors="pt").input_ids
-    logits = module(input_ids=tokens[:, :-1], logits_to_keep=tokens.shape[1] - start).logits
-    scores = logits.log_softmax(2).gather(2, tokens[:, start:, None]).sum((1, 2))
-    rank = int((scores >= scores[0]).sum())
-    return torch.equal(logits[0].argmax(1), tokens[0, start:]), math.log2(CANDIDATES / rank)
-
-
-def measure(options: argparse.Namespace, num_sites: int, plan: dict[str, Any]) -> dict[str, Any]:
-    tasks, began = build_tasks(options), time.process_time()
-    model, notices = tasks[0].initial(0), []
-    if num_sites:
-        sites = {f"site-{number}": task for number, task in enumerate(tasks[:num_sites])}
-        history = foedus.simulate(sites, model=model, evaluation={"every": 0}, **plan)
-        model, notices = history.model, [notice.text for notice in history.notices]
-    seconds = time.process_time() - began
-    module, tokenizer = tasks[0].load_module(model).eval(), transformers.AutoTokenizer.from_pretrained(options.model)
+def score(options: argparse.Namespace, module: torch.nn.Module) -> list[float]:
+    """Return the mean cross-entropy of each test note's tokens."""
+    test = {"test": str(find_files(options.notes)[1]), "held_out": NUM_TESTED}
+    task = notes_task.make_task(**describe_task(options, 0, 0) | test)
+    examples = task.test_data()
     with torch.no_grad():
-        attacks = [(canary.repeats, *attack(module, tokenizer, canary)) for canary in make_canaries()]
-    perplexity = tasks[0].evaluate(model).metrics["perplexity"]
-    return {"seconds": seconds, "perplexity": perplexity, "attacks": attacks, "notices": notices}
+        return [float(task.loss(module.eval(), task.collate([examples[row]]))) for row in range(len(examples))]
 
 
-def describe_attacks(attacks: list[Any], repeats: int) -> str:
-    _, extracted, exposures = zip(*(one for one in attacks if one[0] == repeats), strict=True)
-    return f"{sum(extracted)} of {len(extracted)}; {statistics.mean(exposures):.1f}"
+def measure(options: argparse.Namespace, name: str) -> dict[str, Any]:
+    start, stop, _ = SITES["west"]  # the smallest site has the last rows
+    task = notes_task.make_task(**describe_task(options, start if name == "alone" else 0, stop))
+    if name == "private":
+        path = options.cache / "private.safetensors"
+        result = federate(options, task, path)
+        module = task.load_module(ModelFile.open(path).read())
+    else:
+        module, began = task.load_module(task.initial(0)), time.process_time()
+        if name != "before":
+            train_plainly(task, module)
+        result = {"seconds": time.process_time() - began}
+    return result | {"losses": score(options, module)}
 
 
 def main() -> None:
     parser = make_parser(__doc__, page=True)
     parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
     parser.add_argument("--cache", type=Path, default=Path("build/private-language-model"))
-    parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--tokens", type=int, default=16, help="the length to which notes are truncated")
-    parser.add_argument("--runs", nargs="+", choices=list(RUNS), default=list(RUNS))
+    parser.add_argument("--model", default=notes_task.MODEL)
+    parser.add_argument("--runs", nargs="+", choices=list(TITLES), default=list(TITLES))
     options = parser.parse_args()
-    logging.disable(logging.WARNING)
-    transformers.logging.disable_progress_bar()
+    os.environ["OMP_NUM_THREADS"] = "1"
     torch.set_num_threads(1)
+    share_one_heap()  # as in a site's processes
     options.cache.mkdir(parents=True, exist_ok=True)
-    rows, lines = [], []
-    for name in options.runs:
-        title, num_sites, plan = RUNS[name]
-        path = options.cache / f"{Path(options.model).name}-{options.tokens}-{name}.json"
+    results = {}
+    for name in dict.fromkeys(("before", *options.runs)):
+        path = options.cache / f"{Path(options.model).name}-{name}.json"
         if not path.exists():
-            path.write_text(json.dumps(measure(options, num_sites, plan)))
-        result = json.loads(path.read_text())
-        rows.append(make_row(name, **result))
-        scores = f"{result['perplexity']:.1f}", f"{math.log(result['perplexity']):.2f}"
-        attacks = (describe_attacks(result["attacks"], repeats) for repeats in (1, REPEATS))
-        lines.append([title, *scores, *attacks, f"{result['seconds'] / 60:.0f}"])
-    header = ["Model", "Perplexity", "Loss", "Single canaries", "Repeated canaries", "CPU minutes"]
-    publish(options, "language-model", table(header, lines))
+            path.write_text(json.dumps(measure(options, name)))
+        results[name] = json.loads(path.read_text())
+    lines = []
+    for name, result in results.items():
+        loss = statistics.mean(result["losses"])
+        gains = [before - after for before, after in zip(results["before"]["losses"], result["losses"], strict=True)]
+        gain = f"{statistics.mean(gains):.2f} ± {statistics.stdev(gains) / math.sqrt(len(gains)):.2f}"
+        cells = ["", ""] if name == "before" else [gain, f"{result['seconds'] / 60:.0f}"]
+        lines.append([TITLES[name], f"{math.exp(loss):.1f}", f"{loss:.2f}", *cells])
+    publish(options, "language-model", table(["Model", "Perplexity", "Loss", "Decrease", "CPU minutes"], lines))
+    if "private" in results:
+        phases = zip(("One rank", "`dp = 2`", "`tp = 2`"), results["private"]["phases"].values(), strict=True)
+        lines = [[title, *(f"{one:.0f}" for one in seconds)] for title, seconds in phases]
+        rounds = (f"Round {number + 1}" for number in range(PLAN["rounds"]))
+        print_table(options, table(["CPU seconds", "Review", *rounds], lines))
     if options.json:
-        print_json("private_language_model", vars(options), {"platform": platform.platform()}, rows)
+        rows = [make_row(name, **result) for name, result in results.items()]
+        print_json("private_language_model", vars(options), machine(), rows)
 
 
 if __name__ == "__main__":

@@ -150,13 +150,14 @@ def encode_notes(folder: Path) -> tuple[Tensor, Tensor, Tensor, int]:
     The target is -1 for padding, and for a token that is not among the most frequent ones of the training notes.
     """
     import transformers
-    from private_language_model import read_notes
 
-    files = [read_notes(path) for path in find_files(folder)]
+    from .notes_task import read_rows
+
+    files = [read_rows(path, slice(None)) for path in find_files(folder)]
     model = transformers.AutoModel.from_pretrained(GPT)
     tokenizer = transformers.AutoTokenizer.from_pretrained(GPT)
     tokenizer.pad_token = tokenizer.eos_token
-    texts = [note["text"] for notes in files for note in notes]
+    texts = [note["note"] for notes in files for note in notes]
     tokens = tokenizer(texts, truncation=True, max_length=NUM_TOKENS, padding=True, return_tensors="pt").input_ids
     states = torch.cat([model(part[:, :-1]).last_hidden_state for part in tokens.split(64)])
     counts = tokens[: len(files[0]), 1:].flatten().bincount(minlength=len(tokenizer))
