@@ -75,7 +75,7 @@ def call_once(owner: object, call: Callable[[], T], seed: int, *, per_run: bool)
         del kept  # two copies of a set may not fit into memory
         kept = scope.run, key, call()
     _results[owner] = kept
-    return kept[2]  # type: ignore[no-any-return]
+    return kept[2]
 
 
 def discard_result(owner: object) -> None:

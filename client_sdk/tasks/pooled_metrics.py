@@ -165,7 +165,7 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
             rows.append(_to_array(predicted).reshape(rows[1].shape))
         if not self.layout.is_segmentation or not labels.size:
             return self._reduce_rows(*rows)
-        shape = list(max(scores.shape, labels.shape, key=len))  # a bare squeeze() drops a batch dimension of 1
+        shape = list((labels if labels.ndim > scores.ndim else scores).shape)  # one may lack a batch dimension of 1
         if rows[0].shape[1] > 1:
             shape = [len(scores), *scores.shape[2:]]
         if len(shape) == 1 or shape[1:] == [1] == list(scores.shape[1:]):

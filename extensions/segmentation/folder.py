@@ -49,7 +49,7 @@ def read_volume(path: Path) -> tuple[Floats, Floats]:
         raise
     except Exception as error:  # a damaged file raises errors of gzip, zlib, NumPy or nibabel
         raise InvalidRecords(f"{path} cannot be read ({error}): export it again") from error
-    affine[:3] *= _MILLIMETRES.get(nibabel.nifti1.unit_codes.label.get(file.header["xyzt_units"] % 8), 1.0)
+    affine[:3] *= _MILLIMETRES.get(str(nibabel.nifti1.unit_codes.label.get(file.header["xyzt_units"] % 8)), 1.0)
     if values.ndim < 3 or not np.isfinite(affine).all() or np.linalg.matrix_rank(affine[:3, :3]) < 3:
         raise InvalidRecords(f"{path} has no valid 3D geometry: export it again")
     return np.moveaxis(values.reshape(*values.shape[:3], -1), -1, 0), affine

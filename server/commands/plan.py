@@ -93,9 +93,9 @@ def check(
         sys.exit(EXIT_FAILED)
     data |= _describe_runnable(result, sized=layout is not None)
     fitted = result.outline.plan.model_dump(mode="json")
-    data["summary"] = summarise_budget(fitted) | summarise_plan(fitted)
+    data["summary"] = summary = summarise_budget(fitted) | summarise_plan(fitted)
     if layout is not None and values is None and has_noise_limit(result.outline.plan):
-        data["summary"]["records"] = describe_needed_records(result.outline.plan, measure_model(layout), [1] * sites)
+        summary["records"] = describe_needed_records(result.outline.plan, measure_model(layout), [1] * sites)
     data["link"] = {"mbit": mbit, "rtt_ms": rtt_ms}
     data |= {"rule": fitted["aggregator"]["name"], "protection": result.outline.plan.protection}  # for these sites
     algorithm = algorithm_for(result.outline.plan.algorithm)

@@ -70,7 +70,7 @@ class PowerSGD:
             orthogonalization_epsilon=POWERSGD_EPSILON,
         )
 
-    def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         """Reduce one bucket at a time, since ranks could otherwise interleave its collectives differently."""
         directions = self.state.q_memory_dict.get(bucket.index())
         if directions is not None:

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -39,7 +39,7 @@ class Exchange:
     low_rank: PowerSGD | None = None
     compress: bool = False
 
-    def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         if self.low_rank is not None:
             return self.low_rank.reduce(bucket)
         is_rounded = self.compress and bucket.buffer().dtype == torch.float32
@@ -88,7 +88,7 @@ class Replicas:
             if alias.grad is not None:
                 parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
                 with torch.no_grad():
-                    to_local(cast("Tensor", parameter.grad)).copy_(alias.grad)
+                    to_local(parameter.grad).copy_(alias.grad)
         model.zero_grad()
 
     def _wrap(self, model: nn.Module) -> DistributedDataParallel:

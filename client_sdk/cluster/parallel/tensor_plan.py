@@ -144,7 +144,7 @@ def _own_plan(modules: Mapping[str, nn.Module], tp: int) -> Iterator[TensorPlan]
                 groups.setdefault(path.rpartition(".")[0], {})[path] = style
     for parent, group in groups.items():
         if _OWN_STYLES.issuperset(group.values()):
-            width = getattr(modules[parent], "head_dim", None) or getattr(modules[parent], "head_size", 1)
+            width = getattr(modules[parent], "head_dim", 0) or getattr(modules[parent], "head_size", 1)
             layers = [unwrap_adapter(modules[name]) for name, style in group.items() if style == "colwise"]
             splits_heads = any(getattr(layer, "out_features", 0) % (width * tp) for layer in layers)
             yield _gathered(group) if splits_heads else group

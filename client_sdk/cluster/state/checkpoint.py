@@ -80,7 +80,7 @@ class CheckpointManager:
         tensors = run_on_all_ranks(state.state_dict, "writing a checkpoint", self._group)
         name = f"step-{progress.num_steps:010d}-{self._attempt}"  # a restarted job may reach the same step
         writer = CommittingWriter(self._storage, name, partial(self._commit, name, progress))
-        saved = dcp.async_save(tensors, storage_writer=writer, process_group=self._group)
+        saved = dcp.async_save(tensors, storage_writer=writer, process_group=self._group)  # type: ignore[attr-defined]
         self._pending = name, cast("Future[Any]", saved)
 
     @property
@@ -94,7 +94,7 @@ class CheckpointManager:
             return
         name, error = self._pending[0], self._pending[1].exception()
         self._pending = None
-        if isinstance(error, dcp.CheckpointException) and get_rank() == 0:  # all ranks have stopped writing
+        if isinstance(error, dcp.CheckpointException) and get_rank() == 0:  # all ranks have stopped writing  # type: ignore[attr-defined]
             with suppress(FoedusError):
                 self._storage.remove(name)
         if error is not None:
@@ -172,10 +172,10 @@ class CheckpointManager:
         run_on_all_ranks(check, f"reading the checkpoint {name}", self._group)
         return manifest
 
-    def _load(self, reader: dcp.StorageReader, tensors: dict[str, Tensor]) -> None:
+    def _load(self, reader: dcp.StorageReader, tensors: dict[str, Tensor]) -> None:  # type: ignore[name-defined]
         try:
-            dcp.load(tensors, storage_reader=reader, process_group=self._group)
-        except dcp.CheckpointException as error:
+            dcp.load(tensors, storage_reader=reader, process_group=self._group)  # type: ignore[attr-defined]
+        except dcp.CheckpointException as error:  # type: ignore[attr-defined]
             raise _to_store_error(error, "reading a checkpoint") from None
 
     def _run_on_rank_0(self, action: Callable[[], T], doing: str) -> T:
@@ -184,7 +184,7 @@ class CheckpointManager:
 
 def _to_store_error(error: BaseException, doing: str) -> FoedusError:
     """Convert an error, or that of the lowest failing rank in a ``CheckpointException``."""
-    if isinstance(error, dcp.CheckpointException):
+    if isinstance(error, dcp.CheckpointException):  # type: ignore[attr-defined]
         error = error.failures[min(error.failures)][0]
     if isinstance(error, OSError):
         return store_error(error, doing)

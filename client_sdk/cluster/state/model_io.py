@@ -41,7 +41,8 @@ def load_into_shards(holdings: ShardMap, received: ModelFile | None, skip: Colle
         StoreError: On every rank, if the file cannot be read.
     """
     layout, error = holdings.layout, None
-    run_on_all_ranks(lambda: received and received.layout.require(layout, "the task at this site"), "loading a model")
+    found = received.layout if received else layout
+    run_on_all_ranks(lambda: found.require(layout, "the task at this site"), "loading a model")
     wanted = [tensor for tensor in layout.tensors if tensor.size and tensor.name not in skip]
     # Reuse one buffer, because gloo releases sent tensors with a delay.
     buffer = torch.empty(max(map(stored_bytes, wanted), default=0), dtype=torch.uint8)

@@ -102,12 +102,12 @@ def _find_empty(name: str, args: Any, kwargs: Mapping[str, Any]) -> Tensor | Non
         if not isinstance(count, Tensor):
             return first == 0 if count == 0 else None
         if _is_local(count) and not count.requires_grad and count.shape in ((), first.shape):
-            return (first == 0) & (count == 0)
+            return (first == 0) & (count == 0)  # type: ignore[no-any-return]
     if name == "mean" or kwargs.get("reduction") in ("mean", "batchmean"):
         if not first.numel():
-            return first.new_ones((), dtype=torch.bool)
+            return first.new_ones((), dtype=torch.bool)  # type: ignore[no-any-return]
         if "ignore_index" in kwargs and _is_local(args[1]):
-            return args[1].long().eq(kwargs["ignore_index"]).all()
+            return args[1].long().eq(kwargs["ignore_index"]).all()  # type: ignore[no-any-return]
     return None
 
 

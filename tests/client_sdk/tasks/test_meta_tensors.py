@@ -40,7 +40,7 @@ def test_the_default_plan_passes_the_check_and_drops_no_example(loss, caplog):
     assert any(one.detail.startswith("0 of 24 are zero, and 0 are not finite") for one in report.findings)
     assert any("one example at a time" in one.detail for one in report.findings) == (loss is scans.weigh_by_spacing)
     with observe_passes() as passes:
-        foedus.simulate({"north": task}, rounds=3, aggregator="mean", protection="none")
+        foedus.simulate({"north": task}, PLAN | {"aggregator": "mean", "protection": "none"})
     assert {one.error for one in passes if one.trains} == {None}
     assert not {"example_not_evaluated", "loss_not_evaluated", "dp_sgd_check_skipped"} & {*caplog.messages}
 

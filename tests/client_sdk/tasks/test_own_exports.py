@@ -96,6 +96,10 @@ def test_initial_model(case, tmp_path):
 
 def test_conversion_for_a_submission_without_the_tasks_code(case):
     schema = describe_task(case.task)
+    if case.is_lora:  # an adapter does not contain its base
+        with pytest.raises(ConfigError, match="only the task's code can supply"):
+            assemble_model(schema, match_checkpoint(schema, open_checkpoint(case.path)), seed=0)
+        return
     model = assemble_model(schema, match_checkpoint(schema, open_checkpoint(case.path)), seed=0)
     np.testing.assert_array_equal(model.trainable_D, case.model.trainable_D)
 
