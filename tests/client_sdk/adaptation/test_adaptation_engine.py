@@ -479,7 +479,7 @@ HEADS = {
 @pytest.mark.parametrize("name", HEADS)
 def test_a_reparametrised_head_is_adapted(name):
     task = make_task(model=lambda: HEADS[name](nn.Linear(8, 2)))
-    result = adapt(task, task.initial(0), **({} if "spectral" in name else {"max_trainings": 4}))  # it needs the search
+    result = adapt(task, task.initial(0), max_trainings=16 if "spectral" in name else 4)
     features, labels = task.test_data().tensors
     logits = task.load_module(result.model).eval()(features).detach()
     assert roc_auc_score(labels, logits[:, 1] - logits[:, 0]) > 0.75  # the best possible is 0.88
