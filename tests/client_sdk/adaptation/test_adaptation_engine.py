@@ -21,6 +21,8 @@ from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy,
 from torch.nn.utils import parametrizations, prune
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, WeightedRandomSampler
 
+MAX_TRIALS = recipe.MAX_TRIALS
+
 
 @pytest.fixture(autouse=True)
 def short_search(monkeypatch):
@@ -477,9 +479,10 @@ HEADS = {
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm.*deprecated")
 @pytest.mark.parametrize("name", HEADS)
-def test_a_reparametrised_head_is_adapted(name):
+def test_a_reparametrised_head_is_adapted(name, monkeypatch):
+    monkeypatch.setattr(recipe, "MAX_TRIALS", MAX_TRIALS)  # a spectral norm needs a larger learning rate
     task = make_task(model=lambda: HEADS[name](nn.Linear(8, 2)))
-    result = adapt(task, task.initial(0), max_trainings=16 if "spectral" in name else 4)
+    result = adapt(task, task.initial(0), max_trainings=None if "spectral" in name else 4)
     features, labels = task.test_data().tensors
     logits = task.load_module(result.model).eval()(features).detach()
     assert roc_auc_score(labels, logits[:, 1] - logits[:, 0]) > 0.75  # the best possible is 0.88
