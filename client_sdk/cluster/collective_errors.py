@@ -50,7 +50,9 @@ def check_cancelled(asked_to_stop: bool) -> None:
 def is_system_fault(error: Exception) -> bool:
     """Return whether a GPU or the communication has failed, so that this rank cannot tell the others."""
     text = str(error).lower()
-    return isinstance(error, dist.DistError) or any(name in text for name in ("cuda error", "nccl", "gloo"))
+    return isinstance(error, dist.DistError) or any(
+        name in text for name in ("cuda error", "nccl", "gloo", "pair closure")
+    )
 
 
 def raise_on_all_ranks(error: FoedusError | None, group: dist.ProcessGroup | None = None) -> None:

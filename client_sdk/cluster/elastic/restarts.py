@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -30,7 +31,7 @@ def classify_failure(error: BaseException, rank: int, frames: Sequence[str]) -> 
     if not isinstance(error, FoedusError) and any(fault in text for fault in GPU_FAULTS):
         return RankFailure(kind="gpu", what=f"rank {rank} reported a fault of its GPU at {where}")
     # A checkpoint that fails because of a dead peer raises a StoreError that quotes the backend's message.
-    if type(error).__module__.startswith("torch.distributed") or "gloo" in text or "nccl" in text:
+    if type(error).__module__.startswith("torch.distributed") or re.search("gloo|nccl|pair closure", text):
         if "timed out" in text or "timeout" in text:
             return RankFailure(kind="hung", what=f"rank {rank} waited longer than collective_timeout_seconds")
         return RANK_LOST

@@ -62,7 +62,7 @@ WRONG_SUMS = [
     Case(L(tp=2), mistake="replicas of a weight counted twice"),
     Case(L(tp=2), mistake="a shard ignored"),
     Case(L(tp=2), by_sequence=True, mistake="parts not added"),
-    Case(L(dp=2, tp=2), mistake="norms over all ranks"),
+    Case(L(dp=2, tp=2, shard=True), mistake="norms over all ranks"),  # other replicas do not pass in lockstep
 ]
 WRONG_NOISE = Case(L(tp=2), mistake="noise by rank")
 CASES_PER_LAUNCH = 5  # they share the ranks' start-up, and also one time limit

@@ -23,6 +23,7 @@ def test_our_own_errors_come_back_as_they_were_raised() -> None:
     [
         (RuntimeError("[/gloo/transport/tcp/pair.cc:534] Connection closed by peer [127.0.0.1]:1"), "lost"),
         (RuntimeError("[/gloo/transport/tcp/unbound_buffer.cc:81] Timed out waiting 3000ms for recv"), "hung"),
+        (RuntimeError("Application timeout caused pair closure"), "hung"),
         (ValueError("patient 4711 has no age"), "raised"),
         (RuntimeError("CUDA error: uncorrectable ECC error encountered"), "gpu"),
         (StoreError("the checkpoint step-4 was not saved: RuntimeError: [/gloo/pair.cc:1] reset by peer"), "lost"),

@@ -12,7 +12,10 @@ ZERO_BUBBLE = {"schedule": "zbv-zero-bubble"}
 
 def check(*runs):
     for errors in launch(measure_errors, runs[0][1].num_ranks, runs):
-        assert errors == pytest.approx([0.0] * len(runs), abs=1e-12)
+        supported = [error for error in errors if "upgrade PyTorch" not in str(error)]
+        if not supported:
+            pytest.skip("this PyTorch supports none of the layouts")
+        assert supported == pytest.approx([0.0] * len(supported), abs=1e-12)
 
 
 def test_an_mlp_needs_no_declaration():
