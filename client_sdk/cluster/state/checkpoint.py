@@ -94,8 +94,8 @@ class CheckpointManager:
             return
         name, error = self._pending[0], self._pending[1].exception()
         self._pending = None
-        if isinstance(error, dcp.CheckpointException) and get_rank() == 0:  # all ranks have stopped writing  # type: ignore[attr-defined]
-            with suppress(FoedusError):
+        if isinstance(error, dcp.CheckpointException) and get_rank() == 0:  # type: ignore[attr-defined]
+            with suppress(FoedusError):  # all ranks have stopped writing
                 self._storage.remove(name)
         if error is not None:
             raise _to_store_error(error, "writing a checkpoint")

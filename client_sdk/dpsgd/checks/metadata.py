@@ -42,9 +42,9 @@ def watch_subclasses(single: Any, synthetic: Any, reads: list[str]) -> Any:
     """Give a synthetic batch the subclasses of ``single``. They add each attribute that the task reads to ``reads``."""
     derive = cache(partial(_derive_watched, reads))
     return map_batch(
-        lambda real, new: new.as_subclass(derive(type(real))) if has_subclass(real) else new,
+        lambda real, new: new.as_subclass(derive(type(real))) if has_subclass(real) else new,  # type: ignore[arg-type]
         single,
-        synthetic,  # type: ignore[arg-type]
+        synthetic,
     )
 
 
