@@ -22,6 +22,7 @@ import struct
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,6 +35,7 @@ SUPPORT = Path(__file__).parent
 HOME = "FOEDUS_TEST_LAUNCH"
 HAS_PRCTL = hasattr(ctypes.CDLL(None), "prctl")  # only Linux
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+ADOPTING = threading.Lock()  # being a subreaper is a setting of the whole process
 # What torch and our own code import at their first use, which would be in every rank of every launch.
 IMPORTED_LATE = (
     "torch._dynamo",
@@ -92,7 +94,7 @@ def start_keeper(command: Sequence[str], env: Mapping[str, str] | None, pass_fds
     if not HAS_PRCTL:
         return subprocess.Popen(command, env=env, pass_fds=pass_fds, **options)
     prctl = ctypes.CDLL(None).prctl
-    with socket.socket(socket.AF_UNIX) as listener:
+    with ADOPTING, socket.socket(socket.AF_UNIX) as listener:
         listener.bind("")  # the kernel chooses an abstract address
         listener.listen()
         prctl(PR_SET_CHILD_SUBREAPER, 1)
