@@ -36,13 +36,14 @@ def test_ranks_divide_the_noise_and_add_it_once(worker, layout):
 
 
 @pytest.mark.parametrize("replicas", [2, 3])
-def test_a_replicated_step_with_batchnorm_synchronises_once(worker, replicas):
+def test_a_replicated_step_with_batchnorm_synchronises_twice(worker, replicas):
     worker.require_emulator()
     ranks = worker.call("run_case", name="replicate_batchnorm", ranks=replicas)
     for rank in ranks:
         assert rank["distance"] < 1e-10
-        # The loss and the two requests to stop and to save.
-        assert (rank["counters"]["synchronisations"], rank["counters"]["bytes_to_host"]) == (1, 24)
-    # The batch, and for each replica the two requests, the momentum and width of 53 layers, and DDP's used parameters.
-    each = 16 * 54 + 4 * ranks[0]["parameters"]
+        # The loss, and DDP's used parameters.
+        assert rank["counters"]["synchronisations"] == 2
+        assert rank["counters"]["bytes_to_host"] == 8 + 4 * rank["parameters"]
+    # The batch, and for each replica the momentum and width of 53 layers, and DDP's used parameters.
+    each = 16 * 53 + 4 * ranks[0]["parameters"]
     assert sum(rank["counters"]["bytes_to_device"] for rank in ranks) == ranks[0]["batch_bytes"] + replicas * each
