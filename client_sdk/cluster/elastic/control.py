@@ -1,4 +1,4 @@
-"""What a site's client, its other machines and the ranks tell each other, through a store that the client hosts.
+"""Control messages between a site's client, its other machines and the ranks, in a store that the client hosts.
 
 Values are short JSON strings or counters. Neither code nor a job passes through the store. A launch is one run of
 ``torchrun`` on every machine. Its ranks run jobs one after another, and a job may outlast several launches.

@@ -43,7 +43,7 @@ KEPT_DUMPS = 8
 
 
 class RankSetup(Settings):
-    """Contents of ``setup.json``: what a machine tells its ranks.
+    """Contents of ``setup.json``: the settings of the ranks on one machine.
 
     Attributes:
         store: ``host:port`` of the client's store.

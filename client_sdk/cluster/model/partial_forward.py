@@ -67,7 +67,7 @@ class StagePlan:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """What a stage needs besides tensors: the outputs of all earlier blocks as specs, and the random state."""
+    """The inputs of a stage other than tensors: the specs of earlier outputs, and the random state."""
 
     inputs: list[TensorSpec]
     outputs: list[tuple[str, Any]]
