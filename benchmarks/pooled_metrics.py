@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 import numpy as np
 from foedus import PooledMetrics
-from foedus.core.counts.layout import Counts, Kind
-from foedus.core.counts.performance import Performance
-from foedus.core.counts.ranks import Floats, Integers
-from foedus.core.counts.skill import assess_skill
-from foedus.core.counts.summary import summarise
+from foedus.metrics.layout import Counts, Kind
+from foedus.metrics.performance import Performance
+from foedus.metrics.ranks import Floats, Integers
+from foedus.metrics.skill import assess_skill
+from foedus.metrics.summary import summarise
 from foedus.plan import Evaluation, EvaluationPrivacy
 from foedus.privacy.accounting.calibration import find_noise_multiplier
 from foedus.privacy.evaluation import compute_count_noise

@@ -16,8 +16,8 @@ from ..algorithms.interface.correction import GradientCorrector
 from ..algorithms.private_training.interface import DpSgdParameters as DpSgdParameters
 from ..algorithms.tuning.run_structure import get_structure
 from ..core.clock import Clock, SystemClock
-from ..core.counts.layout import CountLayout
 from ..core.metric_direction import needs_whole_dataset
+from ..metrics.layout import CountLayout
 from ..models.layout import Layout
 from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState

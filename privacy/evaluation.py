@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ..core.counts.layout import COUNTED_NAMES, MAX_COUNT, NOISY_STEPS, CountLayout, Counts
-from ..core.counts.predictions import CountedMetrics
-from ..core.counts.summary import summarise
-from ..core.metrics import warn_dropped
 from ..errors import TaskFailed
+from ..metrics.layout import COUNTED_NAMES, MAX_COUNT, NOISY_STEPS, CountLayout, Counts
+from ..metrics.predictions import CountedMetrics
+from ..metrics.reported import warn_dropped
+from ..metrics.summary import summarise
 from ..plan import Evaluation, EvaluationPrivacy
 from .accounting.calibration import find_noise_multiplier
 from .evaluation_counts import clip_counts, compute_weights, count_scans

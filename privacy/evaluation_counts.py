@@ -8,9 +8,9 @@ from functools import lru_cache
 
 import numpy as np
 
-from ..core.counts.layout import OFFSET_STEPS, CountLayout
-from ..core.counts.predictions import CountedMetrics, Predictions
-from ..core.counts.ranks import Floats, Integers
+from ..metrics.layout import OFFSET_STEPS, CountLayout
+from ..metrics.predictions import CountedMetrics, Predictions
+from ..metrics.ranks import Floats, Integers
 
 # Relative squared norm of each section. A histogram has many bins, so it needs more of the budget than a table.
 _SHARES = {"table": 1.0, "calibration": 1.0, "ranks": 3.0}

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..core.counts.gain import Gain
-from ..core.counts.ranks import Floats
-from ..core.counts.regression import MAGNITUDES_B, count_filled_bins
+from ..metrics.gain import Gain
+from ..metrics.ranks import Floats
+from ..metrics.regression import MAGNITUDES_B, count_filled_bins
 from .evaluation_regression import NUM_BISECTIONS, NoisySums, bin_magnitudes, find_median
 
 MAX_OUTPUTS = 16

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..core.counts import regression
-from ..core.counts.predictions import CountedMetrics
-from ..core.counts.ranks import Floats
-from ..core.counts.regression import MAGNITUDES_B, MOMENT_WEIGHTS_5, RegressionSums
+from ..metrics import regression
+from ..metrics.predictions import CountedMetrics
+from ..metrics.ranks import Floats
+from ..metrics.regression import MAGNITUDES_B, MOMENT_WEIGHTS_5, RegressionSums
 from .mechanisms import gaussian
 
 NUM_BISECTIONS = 20  # they find the median to four digits

@@ -9,9 +9,9 @@ import math
 import re
 from collections.abc import Mapping
 
-from ..core.counts.layout import MAX_TEXT_LENGTH
-from ..core.metrics import is_valid_name
 from ..errors import ProtocolError
+from ..metrics.layout import MAX_TEXT_LENGTH
+from ..metrics.reported import is_valid_name
 from ..plan import EvaluationPrivacy
 
 MAX_OMITTED, MAX_OMISSION_CODE = 64, 32

@@ -9,9 +9,9 @@ from ..client_sdk.task import Task
 from ..client_sdk.tasks.class_notes import explain_objection
 from ..client_sdk.training.class_numbering import CONFLICT, TaskClasses, choose_labels, compare_classes, read_classes
 from ..core.class_names import Names, use_labels
-from ..core.counts.labels import name_classes
 from ..core.notice import Notice
 from ..errors import ConfigError
+from ..metrics.labels import name_classes
 from ..planning.notices.class_names import check_numbering, report_reordering
 from ..protos.objections import find_best_numbering, is_outranked
 from .history import History

@@ -22,11 +22,11 @@ with explain_imports():
     from starlette.routing import Route
     from starlette.types import ASGIApp
 
-    from ..server.dashboard import charts
-    from ..server.dashboard.app import assemble_app, load_templates
-    from ..server.dashboard.federation_views import choose_compared, describe_runs
-    from ..server.dashboard.parameters import Parameters
-    from ..server.dashboard.run_table import Row, arrange, is_minimised
+    from ..researcher.dashboard import charts
+    from ..researcher.dashboard.app import assemble_app, load_templates
+    from ..researcher.dashboard.federation_views import choose_compared, describe_runs
+    from ..researcher.dashboard.parameters import Parameters
+    from ..researcher.dashboard.run_table import Row, arrange, is_minimised
     from ..web.serving import open_browser, serve_app
 
 MAX_CHARTS = 8  # per simulation

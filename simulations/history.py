@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from ..core.counts.labels import list_site_averages
 from ..core.frames import add_metrics, make_frame
+from ..metrics.labels import list_site_averages
 from ..models.modelfile import Model
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from ..client_sdk.task import (
     get_privacy_unit,
     outline_evaluation,
 )
-from ..core.counts.layout import CountLayout
+from ..metrics.layout import CountLayout
 from ..models.layout import Layout
 from ..models.modelfile import Model
 from ..privacy.guarantee import Coverage

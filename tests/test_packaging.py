@@ -107,7 +107,7 @@ def test_the_wheel_holds_all_data(wheel: Path) -> None:
         if path.startswith("server/")
     }
     assert wanted - names == set()
-    assert {"server/dashboard/static/uPlot.iife.min.js", "server/dashboard/static/uPlot.LICENSE.txt"} <= wanted
+    assert {"researcher/dashboard/static/uPlot.iife.min.js", "researcher/dashboard/static/uPlot.LICENSE.txt"} <= wanted
     assert {"examples/templates/torch/gitignore", "examples/templates/huggingface/data/north.csv"} <= wanted
     assert {"examples/heart/heart_disease.csv", "protos/v1/session.proto"} <= wanted
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import numpy as np
 
-from ...core.counts.ranks import Floats, Integers
+from ...metrics.ranks import Floats, Integers
 from ...models.modelfile import Model
 from .lbfgs import minimise
 from .likelihood import Family, build_likelihood, estimate_likelihood

@@ -11,7 +11,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from ...core.counts.ranks import Floats, Integers
+from ...metrics.ranks import Floats, Integers
 from ...models.layout import Role
 from ...models.modelfile import Model
 from .lbfgs import minimise

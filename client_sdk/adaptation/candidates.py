@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from ...core.counts.ranks import Integers
+from ...metrics.ranks import Integers
 from ...models.modelfile import Model
 from .averaging import average
 from .calibration import recalibrate

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ...core.counts.ranks import Floats
+from ...metrics.ranks import Floats
 
 Objective = Callable[[Floats], tuple[float, Floats]]  # returns the value and the gradient
 

@@ -8,7 +8,7 @@ from typing import Literal
 
 import numpy as np
 
-from ...core.counts.ranks import Booleans, Floats
+from ...metrics.ranks import Booleans, Floats
 from .lbfgs import minimise
 
 Family = Literal["normal", "sigmoid", "softmax"]

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from ...columns.dictionary import hash_dictionary
 from ...core import extensions
-from ...core.columns.dictionary import hash_dictionary
 from ...core.configuration import load
 from ...core.extensions import TABULAR_TASK
 from ...core.files import sha256_file

@@ -13,7 +13,7 @@ from statistics import NormalDist
 import numpy as np
 
 from ...core.counts.intervals import CANDIDATES_G, Interval, Z, average_intervals, estimate_rate, invert_test
-from ...core.counts.ranks import Booleans, Floats, Integers
+from ...metrics.ranks import Booleans, Floats, Integers
 from .scores import Classified, Scores
 
 NUM_RESAMPLES = 1000

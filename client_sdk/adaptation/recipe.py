@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from ...core.counts.ranks import Integers
 from ...core.parameters import current_parameters
 from ...errors import ConfigError, InvalidUpdate
+from ...metrics.ranks import Integers
 from ...models.modelfile import Model
 from ...plan import LocalTraining
 from ..task import TrainingJob

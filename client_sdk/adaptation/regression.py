@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...core.counts.ranks import Floats
+from ...metrics.ranks import Floats
 from .lbfgs import minimise
 from .likelihood import Likelihood, Loss, measure_curvature
 

@@ -14,7 +14,7 @@ from typing import Any, Literal, Protocol
 
 import numpy as np
 
-from ...core.counts.ranks import Booleans, Floats, Integers
+from ...metrics.ranks import Booleans, Floats, Integers
 from ...models.modelfile import Model
 from ..task import TrainingJob
 from ..tasks.pooled_metrics import IGNORED, PooledMetrics, _to_array

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from ...core.counts.ranks import Integers
 from ...core.memory import is_out_of_memory
+from ...metrics.ranks import Integers
 from ...models.modelfile import Model
 from ..cluster.task import ClusterTask
 from ..config.devices.memory import free_bytes

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from ...core.counts.ranks import Floats, Integers
+from ...metrics.ranks import Floats, Integers
 from ...models.layout import Role, names
 from ...models.modelfile import Model
 from ..dpsgd.loss.empty_means import skip_empty_means

@@ -15,11 +15,11 @@ from typing import Any, Literal
 from ...algorithms.interface.training_set import TrainingSet
 from ...algorithms.private_training.selection import select_private_training
 from ...core.class_names import choose_run_labels, get_run_labels
-from ...core.counts.layout import CountLayout, Counts
-from ...core.counts.predictions import CountedMetrics
 from ...core.files import private_folder, storage_errors, write_private
 from ...core.parameters import current_parameters
 from ...errors import ConfigError
+from ...metrics.layout import CountLayout, Counts
+from ...metrics.predictions import CountedMetrics
 from ...models.frozen_base import Raw
 from ...models.layout import Layout
 from ...models.modelfile import Model, write_round_model

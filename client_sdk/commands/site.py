@@ -106,7 +106,7 @@ def join(
     from ..policy.code_approval import keep_joined_code
     from ..rounds.readiness import record_setup, require_gpu
     from ..storage.home import SiteHome
-    from ..storage.source.snapshot import read_code
+    from ..task_source.snapshot import read_code
     from ..tasks.entry import load_task
     from ..tasks.placement import place_task
 

@@ -197,7 +197,7 @@ def digest(entry: str, as_json: bool) -> None:
 
     ENTRY is FILE.py:NAME or MODULE:NAME. The digest also covers the local modules that it imports; --json lists them.
     """
-    from ..storage.source.snapshot import read_code
+    from ..task_source.snapshot import read_code
 
     code = read_code(entry, Path.cwd())
     files = sorted(file.name for file in code.files.values())
@@ -216,8 +216,8 @@ def _quote_source(entry: str, home: Path | None) -> list[str]:
     from ...core.configuration import load
     from ..config import SiteConfig
     from ..storage.home import SiteHome
-    from ..storage.source.fitting import quote_fitting
-    from ..storage.source.snapshot import read_code
+    from ..task_source.fitting import quote_fitting
+    from ..task_source.snapshot import read_code
 
     if home is not None:
         entry = load(SiteConfig, SiteHome(home).config).tasks[entry].entry

@@ -16,10 +16,10 @@ from functools import partial
 
 from ...core import extensions
 from ...core.clock import SystemClock
-from ...core.counts.gain import keep_gain
-from ...core.counts.layout import CountLayout
 from ...core.logs import log_event
 from ...errors import DiskFull, FoedusError, NotFound, SiteVeto, StaleRound, StoreError
+from ...metrics.gain import keep_gain
+from ...metrics.layout import CountLayout
 from ...models.layout import Layout
 from ...models.modelfile import Model, round_sha256
 from ...plan import Evaluation as EvaluationPlan

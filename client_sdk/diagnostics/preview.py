@@ -20,11 +20,11 @@ from ...algorithms.tuning.run_structure import with_structure
 from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.configuration import load
-from ...core.counts import regression
-from ...core.counts.gain import keep_gain
-from ...core.counts.layout import CountLayout
 from ...core.files import private_folder, write
 from ...errors import ConfigError, PolicyRefused, SiteVeto, TaskFailed
+from ...metrics import regression
+from ...metrics.gain import keep_gain
+from ...metrics.layout import CountLayout
 from ...models.interchange.checkpoint import is_foedus_model
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model, ModelFile, write_model

@@ -16,9 +16,9 @@ from ...core.files import lock_folder, private_folder
 from ...errors import ConfigError, StoreError
 from ..config import SiteConfig, TaskEntry
 from ..storage.home import SiteHome
-from ..storage.source.pin import write_pin
-from ..storage.source.snapshot import SourceFile, TaskCode, read_code
-from ..storage.source.store import get_copy_path, read_copy, save_copy
+from ..task_source.pin import write_pin
+from ..task_source.snapshot import SourceFile, TaskCode, read_code
+from ..task_source.store import get_copy_path, read_copy, save_copy
 from . import ANY_CODE, Policy
 from .current import open_policy
 

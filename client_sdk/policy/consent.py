@@ -24,8 +24,8 @@ from ...privacy.queries.policy import METHODS, NOISY_METHODS, PERMISSIONS
 from ..config import SiteConfig, format_toml_value
 from ..storage.home import SiteHome
 from ..storage.mounts import MountRecord
-from ..storage.source.pin import rewrite_policy, set_pin
-from ..storage.source.store import FOLDER
+from ..task_source.pin import rewrite_policy, set_pin
+from ..task_source.store import FOLDER
 from . import ANY_CODE, Policy
 from .datasets import TABLES_DATASET, pop_stored_keys
 from .ledger.settings import NO_LIMIT, SITE_DATASET, DatasetSettings

@@ -21,8 +21,8 @@ from pydantic import (
     model_validator,
 )
 
+from ...columns.dictionary import Column
 from ...core import extensions
-from ...core.columns.dictionary import Column
 from ...core.configuration import Settings
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import Scalar, to_json

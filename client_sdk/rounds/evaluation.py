@@ -13,15 +13,15 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from ...core.counts.gain import Gain, keep_gain
-from ...core.counts.layout import COUNTED_NAMES, R2, CountLayout, Counts
-from ...core.counts.predictions import CountedMetrics, Predictions
-from ...core.counts.regression import sum_exactly
 from ...core.memory import is_out_of_memory
 from ...core.metric_direction import GLOBAL_PREFIX
-from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
+from ...metrics.gain import Gain, keep_gain
+from ...metrics.layout import COUNTED_NAMES, R2, CountLayout, Counts
+from ...metrics.predictions import CountedMetrics, Predictions
+from ...metrics.regression import sum_exactly
+from ...metrics.reported import flatten_metrics
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import AlgorithmPlan, Evaluation

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 
-from ...core.counts.layout import R2, CountLayout
 from ...core.metric_direction import GLOBAL_PREFIX, infer_goal
+from ...metrics.layout import R2, CountLayout
 from ...plan import Evaluation, EvaluationPrivacy, Plan
 from ...privacy.evaluation import compute_share, count_releases, select_layout
 from ...privacy.events import Gaussian

@@ -18,7 +18,7 @@ from ..policy.current import open_policy
 from ..policy.tables.registered import load_data_settings
 from ..storage.home import SiteHome
 from ..storage.mounts import MountRecord, require_fstab
-from ..storage.source.snapshot import read_code
+from ..task_source.snapshot import read_code
 from ..tasks.placement import find_torch_task
 
 log = logging.getLogger(__name__)

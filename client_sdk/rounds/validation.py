@@ -6,8 +6,8 @@ import operator
 from collections.abc import Collection
 from typing import Any
 
-from ...core.metrics import clean_metrics
 from ...errors import InvalidUpdate, ProtocolError, TaskFailed
+from ...metrics.reported import clean_metrics
 from ...protos.bounds import MAX_EXAMPLES
 from ..task import LocalResult, Measurement
 

@@ -1,1 +1,1 @@
-"""Persistent state of a site: its home folder, pending uploads (the outbox), results and task source files."""
+"""Persistent state of a site: its home folder, pending uploads (the outbox) and results."""

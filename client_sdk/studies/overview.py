@@ -35,8 +35,8 @@ from ..policy.site_ledger import open_ledger
 from ..storage.columns import ColumnRecord, ColumnStore
 from ..storage.home import SiteHome
 from ..storage.run_labels import LabelStore
-from ..storage.source.fitting import quote_fitting
-from ..storage.source.snapshot import read_code
+from ..task_source.fitting import quote_fitting
+from ..task_source.snapshot import read_code
 from .cohorts import awaits_consent, describe_cohort
 from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
 from .cost import Target, compose_targets, cover_all, list_targets

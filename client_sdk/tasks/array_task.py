@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...core.counts.layout import CountLayout
-from ...core.metrics import flatten_metrics
 from ...errors import ConfigError, InvalidUpdate, LayoutMismatch
+from ...metrics.layout import CountLayout
+from ...metrics.reported import flatten_metrics
 from ...models.layout import Layout, Role, first_not_finite, infer_layout
 from ...models.modelfile import Model
 from ..task import EvaluationOutline, LocalResult, Measurement, TrainingJob

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...core.counts.gain import Gain
+from ...metrics.gain import Gain
 from ..dpsgd.batching.physical_batch import count_bytes
 from ..training.batch_types import batch_leaves, map_batch, to_device
 from ..training.eager_optimizers import LBFGS

@@ -11,11 +11,11 @@ from typing import Any, cast
 from ...core.extras import diagnose_import
 from ...errors import ConfigError, FoedusError
 from ..data.held_out.seed import split_seed
-from ..storage.source.importer import import_code
-from ..storage.source.snapshot import MAX_SOURCE_BYTES as MAX_SOURCE_BYTES
-from ..storage.source.snapshot import TaskCode, read_code
-from ..storage.source.store import is_reviewed
 from ..task import Task
+from ..task_source.importer import import_code
+from ..task_source.snapshot import MAX_SOURCE_BYTES as MAX_SOURCE_BYTES
+from ..task_source.snapshot import TaskCode, read_code
+from ..task_source.store import is_reviewed
 
 _METHODS = ("layout", "initial", "train", "evaluate")
 _VERIFIED: dict[tuple[str, Path], TaskCode] = {}  # what require_code checked, until it is loaded

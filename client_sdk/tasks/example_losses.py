@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...core.counts.ranks import Floats
+from ...metrics.ranks import Floats
 from ...privacy.evaluation_gain import MAX_OUTPUTS, ExampleLosses
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..training.batch_types import to_device

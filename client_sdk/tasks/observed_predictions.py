@@ -19,10 +19,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
-from ...core.counts.layout import MAX_CURVES
-from ...core.counts.predictions import CountedMetrics
 from ...core.trials import suppress_rejection
 from ...errors import CannotLearn
+from ...metrics.layout import MAX_CURVES
+from ...metrics.predictions import CountedMetrics
 from ..config.cluster import Precision
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import read_templates

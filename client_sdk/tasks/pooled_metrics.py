@@ -13,7 +13,9 @@ from typing import Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
-from ...core.counts.layout import (
+from ...core.name_lookup import nearest
+from ...errors import ConfigError
+from ...metrics.layout import (
     MAX_CLASSES,
     MAX_CURVES,
     REGRESSION,
@@ -22,13 +24,11 @@ from ...core.counts.layout import (
     Kind,
     join_sections,
 )
-from ...core.counts.predictions import CountedMetrics, Predictions
-from ...core.counts.ranks import Booleans, Floats, Integers, compute_exact_auc
-from ...core.counts.segmentation import locate_points, pack_masks
-from ...core.counts.summary import average_defined, summarise
-from ...core.metrics import flatten_metrics
-from ...core.name_lookup import nearest
-from ...errors import ConfigError
+from ...metrics.predictions import CountedMetrics, Predictions
+from ...metrics.ranks import Booleans, Floats, Integers, compute_exact_auc
+from ...metrics.reported import flatten_metrics
+from ...metrics.segmentation import locate_points, pack_masks
+from ...metrics.summary import average_defined, summarise
 from .batchwise_metrics import BatchwiseMetrics
 
 IGNORED = -100  # label of predictions that do not count, as in PyTorch

@@ -19,9 +19,9 @@ with explain_imports():
     from sklearn.pipeline import Pipeline
 
 from ...algorithms.interface.correction import Term
-from ...core.counts.layout import REGRESSION
 from ...core.parameters import current_parameters
 from ...errors import ConfigError
+from ...metrics.layout import REGRESSION
 from ...models.modelfile import Model
 from ...plan import LocalTraining
 from ..data.held_out.keys import SplitDigest
@@ -31,8 +31,8 @@ from ..data.people.disjoint import fingerprint_held_out
 from ..data.people.evaluation import order_by_person
 from ..data.people.identifiers import People, group_by_person
 from ..data.people.repeats import describe_repeated_keys
-from ..storage.source.callers import list_calling_files
 from ..task import EvaluationOutline, LocalResult, ObservedPredictions, TrainingJob
+from ..task_source.callers import list_calling_files
 from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask

@@ -14,12 +14,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Subset
 
-from ...core.counts.gain import Gain
-from ...core.counts.layout import Counts
-from ...core.counts.predictions import CountedMetrics
 from ...core.logs import log_event
-from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
+from ...metrics.gain import Gain
+from ...metrics.layout import Counts
+from ...metrics.predictions import CountedMetrics
+from ...metrics.reported import flatten_metrics
 from ..config.cluster import Precision
 from ..config.data_rules import get_data_rules
 from ..data.people.identifiers import People

@@ -18,8 +18,8 @@ with explain_imports():
 
 from torch import nn
 
-from ...core.counts.layout import CountLayout
 from ...errors import ConfigError
+from ...metrics.layout import CountLayout
 from ...models.base_state import BaseState, get_run_head
 from ...models.frozen_base import view_base
 from ...models.head_only import thaw_body
@@ -41,8 +41,8 @@ from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.loss.losses import Losses
 from ..dpsgd.loss.weight_rules import WeightRules
 from ..dpsgd.rehearsal import Rehearsals
-from ..storage.source.callers import list_calling_files
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
+from ..task_source.callers import list_calling_files
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
 from ..training.class_numbering import DeclaredNames, TaskClasses, choose_labels

@@ -8,8 +8,8 @@ from functools import partial
 from torch import nn
 
 from ...algorithms.private_training.selection import select_private_training
-from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
+from ...metrics.reported import flatten_metrics
 from ...models.modelfile import Model
 from ..dpsgd.units import plan_people
 from ..task import DpSgdParameters, LocalResult, TrainingJob

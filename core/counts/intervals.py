@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from statistics import NormalDist
 
 import numpy as np
+from numpy.typing import NDArray
 
-from .ranks import Floats
-
+Floats = NDArray[np.float64]
 Z = NormalDist().inv_cdf(0.975)
 CANDIDATES_G: Floats = np.linspace(0, 1, 2001)
 

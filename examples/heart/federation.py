@@ -13,9 +13,9 @@ from ...models.modelfile import ModelFile, write_model
 from ...plan import Plan
 from ...privacy.guarantee import Guarantee
 from ...protos.v1 import common_pb2, operations_pb2
+from ...researcher.commands.run_format import describe_run
 from ...server.api.credentials import OperatorHome
 from ...server.api.operator import operations
-from ...server.commands.run_format import describe_run
 from ...simulations.local import LocalFederation
 from .baseline import Quality, evaluate_model
 from .budget import make_policy, read_epsilon, read_guarantee

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from ...core.columns.cells import match_categories
+from ...columns.cells import match_categories
 from .answer import TWO_SIDED_95_PERCENT, Estimate, Integers, estimate, is_small_count, suppress_estimate
 from .query import Histogram, Top
 

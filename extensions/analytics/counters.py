@@ -12,7 +12,7 @@ from typing import Any, assert_never
 import numpy as np
 import numpy.typing as npt
 
-from ...core.columns.cells import Values, find_column, find_present, normalise, parse_numbers, read_numbers, to_array
+from ...columns.cells import Values, find_column, find_present, normalise, parse_numbers, read_numbers, to_array
 from ...errors import ConfigError
 from . import bins, moments, profile, tree
 from .answer import Answer, Integers, is_small_count

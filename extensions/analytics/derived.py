@@ -15,10 +15,10 @@ from functools import lru_cache
 
 import numpy as np
 
+from ...columns.cells import to_key, to_number
+from ...columns.dictionary import Variable
+from ...columns.expressions import Expression
 from ...core.booleans import BOOLEANS
-from ...core.columns.cells import to_key, to_number
-from ...core.columns.dictionary import Variable
-from ...core.columns.expressions import Expression
 from ...errors import ConfigError
 from .analyses.method import Floats, Mask
 from .answer import Integers

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...core.columns.cells import find_categories as find_categories
-from ...core.columns.cells import map_cells, read_numbers
-from ...core.columns.cells import to_key as to_key
-from ...core.columns.cells import to_number as to_number
+from ...columns.cells import find_categories as find_categories
+from ...columns.cells import map_cells, read_numbers
+from ...columns.cells import to_key as to_key
+from ...columns.cells import to_number as to_number
 from .answer import Estimate, Integers, estimate, is_small_count, suppress_estimate
 from .query import Profile
 

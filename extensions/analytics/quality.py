@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...core.columns.cells import Values, find_present, match_categories
+from ...columns.cells import Values, find_present, match_categories
 from ...errors import ConfigError
 from .counters import Columns, read_column
 from .query import Count, Histogram, Profile, Question, Top

@@ -18,9 +18,9 @@ from pydantic import (
     model_validator,
 )
 
-from ...core.columns.dictionary import Column as Column
-from ...core.columns.dictionary import Dictionary, Variable
-from ...core.columns.roles import TIME_UNITS, FollowUp, Roles
+from ...columns.dictionary import Column as Column
+from ...columns.dictionary import Dictionary, Variable
+from ...columns.roles import TIME_UNITS, FollowUp, Roles
 from ...core.configuration import Settings
 from ...errors import InvalidUpdate
 from ...plan import ApprovalReference, Purpose

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from ...columns.roles import find_time_unit
 from ...core.booleans import BOOLEANS
-from ...core.columns.roles import find_time_unit
 from ...errors import ConfigError
 from .analyses.method import Context, OutcomeMethod
 from .query import Count, Profile, Query, Top

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ...core.columns.dictionary import Variable
+from ...columns.dictionary import Variable
 from ...models.card import Table
 from ..analytics.profile import find_buckets
 from .model import TabularModel

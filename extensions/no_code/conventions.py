@@ -14,7 +14,7 @@ from itertools import combinations
 
 import numpy as np
 
-from ...core.columns.cells import find_categories
+from ...columns.cells import find_categories
 from ...errors import ConfigError
 from ..analytics.answer import Answers
 from ..analytics.query import Profile, Query

@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from ...client_sdk.tasks.interchange.onnx_export.verification import GRAPH, OPSET, Case, verify_graph
+from ...columns.cells import to_key
+from ...columns.dictionary import Variable
 from ...core.booleans import BOOLEANS
-from ...core.columns.cells import to_key
-from ...core.columns.dictionary import Variable
 from ...core.extras import explain_imports
 from ...errors import ConfigError
 from ...models.interchange.matching import format_names

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, PositiveInt, ValidationInfo, WrapValidator, model_validator
 
-from ...core.columns.cells import to_key
-from ...core.columns.dictionary import Column, Dictionary
+from ...columns.cells import to_key
+from ...columns.dictionary import Column, Dictionary
 from ...core.configuration import Settings
 from ...core.parameters import MAX_LIST_LENGTH
 from ...plan import (

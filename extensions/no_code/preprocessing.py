@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 
-from ...core.columns.cells import find_categories, find_present, read_numbers
-from ...core.columns.dictionary import Column, Dictionary
+from ...columns.cells import find_categories, find_present, read_numbers
+from ...columns.dictionary import Column, Dictionary
 from ...core.configuration import Settings
 from ..analytics.profile import find_buckets
 

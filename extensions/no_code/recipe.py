@@ -12,13 +12,13 @@ import numpy as np
 
 from ...algorithms.interface import Feature
 from ...algorithms.registry import algorithm_for, count_trainings
-from ...core.columns.dictionary import hash_dictionary
+from ...columns.dictionary import hash_dictionary
 from ...core.configuration import validate
-from ...core.counts.layout import MAX_CURVES, R2
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
 from ...core.protections import MODES
 from ...errors import ConfigError
+from ...metrics.layout import MAX_CURVES, R2
 from ...models.kinds import PREPROCESSING
 from ...models.modelfile import Model
 from ...plan import Plan

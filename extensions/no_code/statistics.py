@@ -14,7 +14,7 @@ from itertools import starmap
 
 import numpy as np
 
-from ...core.columns.cells import find_categories
+from ...columns.cells import find_categories
 from ...errors import ConfigError
 from ...privacy.events import SkellamSum
 from ...privacy.mechanisms.discrete import MAX_DEVIATION

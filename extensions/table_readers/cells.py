@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow.compute as pc
 
 from ...client_sdk.policy.tables.options import ReadOptions, list_settings
-from ...core.columns.cells import normalise
+from ...columns.cells import normalise
 from ...errors import ConfigError
 from .buffer import RawColumn
 from .grid import STORED_NUMBER, Indices, Mask, Strings, name_column, show

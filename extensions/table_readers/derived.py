@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from ...client_sdk.policy.tables.options import ReadOptions, fold_name, list_inputs
-from ...core.columns.expressions import Expression, Result
+from ...columns.expressions import Expression, Result
 from ...errors import ConfigError
 from .columns import NOT_IN_FILE, Column
 from .dates import format_date

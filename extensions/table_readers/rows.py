@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...client_sdk.policy.tables.options import ReadOptions, fold_name
-from ...core.columns.cells import normalise
+from ...columns.cells import normalise
 from ...errors import ConfigError
 from .buffer import ColumnBuffer, RawColumn
 from .grid import MAX_CELLS, MAX_ROWS, STORED_NUMBER, Block, Indices, Mask, Strings, flag, name_column, show, too_large

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pyarrow.compute as pc
 
-from ...core.columns.cells import to_key
+from ...columns.cells import to_key
 from .cells import collect_spellings
 from .grid import flag
 from .strings import find_among

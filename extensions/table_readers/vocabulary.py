@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
+from ...columns.cells import MISSING_NUMBERS
 from ...core.booleans import BOOLEAN_PAIRS as BOOLEAN_PAIRS
 from ...core.booleans import BOOLEANS as BOOLEANS
-from ...core.columns.cells import MISSING_NUMBERS
 
 
 def _split(words: str) -> frozenset[str]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, is_standard_name
 from ...core.notice import Notice
+from ...metrics.layout import COUNTED_NAMES
 from ...plan import Plan
 from ...protos.messages import StudyReview
 from ..rule_choice import distrusts_metrics

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ... import __version__
-from ...core.counts.labels import list_private_sites, list_site_averages
 from ...core.metric_direction import GLOBAL_PREFIX, POOLED_PREFIX
 from ...core.output import format_time, rank_metrics
+from ...metrics.labels import list_private_sites, list_site_averages
 from ...models.card import ModelCard, Table, format_digest, tabulate_classes
 from ...planning.epsilon_meaning import explain_for_card
 from ...planning.summary import summarise_plan

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from ...columns.dictionary import hash_dictionary
 from ...core import extensions
-from ...core.columns.dictionary import hash_dictionary
 from ...core.extensions import TABULAR_TASK
 from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
 from ...core.protections import MODES, RETIRED_MODES

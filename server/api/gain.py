@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ...core.counts.labels import list_private_sites
 from ...core.metric_direction import POOLED_PREFIX, infer_goal
+from ...metrics.labels import list_private_sites
 
 Json = Mapping[str, Any]
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from ...core import extensions
 from ...core.class_names import parse_names
-from ...core.counts.labels import list_site_averages
+from ...metrics.labels import list_site_averages
 from ...privacy.lineage import read_lineage
 from ...protos.fields import from_pb
 from .privacy import combine_guarantees, describe_privacy, read_guarantees

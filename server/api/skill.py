@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import Literal
 
-from ...core.counts.gain import GAIN
-from ...core.counts.labels import MAX_LISTED
+from ...metrics.gain import GAIN
+from ...metrics.labels import MAX_LISTED
 from .gain import Json, map_evaluators
 
 Finding = Literal["better", "no_better", "unclear", "unknown"]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...core.counts.labels import list_private_sites
 from ...core.site_names import format_sites
+from ...metrics.labels import list_private_sites
 from .calibration import judge_calibration, list_sites
 from .gain import Json, map_evaluators
 from .skill import describe_missed, get_performance

@@ -168,7 +168,7 @@ def has_model_metrics(names: Iterable[str]) -> bool:
 
 
 def _list_model_metrics(names: Iterable[str]) -> list[str]:
-    from ...core.metrics import CONSENSUS_DISTANCE  # it loads NumPy, which --help does not need
+    from ...metrics.reported import CONSENSUS_DISTANCE  # it loads NumPy, which --help does not need
 
     return [name for name in names if name != CONSENSUS_DISTANCE]
 

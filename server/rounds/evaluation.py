@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from ...core.counts.labels import label_averages, name_classes
 from ...core.extensions import TABULAR_TASK
 from ...errors import FoedusError
+from ...metrics.labels import label_averages, name_classes
 from ...models.kinds import read_class_names
 from ...planning.notices.evaluation import check_bounds
 from ...protos.messages import Outcome, Phase, Release, Work

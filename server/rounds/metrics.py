@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from ...core.counts.labels import list_private_sites
-from ...core.metrics import MAX_METRICS, limit_metrics, warn_dropped
 from ...errors import NotFound
+from ...metrics.labels import list_private_sites
+from ...metrics.reported import MAX_METRICS, limit_metrics, warn_dropped
 from ...protos.messages import Evaluation, UploadHeader
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_training_complete

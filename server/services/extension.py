@@ -11,9 +11,9 @@ import math
 from dataclasses import dataclass, replace
 
 from ...core.configuration import validate_json
-from ...core.metrics import CONSENSUS_DISTANCE
 from ...core.parameters import list_statistics
 from ...errors import ConfigError, Corrupt, RunStateError
+from ...metrics.reported import CONSENSUS_DISTANCE
 from ...plan import Plan
 from ...privacy.accounting.accountant import epsilon
 from ...privacy.accounting.run_account import read_account

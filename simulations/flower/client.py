@@ -23,9 +23,9 @@ from ...client_sdk.rounds.validation import validate_measurement, validate_resul
 from ...client_sdk.task import Task, TrainingJob, job_seed
 from ...client_sdk.training.algorithm.runner import train_model
 from ...core import configuration
-from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import BudgetExhausted, ConfigError, PolicyRefused, TooFewExamples
+from ...metrics.reported import flatten_metrics
 from ...models.layout import Layout
 from ...models.structure import find_structure
 from ...plan import AlgorithmPlan, ExamplePrivacy, LocalTraining

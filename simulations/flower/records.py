@@ -20,8 +20,8 @@ from ...algorithms.extras import list_uploads
 from ...algorithms.interface import Tensors
 from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import LocalResult
-from ...core.metrics import flatten_metrics, keep_finite
 from ...errors import InvalidUpdate, LayoutMismatch
+from ...metrics.reported import flatten_metrics, keep_finite
 from ...models.layout import Layout, Role, TensorSpec, infer_layout
 from ...models.modelfile import Model
 from ...plan import AlgorithmPlan

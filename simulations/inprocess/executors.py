@@ -16,8 +16,8 @@ from ...client_sdk.rounds.evaluation import evaluate_task
 from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import JobOrigin, LocalResult, Measurement, Task, TrainingJob
 from ...client_sdk.training.algorithm.runner import train_model
-from ...core.counts.layout import Counts
 from ...core.parameters import use_parameters
+from ...metrics.layout import Counts
 from ...models.modelfile import Model
 from ...models.site_state import NoSiteState, SiteState
 from ...plan import AGREEMENT, Evaluation, EvaluationPrivacy, Plan

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from foedus.errors import ConfigError
 from foedus.extensions.no_code.simulation import simulate_tabular
 from foedus.planning.check.verdict import check_plan
-from foedus.server.commands.plan import plan as plan_command
+from foedus.researcher.commands.plan import plan as plan_command
 from personal_task import make
 from tabular_data import make_patients, make_plan, write_sites
 

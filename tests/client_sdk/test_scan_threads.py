@@ -4,7 +4,7 @@ import ast
 import gc
 from pathlib import Path
 
-from foedus.client_sdk.storage.source.scan import scan_imports
+from foedus.client_sdk.task_source.scan import scan_imports
 
 
 def test_scanning_survives_a_parse_during_garbage_collection():

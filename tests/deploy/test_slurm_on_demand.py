@@ -53,7 +53,7 @@ import sys
 from pathlib import Path
 from foedus.protos.v1.operations_pb2 import RunRequest
 from foedus.server.api.operator import ask
-from foedus.server.dashboard.status import describe_status
+from foedus.researcher.dashboard.status import describe_status
 progress = ask(Path("foedus-server/operator"), lambda stub: stub.ShowProgress(RunRequest(run=sys.argv[1])))
 print(describe_status(progress), progress.sites[0].state, sep="; ")
 """

@@ -6,7 +6,7 @@ import pytest
 from class_folders import NAMES, task_for
 from foedus.client_sdk.connection.results import fetch_site_model
 from foedus.models.modelfile import ModelFile
-from foedus.server.commands.run_format import format_run
+from foedus.researcher.commands.run_format import format_run
 from opt_outs import OPEN_POLICY, PLAIN
 
 SITES = {"anna": "atypical,malignant", "bert": "malignant,Benign,atypical", "carl": ",".join(NAMES)}

@@ -18,8 +18,8 @@ from foedus.models.modelfile import Model
 from foedus.protos.messages import Evaluation, Phase, Work
 from foedus.protos.v1 import common_pb2, operations_pb2
 from foedus.protos.wire import site_message_to_pb
+from foedus.researcher.commands.run_format import describe_run
 from foedus.server.api.operator import extend
-from foedus.server.commands.run_format import describe_run
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.records import RunState
 from gossip_sites import gossip, gossiping

@@ -9,9 +9,9 @@ from foedus.models.modelfile import ModelFile, write_model
 from foedus.protos.channel import MAX_MESSAGE_BYTES
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run
 from foedus.server.api.operator import fetch, show
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run
 from foedus.server.storage.records import RunState
 from loopback import loopback, plan, toy_model
 

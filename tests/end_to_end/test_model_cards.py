@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import foedus
 import pytest
 import torch
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import format_run
 from foedus.server.api.card import build_card
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import format_run
 from huggingface_hub import ModelCard
 from opt_outs import OPEN_POLICY, PLAIN
 from safetensors.torch import load_file

@@ -16,9 +16,9 @@ from foedus.plan import Plan
 from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run, format_run
 from foedus.server.api.operator import operations
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run, format_run
 from foedus.server.protection.committee import substitution
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

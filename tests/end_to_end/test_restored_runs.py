@@ -14,8 +14,8 @@ from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.core.clock import SystemClock
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.protos.v1 import operations_pb2
+from foedus.researcher.commands.run_format import format_run
 from foedus.server.api import operator
-from foedus.server.commands.run_format import format_run
 from foedus.server.secagg_state.sessions import SecAggSessions
 from loopback import plan
 from peer_sites import EVERYBODY

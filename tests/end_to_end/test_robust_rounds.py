@@ -18,8 +18,8 @@ from foedus.protos.assignments import work_from_pb
 from foedus.protos.messages import Refusal
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run
 from foedus.server.services.gauges import observe_sites
 from loopback import RawSite, loopback, plan, typed
 from real_sites import TASK, enrolled, serving

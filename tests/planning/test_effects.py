@@ -189,7 +189,7 @@ ELSEWHERE = {
     "task": "end_to_end/test_run_sites.py",
     "purpose": "end_to_end/test_signed_studies.py",
     "approval_reference": "end_to_end/test_signed_studies.py",
-    "model": "server/commands/test_plan_command.py",
+    "model": "researcher/commands/test_plan_command.py",
     "coordinator": "simulations/virtual/test_run_sites.py",
     "protection": "server/protection/committee/test_auto_protection.py",
     "cohort.same_code": "end_to_end/site/test_site_code.py",

@@ -14,7 +14,7 @@ from foedus.models.modelfile import write_model
 from foedus.plan import Plan
 from foedus.planning.noise_limit import check_noise, measure_model
 from foedus.planning.resolver import resolve
-from foedus.server.commands.plan import plan as plan_command
+from foedus.researcher.commands.plan import plan as plan_command
 from reviewed_sites import make_task
 
 pytestmark = pytest.mark.usefixtures("noise_limit")

@@ -7,7 +7,7 @@ from foedus.plan import Plan
 from foedus.planning.privacy_statement import describe_planned_privacy
 from foedus.planning.resolver import resolve
 from foedus.planning.summary import summarise_plan
-from foedus.server.commands.plan import plan as plan_command
+from foedus.researcher.commands.plan import plan as plan_command
 from opt_outs import PLAIN
 
 BASE = PLAIN | {"name": "study", "task": "risk", "rounds": 6}

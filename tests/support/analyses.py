@@ -1,7 +1,7 @@
 """Run a statistical method on sites' columns in memory, through the real encoding."""
 
 import numpy as np
-from foedus.core.columns.dictionary import Variable
+from foedus.columns.dictionary import Variable
 from foedus.extensions.analytics.analyses.encoding import count_counters, decode_sums, encode_sums
 from foedus.extensions.analytics.analyses.method import Context, Records, Request
 

@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from foedus.researcher.dashboard.serving import serve_dashboard
 from foedus.server.api.credentials import OperatorHome
-from foedus.server.dashboard.serving import serve_dashboard
 
 TABS = ("overview", "learning", "privacy", "updates", "traffic")
 

@@ -57,7 +57,7 @@ PRELOADED = {
         "foedus.client_sdk.site",
         "foedus.client_sdk.tasks.array_task",
         "foedus.server.app",
-        "foedus.server.commands.run",
+        "foedus.researcher.commands.run",
         "foedus.server.commands.server",
         "dp_accounting",
     ),

@@ -18,9 +18,9 @@ from torch import Tensor
 
 from ....algorithms.interface import Vector
 from ....algorithms.tuning.statistics import Floats
-from ....core.counts.layout import CountLayout
-from ....core.counts.predictions import CountedMetrics, Predictions
 from ....core.files import storage_errors, write_private
+from ....metrics.layout import CountLayout
+from ....metrics.predictions import CountedMetrics, Predictions
 from ....models.layout import Layout, Role
 from ..elastic.job_folder import JobFolder
 

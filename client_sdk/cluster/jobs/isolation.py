@@ -15,7 +15,7 @@ from torch.optim import optimizer as torch_optimizer
 
 from ....core.memory import trim_heap
 from ....models.modelfile import ModelFile
-from ...storage.source.importer import unload_tasks
+from ...task_source.importer import unload_tasks
 from ...tasks.torch_task import TorchTask
 from ...training.rng import seed_everything
 from ..collective_errors import run_on_rank_0

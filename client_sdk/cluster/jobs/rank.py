@@ -29,7 +29,7 @@ from ....core.supervision.stacks import dump_stacks_on_signal
 from ....models.base_state import BaseState, use_base_state
 from ...config.data_rules import use_data_rules
 from ...data.cache import read_data_once
-from ...storage.source.importer import unload_tasks
+from ...task_source.importer import unload_tasks
 from ..collective_errors import run_on_rank_0
 from ..elastic.control import ControlStore
 from ..elastic.heartbeat import EXIT_ORPHANED, RankHeartbeat

@@ -18,10 +18,10 @@ from torch.utils.data import Subset
 from .... import __version__
 from ....algorithms.private_training.fixed import calibrate_dp_sgd
 from ....algorithms.private_training.selection import select_private_training
-from ....core.counts.predictions import CountedMetrics
 from ....core.files import private_folder, write_private
 from ....core.logs import log_event
 from ....errors import ConfigError
+from ....metrics.predictions import CountedMetrics
 from ....models.layout import Layout
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining

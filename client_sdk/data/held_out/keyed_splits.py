@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...storage.source.callers import list_calling_files
+from ...task_source.callers import list_calling_files
 from .keys import Keys
 
 _INTERACTIVE = "<interactive>"

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, cast
 
 import numpy as np
 
-from ...storage.source.import_watch import watch_imports
+from ...task_source.import_watch import watch_imports
 from ...training.generators import GENERATOR_LOCK
 from ..cache import DataScope, call_once, discard_result, get_data_scope, read_data_once
 from .keyed_splits import KeyedSplit, repeat_splits, watch_splits

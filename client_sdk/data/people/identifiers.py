@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ....core.columns.cells import normalise
+from ....columns.cells import normalise
 from ....errors import ConfigError
 
 Indices = npt.NDArray[np.int64]

@@ -17,9 +17,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ....core.counts.layout import Counts
-from ....core.counts.predictions import CountedMetrics
 from ....core.logs import log_event
+from ....metrics.layout import Counts
+from ....metrics.predictions import CountedMetrics
 from ...task import Measurement
 from ...training.batch_types import batch_leaves
 from ...training.loading import Batches, Collate, collate_copies

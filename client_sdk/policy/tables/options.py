@@ -10,8 +10,8 @@ from typing import Annotated, Literal, TypeVar
 
 from pydantic import Field, PositiveInt, field_validator, model_validator
 
-from ....core.columns.cells import normalise
-from ....core.columns.expressions import Expression
+from ....columns.cells import normalise
+from ....columns.expressions import Expression
 from ....core.configuration import Settings
 from ....errors import ConfigError
 

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from ....core.columns.dictionary import Column
+from ....columns.dictionary import Column
 from ....core.configuration import Settings, read_toml, validate
 from ....core.files import write
 from ....errors import SiteVeto

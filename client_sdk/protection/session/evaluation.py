@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from ....core.counts.layout import Counts
 from ....errors import NotFound, SiteVeto, TaskFailed
+from ....metrics.layout import Counts
 from ....privacy.evaluation import LAYOUT_DIGEST, WITH_COUNTS, decode_counts, encode_metrics, session_fields
 from ....privacy.secagg.client.member import LocalContext
 from ....privacy.secagg.client.state import Step

@@ -27,9 +27,9 @@ from ....algorithms.interface import Tensors
 from ....algorithms.tuning.algorithm import SETTINGS
 from ....algorithms.tuning.initial_head import has_untrained_head
 from ....core.logs import log_event
-from ....core.metrics import CONSENSUS_DISTANCE
 from ....core.review_rules import ROUND_FINISHED
 from ....errors import ConfigError, FoedusError, NotFound, Objection, StaleRound
+from ....metrics.reported import CONSENSUS_DISTANCE
 from ....models.layout import Layout
 from ....models.modelfile import Model
 from ....privacy.peers.envelopes import ExchangeId

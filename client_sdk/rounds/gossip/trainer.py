@@ -9,9 +9,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 
 from ....algorithms.interface import Tensors
-from ....core.counts.gain import keep_gain
 from ....core.logs import log_event
 from ....errors import DiskFull, FoedusError, TaskFailed
+from ....metrics.gain import keep_gain
 from ....models.layout import Layout
 from ....models.modelfile import Model
 from ....protos.messages import Phase

@@ -30,9 +30,9 @@ from ...data.cache import get_data_scope, use_data_scope
 from ...policy.code_approval import list_changed_tasks
 from ...policy.tables.registered import load_data_settings
 from ...storage.home import SiteHome
-from ...storage.source.snapshot import OWN_PACKAGE, read_code
 from ...studies.surveys import read_site_rules
 from ...task import get_layout
+from ...task_source.snapshot import OWN_PACKAGE, read_code
 from ...tasks.entry import code_sha256
 from ...tasks.placement import DeviceReport, place_task, report_device
 from ..loading import InstalledTask, load_tasks, make_tabular_entry

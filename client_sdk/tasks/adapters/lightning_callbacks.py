@@ -12,7 +12,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from ....core.metrics import is_valid_name
+from ....metrics.reported import is_valid_name
 from ....planning.ported_training import BestMetric
 from .lightning_calls import LIBRARIES
 from .porting import list_overridden

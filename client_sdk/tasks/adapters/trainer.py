@@ -18,8 +18,8 @@ with explain_imports():
     from torch import nn
     from torch.utils.data import DataLoader, RandomSampler
 
-from ....core.metrics import is_valid_name
 from ....errors import ConfigError
+from ....metrics.reported import is_valid_name
 from ....planning.ported_training import BestMetric
 from ...data.held_out.seed import seed_data, split_seed
 from ...training.order import SeededShuffle

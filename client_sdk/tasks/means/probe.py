@@ -25,8 +25,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from ....core.metrics import flatten_metrics
 from ....errors import CannotLearn
+from ....metrics.reported import flatten_metrics
 from ...config.mean_metrics import Finding, MetricFindings
 from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.passes import read_templates

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ....algorithms.personalised import find_personal
-from ....core.counts.predictions import CountedMetrics
 from ....core.metric_direction import GLOBAL_PREFIX
-from ....core.metrics import flatten_metrics
+from ....metrics.predictions import CountedMetrics
+from ....metrics.reported import flatten_metrics
 from ....models.modelfile import Model
 from ....models.site_state import SiteState
 from ....plan import AlgorithmPlan

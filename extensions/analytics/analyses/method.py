@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import BeforeValidator, Field, SerializerFunctionWrapHandler, model_serializer
 
-from ....core.columns.cells import to_key
-from ....core.columns.dictionary import Variable
+from ....columns.cells import to_key
+from ....columns.dictionary import Variable
 from ....core.configuration import Settings
 from ..answer import Integers
 from ..flow_counters import Key

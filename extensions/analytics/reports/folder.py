@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, get_args
 import tomlkit
 
 from .... import __version__
-from ....core.columns.dictionary import Variable
+from ....columns.dictionary import Variable
 from ....core.files import write
 from ....core.overwrite import check_folder, draft_folder
 from ....core.spreadsheet import format_csv

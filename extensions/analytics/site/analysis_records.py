@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ....core.columns.dictionary import Variable
-from ....core.columns.roles import Roles
+from ....columns.dictionary import Variable
+from ....columns.roles import Roles
 from ....errors import ConfigError
 from ...table_readers.dictionary.coerce import coerce_numbers
 from ...table_readers.dictionary.combine import get_rule

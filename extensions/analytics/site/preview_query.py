@@ -15,7 +15,7 @@ from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.protection.session.dry_run import DryRun, describe_payload, dry_run_session
 from ....client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from ....client_sdk.storage.home import SiteHome
-from ....core.columns.dictionary import Variable
+from ....columns.dictionary import Variable
 from ....core.configuration import load
 from ....core.files import private_folder, write_private
 from ....errors import TaskFailed

@@ -19,8 +19,8 @@ from ....client_sdk.rounds.isolation.task_spec import SiteFile
 from ....client_sdk.storage.mounts import MountRecord
 from ....client_sdk.task import Task
 from ....client_sdk.tasks.entry import load_attribute, require_code
+from ....columns.cells import Values, find_column, to_array
 from ....core import extensions
-from ....core.columns.cells import Values, find_column, to_array
 from ....core.configuration import validate_json
 from ....errors import ConfigError, TaskFailed
 from ....privacy.queries.policy import require_people

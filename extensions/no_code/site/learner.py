@@ -14,7 +14,7 @@ from ....client_sdk.adaptation.regression import Records
 from ....client_sdk.adaptation.scores import Optimizer, ScoreCollector, Scores
 from ....client_sdk.task import TrainingJob
 from ....client_sdk.tasks.pooled_metrics import PooledMetrics
-from ....core.counts.ranks import Floats, Integers
+from ....metrics.ranks import Floats, Integers
 from ....models.modelfile import Model
 from ..model import TabularModel
 from ..network import Inputs, forward, initialise

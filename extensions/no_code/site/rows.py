@@ -20,8 +20,8 @@ from ....client_sdk.policy.tables.options import ReadOptions
 from ....client_sdk.policy.tables.registered import TableEntry, find_table
 from ....client_sdk.storage.home import SiteHome
 from ....client_sdk.task import no_check
-from ....core.columns.dictionary import Variable
-from ....core.columns.roles import Roles
+from ....columns.dictionary import Variable
+from ....columns.roles import Roles
 from ....core.configuration import validate
 from ....errors import ConfigError
 from ...table_readers.dictionary.requests import apply_dictionary

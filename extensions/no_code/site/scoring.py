@@ -16,8 +16,8 @@ import numpy.typing as npt
 
 from ....client_sdk.policy.tables.options import ReadOptions, get_setting
 from ....client_sdk.storage.home import SiteHome
-from ....core.columns.cells import find_present
-from ....core.columns.dictionary import Variable
+from ....columns.cells import find_present
+from ....columns.dictionary import Variable
 from ....core.extras import explain_imports
 from ....core.overwrite import write_output
 from ....core.spreadsheet import format_csv

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from ....client_sdk.data.held_out.keys import SplitDigest, mix_keys
 from ....client_sdk.data.people.contents import number_repeats
-from ....core.columns.cells import read_numbers
+from ....columns.cells import read_numbers
 from ...analytics.profile import find_buckets
 from ..recipe import HELD_OUT_SHARE
 

@@ -19,12 +19,12 @@ from ....client_sdk.tasks.continual.row_set import RowSet
 from ....client_sdk.tasks.pooled_metrics import PooledMetrics
 from ....client_sdk.training.algorithm.runner import with_proximal_term
 from ....client_sdk.training.schedule import list_rates, planned_steps
-from ....core.columns.dictionary import hash_dictionary
-from ....core.counts.layout import CountLayout
-from ....core.counts.predictions import CountedMetrics
+from ....columns.dictionary import hash_dictionary
 from ....core.extensions import TABULAR_TASK
 from ....core.parameters import DICTIONARY, current_parameters
 from ....errors import ConfigError
+from ....metrics.layout import CountLayout
+from ....metrics.predictions import CountedMetrics
 from ....models.layout import Layout, Role, names
 from ....models.modelfile import Model
 from ....privacy.guarantee import Coverage

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from ....algorithms.scaling.comparison import compare_columns
 from ....algorithms.scaling.histograms import encode_rows
-from ....core.columns.cells import find_present
+from ....columns.cells import find_present
 from ....errors import ConfigError
 from ..preprocessing import MAX_DEVIATIONS, Categorical, Numeric
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from ....client_sdk.policy.tables.options import get_setting
-from ....core.columns.dictionary import Variable
+from ....columns.dictionary import Variable
 from ..columns import Column
 from ..grid import Floats, Mask
 from ..numbers import parse_cell

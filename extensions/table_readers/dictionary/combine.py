@@ -14,7 +14,7 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from ....core.columns.dictionary import Combine, Variable
+from ....columns.dictionary import Combine, Variable
 from ..columns import Column
 from ..grid import Indices, Mask
 from ..table import Table

@@ -16,8 +16,8 @@ import numpy as np
 import pyarrow as pa
 
 from ....client_sdk.policy.tables.options import fold_name, get_setting
-from ....core.columns.cells import to_key
-from ....core.columns.dictionary import Variable
+from ....columns.cells import to_key
+from ....columns.dictionary import Variable
 from ....errors import ConfigError
 from ..cells import collect_spellings
 from ..columns import Column

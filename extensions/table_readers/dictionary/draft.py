@@ -14,7 +14,7 @@ import numpy as np
 import tomlkit
 
 from ....client_sdk.policy.tables.layout import MIN_PEOPLE
-from ....core.columns.cells import to_key
+from ....columns.cells import to_key
 from ..table import Table
 from .combine import count_varying
 

@@ -15,9 +15,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from ....core.columns.cells import find_categories, to_key
-from ....core.columns.dictionary import Variable
-from ....core.columns.roles import FollowUp, Roles, find_time_unit
+from ....columns.cells import find_categories, to_key
+from ....columns.dictionary import Variable
+from ....columns.roles import FollowUp, Roles, find_time_unit
 from ....errors import ConfigError
 from ..columns import Column
 from ..grid import Floats, Indices, Mask, flag

@@ -10,10 +10,10 @@ from pydantic import ConfigDict, Field
 
 from ....client_sdk.policy.tables.options import fold_name
 from ....client_sdk.policy.tables.registered import TableEntry, load_data_settings
+from ....columns.cells import find_categories, read_numbers
+from ....columns.dictionary import Dictionary, Variable
+from ....columns.roles import NO_ROLES, Roles
 from ....core import extensions
-from ....core.columns.cells import find_categories, read_numbers
-from ....core.columns.dictionary import Dictionary, Variable
-from ....core.columns.roles import NO_ROLES, Roles
 from ....core.configuration import Settings, load, read_toml
 from ....errors import ConfigError
 from ..grid import flag

@@ -16,8 +16,8 @@ from pydantic import Field
 from ....client_sdk.policy.tables.options import fold_name
 from ....client_sdk.policy.tables.registered import load_data_settings
 from ....client_sdk.storage.home import SiteHome
-from ....core.columns.dictionary import Variable
-from ....core.columns.roles import NO_ROLES, Roles
+from ....columns.dictionary import Variable
+from ....columns.roles import NO_ROLES, Roles
 from ....core.configuration import Settings, validate_json
 from ....core.files import storage_errors, write_private
 from ....errors import SiteVeto

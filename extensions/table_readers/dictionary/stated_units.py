@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from ....client_sdk.policy.tables.options import fold_name
-from ....core.columns.dictionary import Variable
-from ....core.columns.roles import Roles, find_time_unit
+from ....columns.dictionary import Variable
+from ....columns.roles import Roles, find_time_unit
 from ....errors import ConfigError
 from ..grid import flag
 from ..table import Table

@@ -11,7 +11,7 @@ from typing import IO
 import numpy as np
 import pyarrow as pa
 
-from ....core.columns.cells import to_normal_form
+from ....columns.cells import to_normal_form
 from ....core.inputs import detect_encoding
 from ....errors import ConfigError
 from ..grid import too_large

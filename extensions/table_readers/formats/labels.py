@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ....client_sdk.policy.tables.options import Kind, ReadOptions, get_setting, list_settings
-from ....core.columns.cells import normalise
+from ....columns.cells import normalise
 from ....errors import ConfigError
 from ..cells import collect_spellings
 from ..grid import STORED_NUMBER, Strings, flag, show

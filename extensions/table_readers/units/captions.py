@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from ....core.columns.roles import find_time_unit
+from ....columns.roles import find_time_unit
 from ..vocabulary import UNITS
 from .conversion import are_convertible, fold_unit, is_known
 

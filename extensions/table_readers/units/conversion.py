@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ....core.columns.cells import normalise
+from ....columns.cells import normalise
 from ....core.extras import explain_imports
 from ..grid import Floats
 

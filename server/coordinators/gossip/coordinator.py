@@ -14,8 +14,8 @@ from functools import partial
 
 from ....aggregators.gossip.topology import build_graph
 from ....algorithms.private_training.selection import select_private_training
-from ....core.counts.labels import name_classes
-from ....core.metrics import CONSENSUS_DISTANCE
+from ....metrics.labels import name_classes
+from ....metrics.reported import CONSENSUS_DISTANCE
 from ....planning.byzantine import count_outvoting
 from ....planning.notices.evaluation import check_bounds
 from ....protos.messages import Delivery, Evaluation, Outcome, Phase, Release, Work

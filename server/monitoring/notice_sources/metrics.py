@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from ....core.metrics import CONSENSUS_DISTANCE
+from ....metrics.reported import CONSENSUS_DISTANCE
 from ....plan import Plan
 from ...storage.records import Notice
 

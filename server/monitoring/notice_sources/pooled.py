@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from ....core.counts.layout import COUNTED_NAMES, CountLayout
-from ....core.counts.summary import Summary
 from ....core.metric_direction import POOLED_PREFIX, needs_whole_dataset
 from ....core.notice import Notice
 from ....errors import ProtocolError
+from ....metrics.layout import COUNTED_NAMES, CountLayout
+from ....metrics.summary import Summary
 from ....plan import Plan
 from .metrics import abridge
 

@@ -15,8 +15,8 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
-from ....core.counts.layout import CountLayout
 from ....errors import ConfigError, SecureSumFailed
+from ....metrics.layout import CountLayout
 from ....plan import Plan
 from ....planning.outline import choose_metrics_parameters
 from ....privacy.evaluation import WITH_COUNTS, decode_counts, session_fields, split_sum

@@ -11,14 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from ....core.counts.layout import R2, CountLayout, Counts
-from ....core.counts.performance import Performance
-from ....core.counts.ranks import Floats
-from ....core.counts.regression import RegressionSums
-from ....core.counts.summary import estimate_errors, summarise
 from ....core.metric_direction import POOLED_PREFIX
 from ....core.notice import Notice
 from ....errors import ProtocolError
+from ....metrics.layout import R2, CountLayout, Counts
+from ....metrics.performance import Performance
+from ....metrics.ranks import Floats
+from ....metrics.regression import RegressionSums
+from ....metrics.summary import estimate_errors, summarise
 from ....plan import Evaluation, Plan
 from ....privacy.evaluation import compute_count_noise, select_layout
 from ...monitoring.notice_sources import pooled as notices

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ....core.counts.layout import CountLayout
 from ....core.metric_direction import POOLED_PREFIX
 from ....core.notice import Notice
+from ....metrics.layout import CountLayout
 from ....plan import EvaluationPrivacy, Plan
 from ....privacy.evaluation import calibrate, clamp_metrics, decode_counts, decode_metrics, split_sum
 from ...monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_pooled_complete

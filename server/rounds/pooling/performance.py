@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from ....core.counts.gain import GAIN, Gain
 from ....core.counts.intervals import Interval, Z, estimate_mean
-from ....core.counts.performance import Performance
-from ....core.counts.regression import RegressionSums, assess_r2, estimate_regression_errors
-from ....core.counts.risks import compare_rates
-from ....core.counts.skill import Skill, assess_skill
+from ....metrics.gain import GAIN, Gain
+from ....metrics.performance import Performance
+from ....metrics.regression import RegressionSums, assess_r2, estimate_regression_errors
+from ....metrics.risks import compare_rates
+from ....metrics.skill import Skill, assess_skill
 from ....plan import EvaluationPrivacy, Plan
 from ....privacy.evaluation import compute_total_noise
 from ...monitoring.notice_sources.metrics import Report

@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from ....core.counts.layout import COUNTED_NAMES
 from ....core.metric_direction import POOLED_PREFIX
+from ....metrics.layout import COUNTED_NAMES
 from ....plan import EvaluationPrivacy, Plan
 from ....planning.notices.evaluation import check_bounds
 from ....privacy.evaluation import clamp_metrics, compute_total_noise

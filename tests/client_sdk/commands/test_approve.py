@@ -10,9 +10,9 @@ from click.testing import CliRunner
 from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.policy.code_approval import list_changed_tasks, load_policy
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.client_sdk.storage.source.pin import set_pin, write_pin
-from foedus.client_sdk.storage.source.snapshot import read_code
-from foedus.client_sdk.storage.source.store import get_copy_path, save_copy
+from foedus.client_sdk.task_source.pin import set_pin, write_pin
+from foedus.client_sdk.task_source.snapshot import read_code
+from foedus.client_sdk.task_source.store import get_copy_path, save_copy
 from foedus.client_sdk.tasks.entry import code_sha256
 
 SOURCE = "import network\nraise SystemExit('the review ran the code')\n"

@@ -47,7 +47,7 @@ FAST_PATH = re.compile(
 )
 MAX_LINES = 5_600
 # These see only the names of modules, which some versions of torch import in the first step.
-IMPORT_HOOKS = {"client_sdk/storage/source/import_watch.py", "client_sdk/storage/source/importer.py"}
+IMPORT_HOOKS = {"client_sdk/task_source/import_watch.py", "client_sdk/task_source/importer.py"}
 
 
 def classify(model, batch):

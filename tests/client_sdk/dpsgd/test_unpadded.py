@@ -8,7 +8,7 @@ import pytest
 import torch
 from foedus import TorchTask
 from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.core.counts.layout import Counts
+from foedus.metrics.layout import Counts
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits as bce
 from torch.nn.functional import mse_loss

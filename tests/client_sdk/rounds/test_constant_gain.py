@@ -12,7 +12,7 @@ from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.tasks import constant_outputs
 from foedus.client_sdk.tasks.torch_held_out import TaskEvaluation
-from foedus.core.counts.gain import Gain
+from foedus.metrics.gain import Gain
 from foedus.plan import Evaluation
 from foedus.privacy.evaluation_gain import ExampleLosses, release_gain
 from foedus.privacy.mechanisms import gaussian

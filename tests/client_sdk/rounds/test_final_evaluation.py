@@ -12,7 +12,7 @@ from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.gossip.private_evaluation import has_evaluation_left
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.task import JobOrigin
-from foedus.core.counts.layout import CountLayout
+from foedus.metrics.layout import CountLayout
 from foedus.plan import EvaluationPrivacy
 from foedus.planning.resolver import resolve
 from foedus.privacy.evaluation import allot_noise

@@ -10,9 +10,9 @@ from dp_accounting import get_sigma_gaussian
 from foedus import ArrayTask, PooledMetrics, TorchTask, simulate, sklearn_task
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
-from foedus.core.counts.layout import Counts
-from foedus.core.counts.regression import MAGNITUDES_B, PREFIX, RegressionSums, assess_r2, estimate_regression_errors
 from foedus.errors import ProtocolError
+from foedus.metrics.layout import Counts
+from foedus.metrics.regression import MAGNITUDES_B, PREFIX, RegressionSums, assess_r2, estimate_regression_errors
 from foedus.plan import Evaluation, EvaluationPrivacy, Plan
 from foedus.privacy.evaluation_regression import release_regression
 from foedus.privacy.mechanisms import gaussian

@@ -6,7 +6,7 @@ from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.dpsgd.vmap.group import is_batched
 from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
 from foedus.client_sdk.tasks.survey import survey_task
-from foedus.core.counts.predictions import CountedMetrics
+from foedus.metrics.predictions import CountedMetrics
 from sklearn import metrics as reference
 from torch.nn import functional as F  # noqa: N812
 

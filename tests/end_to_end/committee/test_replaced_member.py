@@ -19,9 +19,9 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol.descriptor import Stage
+from foedus.researcher.commands.run_format import describe_run
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
-from foedus.server.commands.run_format import describe_run
 from foedus.server.protection.committee import jobs, substitution
 from foedus.server.studies import proposals
 from opt_outs import set_policy

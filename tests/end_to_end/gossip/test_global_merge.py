@@ -18,7 +18,7 @@ from foedus.core.clock import ManualClock
 from foedus.models.modelfile import model_sha256
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.server.commands.run_format import describe_run
+from foedus.researcher.commands.run_format import describe_run
 from gossip_sites import gossip, gossiping
 from loopback import loopback
 from real_sites import serving

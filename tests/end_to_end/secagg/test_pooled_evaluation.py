@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 from foedus.client_sdk.site import Site
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run, format_run
 from loopback import plan
 from real_sites import serving
 from secure_trial import SecureTrial

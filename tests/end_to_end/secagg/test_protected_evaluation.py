@@ -10,8 +10,8 @@ from foedus.cli import root
 from foedus.client_sdk.rounds.transport.rpc import translate_rpc_errors
 from foedus.client_sdk.site import Site
 from foedus.errors import ConfigError
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run, format_run
 from foedus.server.services.site_messages import SessionHandler
 from loopback import plan
 from opt_outs import set_policy

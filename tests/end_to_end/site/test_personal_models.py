@@ -17,9 +17,9 @@ from foedus.client_sdk.storage.state_store import StateStore
 from foedus.errors import ConfigError, Corrupt, NotFound
 from foedus.models.layout import Role
 from foedus.models.modelfile import Model, ModelFile
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import format_run
 from foedus.server.api.messages import read_run
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import format_run
 from loopback import plan
 from personal_task import TRAINING, assert_matches, compute_loss, is_personal, make, run_reference
 from restored_server import RestoreTrial

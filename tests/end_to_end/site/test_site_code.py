@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 from foedus.client_sdk.tasks.entry import code_sha256, load_task
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run, format_run
 from foedus.simulations.local import LocalFederation
 from opt_outs import OPEN_POLICY
 from plain_runs import plain_plan

@@ -12,7 +12,7 @@ from foedus.models.modelfile import Model
 from foedus.planning.sampling import SampledCohort
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import session_pb2
-from foedus.server.commands.run_format import describe_run
+from foedus.researcher.commands.run_format import describe_run
 from foedus.server.coordinators import cohort as cohorts
 from foedus.server.rounds import dp_step as noised_step
 from foedus.server.storage.noise import load_noise_secrets

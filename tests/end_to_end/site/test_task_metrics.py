@@ -1,9 +1,9 @@
 """Metrics as people write them, between a real server and real sites."""
 
 import pytest
-from foedus.core.metrics import MAX_METRICS
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run, format_run
+from foedus.metrics.reported import MAX_METRICS
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run, format_run
 from gossip_sites import gossip
 from loopback import loopback, plan, update_bytes
 from peer_sites import EVERYBODY

@@ -1,8 +1,8 @@
 """A plan's ``[training.parameters]`` between a real server and real sites."""
 
 import pytest
-from foedus.server.commands.report import render
-from foedus.server.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.report import render
+from foedus.researcher.commands.run_format import describe_run, format_run
 from gossip_sites import gossip, gossiping
 from loopback import loopback, plan
 from real_sites import TASK, enrolled, serving

@@ -29,9 +29,9 @@ from foedus.extensions.no_code.submission import submit_tabular
 from foedus.privacy import epsilon
 from foedus.privacy.events import event_from_dict
 from foedus.protos.v1 import operations_pb2
+from foedus.researcher.dashboard.pages.budgets import list_spending
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import ask_query, extend, run_query
-from foedus.server.dashboard.pages.budgets import list_spending
 from foedus.server.storage.records import RunState
 from loopback import loopback, typed
 from opt_outs import set_policy

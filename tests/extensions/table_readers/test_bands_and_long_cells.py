@@ -6,7 +6,7 @@ from collections import Counter
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from foedus.core.columns.cells import normalise
+from foedus.columns.cells import normalise
 from foedus.errors import ConfigError
 from foedus.extensions.table_readers.formats import parquet
 from foedus.extensions.table_readers.formats.encoding import MAX_ROW_BYTES

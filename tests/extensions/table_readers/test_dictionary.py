@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.policy.tables.registered import find_table
-from foedus.core.columns.dictionary import Variable
+from foedus.columns.dictionary import Variable
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, SiteVeto
 from foedus.extensions.analytics.query import Query

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.policy.tables.options import ReadOptions
-from foedus.core.columns.dictionary import Variable
-from foedus.core.columns.expressions import Expression
+from foedus.columns.dictionary import Variable
+from foedus.columns.expressions import Expression
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, SiteVeto
 from foedus.extensions.no_code.site.rows import read_file

@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 import pytest
 from foedus.client_sdk.policy.tables.options import ReadOptions
-from foedus.core.columns.dictionary import Variable
-from foedus.core.columns.roles import FollowUp, Roles
+from foedus.columns.dictionary import Variable
+from foedus.columns.roles import FollowUp, Roles
 from foedus.errors import ConfigError
 from foedus.extensions.analytics.site.records import read_table_records
 from foedus.extensions.no_code.plan import TabularPlan

@@ -6,8 +6,8 @@ from itertools import pairwise
 import pytest
 from faulty_study import SITES, list_accepted, list_evaluators, open_study
 from faulty_study_task import write_patients
+from foedus.researcher.commands.run_format import describe_run
 from foedus.server.api.card import build_card
-from foedus.server.commands.run_format import describe_run
 from reviewed_sites import find_study, list_charges
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

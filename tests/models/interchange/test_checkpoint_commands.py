@@ -12,7 +12,7 @@ from foedus.client_sdk.commands.task import task as task_command
 from foedus.client_sdk.training.conversion import load_model
 from foedus.errors import FoedusError
 from foedus.models.modelfile import ModelFile
-from foedus.server.commands.plan import plan as plan_command
+from foedus.researcher.commands.plan import plan as plan_command
 from opt_outs import PLAIN_TOML
 
 pytestmark = pytest.mark.slow

@@ -10,15 +10,15 @@ import pytest
 from click.testing import CliRunner
 from dashboards import open_dashboard
 from foedus.cli import root
-from foedus.core.metrics import CONSENSUS_DISTANCE
 from foedus.core.parameters import STATISTICS
+from foedus.metrics.reported import CONSENSUS_DISTANCE
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
+from foedus.researcher.commands.report import render
+from foedus.researcher.dashboard.pages.settings import hide_internals, list_settings
 from foedus.server.api.card import build_card
 from foedus.server.api.operator import show
 from foedus.server.api.verdict import decide_verdict
-from foedus.server.commands.report import render
-from foedus.server.dashboard.pages.settings import hide_internals, list_settings
 from histories import store_run
 from loopback import loopback, plan
 from plain_runs import plain_plan

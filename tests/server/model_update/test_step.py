@@ -173,7 +173,7 @@ def test_buffers_of_a_stale_or_clipped_update(context, aggregator, discount, exp
 
 def test_step_model_has_one_caller():
     root = Path(__file__).parents[3]
-    folders = [root / name for name in ("server", "simulations", "examples", "benchmarks")]
+    folders = [root / name for name in ("server", "researcher", "simulations", "examples", "benchmarks")]
     files = [path for folder in folders for path in folder.rglob("*.py")]
     assert {path for path in files if "step_model(" in path.read_text()} == {
         root / "server" / "model_update" / name for name in ("combine.py", "step.py")

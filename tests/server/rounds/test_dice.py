@@ -11,9 +11,9 @@ import torch
 from foedus import PooledMetrics
 from foedus.client_sdk.adaptation.engine import evaluate as evaluate_at_site
 from foedus.core.counts.intervals import estimate_score
-from foedus.core.counts.layout import OFFSET_STEPS, CountLayout
-from foedus.core.counts.segmentation import sum_scores
 from foedus.errors import ConfigError, ProtocolError
+from foedus.metrics.layout import OFFSET_STEPS, CountLayout
+from foedus.metrics.segmentation import sum_scores
 from foedus.privacy.evaluation import calibrate, release_metrics, select_layout, sensitivity, sum_units
 from foedus.privacy.mechanisms import gaussian
 from foedus.server.api.performance import tabulate_sites

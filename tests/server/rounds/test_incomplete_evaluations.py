@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from foedus import PooledMetrics
-from foedus.core.counts.layout import NOISY_STEPS, Counts
+from foedus.metrics.layout import NOISY_STEPS, Counts
 from foedus.plan import EvaluationPrivacy, Plan
 from foedus.planning.resolver import resolve
 from foedus.server.api.verdict import decide_verdict

@@ -6,14 +6,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus import PooledMetrics
-from foedus.core.counts.curves import Curve
 from foedus.core.counts.intervals import Interval, estimate_mean, estimate_rate
-from foedus.core.counts.layout import MAX_COUNT, NOISY_STEPS, Counts
-from foedus.core.counts.performance import Performance
-from foedus.core.counts.ranks import COARSE_EDGES
-from foedus.core.counts.risks import compare_rates, estimate_slope
-from foedus.core.counts.skill import Skill, assess_skill
-from foedus.core.counts.summary import summarise
+from foedus.metrics.curves import Curve
+from foedus.metrics.layout import MAX_COUNT, NOISY_STEPS, Counts
+from foedus.metrics.performance import Performance
+from foedus.metrics.ranks import COARSE_EDGES
+from foedus.metrics.risks import compare_rates, estimate_slope
+from foedus.metrics.skill import Skill, assess_skill
+from foedus.metrics.summary import summarise
 from foedus.privacy.evaluation import compute_count_noise
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.pooling.outcome import combine_reports

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from foedus import PooledMetrics
 from foedus.core.configuration import validate
-from foedus.core.counts.layout import Counts
+from foedus.metrics.layout import Counts
 from foedus.plan import Plan
 from foedus.protos.bounds import filter_counts
 from foedus.server.rounds.comparison import Comparison, compare_scores

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from .....core.columns.dictionary import Variable
+from .....columns.dictionary import Variable
 from ...answer import Integers
 from ..method import Floats, Request
 from .inputs import read_integers

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from .....core.columns.dictionary import Variable
+from .....columns.dictionary import Variable
 from ...answer import Integers
 from ...shape import MAX_STEPS
 from ..method import Floats, Request

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from .....core.columns.dictionary import Variable
+from .....columns.dictionary import Variable
 from .ensemble import LEAF_SCALE, Ensemble, decode_splits
 from .growing import Growth, Tree
 from .quantiles import MAX_FLOAT32, from_keys

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import astuple, dataclass, field
 
-from .....core.columns.dictionary import Variable
+from .....columns.dictionary import Variable
 from ..results import Cell, Heading, Table
 from .noise import Value
 from .quantiles import LEVELS

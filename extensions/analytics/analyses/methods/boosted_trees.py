@@ -14,7 +14,7 @@ from typing import Literal
 import numpy as np
 from pydantic import Field
 
-from .....core.columns.dictionary import Column, Variable
+from .....columns.dictionary import Column, Variable
 from .....errors import AnalysisFailed
 from .....protos.bounds import MAX_QUERY_BYTES
 from ...answer import Integers

@@ -9,7 +9,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from ..method import EVENT_CODES_HINT, Context, Fit, Floats, Request, Sums
 from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask

@@ -7,7 +7,7 @@ from typing import Literal
 
 import numpy as np
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from .....errors import AnalysisFailed
 from ...answer import Integers
 from ...shape import Shape

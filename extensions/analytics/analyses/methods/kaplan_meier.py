@@ -15,7 +15,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from pydantic import Field, model_validator
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from .....errors import AnalysisFailed
 from ...answer import Integers
 from ...shape import Shape

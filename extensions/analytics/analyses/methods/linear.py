@@ -8,7 +8,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from .....errors import AnalysisFailed
 from ..method import Context, Fit, Floats, Request
 from ..regression.base import Columns, Regression

@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from ..discrimination import NUM_COUNTS, count_risks, evaluate_risks
 from ..method import EVENT_CODES_HINT, Context, Fit, Floats, Request, Sums
 from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule

@@ -8,8 +8,8 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from .....core.columns.dictionary import Column
-from .....core.columns.roles import find_time_unit
+from .....columns.dictionary import Column
+from .....columns.roles import find_time_unit
 from ..method import Context, Fit, Floats, Request, Sums
 from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask

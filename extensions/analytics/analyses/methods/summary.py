@@ -17,7 +17,7 @@ from typing import ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from ...answer import Integers
 from ...shape import Shape
 from ..descriptive import moments, noise, quantiles

@@ -15,7 +15,7 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 from pydantic import Field
 
-from .....core.columns.dictionary import Column
+from .....columns.dictionary import Column
 from .....errors import AnalysisFailed
 from ..method import Context, Exposure, Floats, OutcomeMethod, Records, Request, Sums
 from ..results import Cell, Figure, Result, Table

@@ -14,7 +14,7 @@ from itertools import product
 
 import numpy as np
 
-from .....core.columns.dictionary import Variable
+from .....columns.dictionary import Variable
 from .....errors import AnalysisFailed
 from ...answer import Integers
 from ..method import Context, Floats

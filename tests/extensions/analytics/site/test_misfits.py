@@ -8,7 +8,7 @@ import pytest
 from analysis_site import CROSSTAB, DICTIONARY, TABLE, AnalysisSite, at_step, make_query
 from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.task import TrainingJob
-from foedus.core.columns.dictionary import Variable
+from foedus.columns.dictionary import Variable
 from foedus.core.parameters import use_parameters
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.extensions.analytics.answer import Answers

@@ -1,0 +1,1 @@
+"""Pooled metrics, computed from counts that add up over sites. See docs/guides/evaluation.md."""

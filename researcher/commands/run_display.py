@@ -1,0 +1,208 @@
+"""The live view of ``foedus run watch`` on a terminal: a progress bar, the time left and the sites' states."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import statistics
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from ...core.blocking import BackgroundCall
+from ...core.output import escape, format_metrics
+from ...errors import FoedusError, ServerUnreachable
+from ...metrics.labels import label_averages
+from ...protos.v1 import common_pb2, operations_pb2
+from ...server.api.client import Client
+from ...server.api.credentials import OperatorHome
+from ...server.api.operator import operations
+from ...server.api.results import Event, RunSummary
+from ...server.monitoring.approvals import awaits_approval
+
+POLL_SECONDS = 1.0
+TIMED_ROUNDS = 10  # recent rounds from which the time left is estimated
+MAX_SITE_ROWS, MAX_NAMED_SITES = 12, 4
+BAR_WIDTH = 30
+STATE_STYLES = {"done": "green", "waiting": "dim", "late": "yellow", "offline": "yellow", "absent": "yellow"} | {
+    "rejected": "red",
+    "refused": "red",
+}
+
+
+@dataclass(slots=True)
+class RunView:
+    """The state that the live view renders.
+
+    Attributes:
+        run: The run as of its latest event.
+        progress: The latest reply of ``ShowProgress``. It is None if the server has no such call.
+        starts: The numbers and start times of recent rounds.
+        metrics: The latest evaluation metrics.
+        label: Their label, which names the averages over sites.
+        is_printed: Whether a line above the view has these metrics.
+    """
+
+    run: RunSummary | None = None
+    progress: operations_pb2.RunProgress | None = None
+    starts: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS + 1))
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    label: str = ""
+    is_printed: bool = False
+
+    def update(self, event: Event) -> None:
+        """Apply an event."""
+        self.run = event.run
+        if event.name == "round_evaluated" and event.metrics:
+            self.metrics, self.label = event.metrics, event.detail
+            self.is_printed = True
+
+    def note_start(self, round: int, started: float) -> None:
+        """Record the start time of a round."""
+        if round and (not self.starts or round > self.starts[-1][0]):
+            self.starts.append((round, started))
+
+    def estimate_seconds_left(self) -> float | None:
+        """Estimate the time left from the median pace of recent rounds, which ignores a slow start or a pause."""
+        starts = tuple(self.starts)
+        if self.run is None or self.progress is None or self.run.state != "running" or len(starts) < 2:
+            return None
+        pace = statistics.median_low((t1 - t0) / (n1 - n0) for (n0, t0), (n1, t1) in pairwise(starts))
+        number, started = starts[-1]
+        later: int = max(0, self.run.plan["rounds"] - number)
+        return later * pace + max(0.0, pace - (self.progress.unix_seconds - started))
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        if (run := self.run) is None:
+            return
+        yield Text()
+        yield _line(f"{run.name} ({run.id}) is {run.state}" + (f": {run.reason}" if run.reason else ""), "bold", 3)
+        total = max(1, run.plan["rounds"])
+        counts = ["evaluation only" if run.only_evaluates else f"{run.round}/{total} rounds"]
+        if (seconds := self.estimate_seconds_left()) is not None:
+            bound = "about" if run.plan["evaluation"]["target"] is None else "at most about"
+            counts.append(f"{bound} {format_duration(seconds)} left")
+        done = int(bool(self.metrics)) if run.only_evaluates else run.round
+        bar = Table.grid(padding=(0, 2))
+        width = min(BAR_WIDTH, options.max_width // 3)
+        bar.add_row(
+            ProgressBar(total, done, width, complete_style="cyan", finished_style="cyan"), _line(", ".join(counts))
+        )
+        yield bar
+        if self.metrics and not self.is_printed:
+            shown = format_metrics(self.metrics, run.plan["evaluation"]["metric"])
+            yield _line(f"evaluation: {shown}" + (f" ({self.label})" if self.label else ""), max_lines=2)
+        if self.progress is not None and self.progress.round.number and not run.ended:
+            yield _line(_describe_phase(self.progress) + _describe_deadline(self.progress))
+            yield from _render_sites(self.progress, max(1, min(MAX_SITE_ROWS, console.height - 10)))
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration with its one or two largest units."""
+    if (whole := round(seconds)) < 60:
+        return f"{whole} s"
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60:02} s"
+    hours, minutes = divmod(whole // 60, 60)
+    return f"{hours} h {minutes:02} min" if hours < 48 else f"{hours // 24} d {hours % 24} h"
+
+
+@contextmanager
+def show_live(operator: Path, id: str) -> Iterator[tuple[RunView, Console]]:
+    """Draw a view at the bottom of the terminal, and yield it with the console that prints lines above it."""
+    view, console = RunView(), Console(highlight=False, markup=False, emoji=False)
+    polling = BackgroundCall(_poll(operator, id, view))
+    try:
+        with Live(view, console=console, refresh_per_second=2, transient=True):
+            yield view, console
+    finally:
+        polling.cancel()
+        polling.join()
+
+
+async def _poll(operator: Path, id: str, view: RunView) -> None:
+    # An evaluation between reading the curves and the first event would be in neither.
+    while view.run is None:  # noqa: ASYNC110  (another thread sets it)
+        await asyncio.sleep(0.05)
+    with suppress(FoedusError):  # the event stream reports the error
+        while True:
+            with suppress(ServerUnreachable):  # the event stream reports a lost server, or follows it to a standby
+                await _poll_server(operator, id, view)
+            view.progress = None
+            await asyncio.sleep(POLL_SECONDS)
+    view.progress = None
+
+
+async def _poll_server(operator: Path, id: str, view: RunView) -> None:
+    async with operations(OperatorHome(operator)) as stub:
+        curves = await stub.ShowCurves(operations_pb2.CurvesRequest(run=id))
+        for point in curves.points:
+            view.note_start(point.round, point.started_unix_seconds)
+            view.metrics = dict(point.evaluation_metrics) or view.metrics
+        view.label = label_averages(view.metrics, json.loads(curves.pooled_json or "null"))
+        while True:
+            view.progress = progress = await stub.ShowProgress(operations_pb2.RunRequest(run=id))
+            view.note_start(progress.round.number, progress.round.started_unix_seconds)
+            await asyncio.sleep(POLL_SECONDS)
+
+
+def describe_wait(client: Client, id: str) -> str:
+    """Return one line on what a run is busy with, or "" if it is not running or waits for a person."""
+    try:
+        progress = client.call(lambda stub: stub.ShowProgress(operations_pb2.RunRequest(run=id)))
+    except FoedusError:  # the event stream reports it
+        return ""
+    run = progress.run
+    if run.state != "running" or awaits_approval(run.reason):
+        return ""
+    if run.reason or not progress.round.number:
+        return escape(run.reason)
+    busy = [f"{site.site} {site.state}" for site in progress.sites if site.awaited]
+    others = [f"and {len(busy) - MAX_NAMED_SITES} more"] if len(busy) > MAX_NAMED_SITES else []
+    sites = ", ".join([*busy[:MAX_NAMED_SITES], *others])
+    return escape(_describe_phase(progress) + (f" ({sites})" if sites else ""))
+
+
+def _describe_phase(progress: operations_pb2.RunProgress) -> str:
+    text = f"round {progress.round.number}"
+    if not progress.phase:
+        return f"{text}: {'aggregating' if progress.round.state == 'closed' else progress.round.state}"
+    phase = common_pb2.Phase.Name(progress.phase).removeprefix("PHASE_").lower()
+    text += f", {phase}: {progress.num_accepted} of {progress.target or len(progress.sites)} sites done"
+    if 0 < progress.quorum < progress.target:
+        text += f", quorum {progress.quorum}"
+    return text
+
+
+def _describe_deadline(progress: operations_pb2.RunProgress) -> str:
+    if progress.HasField("seconds_left") and any(site.awaited for site in progress.sites):
+        return f", deadline in {format_duration(max(0.0, progress.seconds_left))}"
+    return ""
+
+
+def _render_sites(progress: operations_pb2.RunProgress, num_rows: int) -> RenderResult:
+    sites = list(progress.sites)
+    if len(sites) > num_rows:  # keep those that hold the round up or have a problem
+        sites.sort(key=lambda site: (site.state == "done", not site.awaited))
+    table = Table.grid(padding=(0, 2))
+    for site in sites[:num_rows]:
+        since = site.since_unix_seconds and format_duration(max(0.0, progress.unix_seconds - site.since_unix_seconds))
+        state = _line(site.state, STATE_STYLES.get(site.state, "cyan"))
+        table.add_row(_line(f"  {site.site}"), state, _line(since or "", "dim"))
+    yield table
+    if others := Counter(site.state for site in sites[num_rows:]):
+        yield _line(f"  and {', '.join(f'{count} {state}' for state, count in others.items())}", "dim")
+
+
+def _line(text: str, style: str = "", max_lines: int = 1) -> Text:
+    """Return text that is shown literally, whoever wrote it."""
+    return Text(escape(text)[: 100 * max_lines], style, no_wrap=max_lines == 1, overflow="ellipsis")

@@ -1,0 +1,288 @@
+"""Text and JSON formatting of runs and their events, given as the client's results or as protobuf messages."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable, Mapping
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
+
+from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, rank_metrics, table
+from ...core.site_names import format_sites
+from ...metrics.labels import describe_pooling
+from ...plan import AGREEMENT
+from ...server.api import performance as tables
+from ...server.api.messages import read_event, read_run
+from ...server.api.privacy import describe_privacy as describe_privacy
+from ...server.api.privacy import read_guarantees as read_guarantees
+from ...server.api.results import Event, Notice, Round, Run
+from ...server.api.results import describe_notices as describe_notices
+from ...server.monitoring.notice_sources.weights import EXPLANATION, relate_weights
+from ...server.monitoring.refusals import REPEATED, group_sites
+from ..dashboard.pages.personal import Comparison, compare_latest
+from .run_summary import format_summary
+
+if TYPE_CHECKING:
+    from ...protos.v1 import operations_pb2
+
+MAX_SHOWN_CLASSES = 10
+MAX_PLOTTED_ROUNDS = 60
+MIN_MERGED_ROUNDS = 4
+VERDICT_WIDTH = 100
+BARS = "▁▂▃▄▅▆▇█"
+
+
+def format_run(run: Run | operations_pb2.Run) -> str:
+    """Format a run and its rounds for ``foedus run show``."""
+    found = run if isinstance(run, Run) else read_run(run)
+    gossip = found.plan["gossip"] is not None
+    metric, parameters = found.plan["evaluation"]["metric"], found.plan["training"].get("parameters")
+    printed: set[str] = set()
+    lines = [
+        f"run {found.id} ({found.name}) is {found.state}" + (f": {escape(found.reason)}" if found.reason else ""),
+        *([f"submitted by {escape(found.submitter)}"] if found.submitter else []),
+        *_format_models(found, gossip=gossip),
+        *([f"parameters {format_parameters(parameters)}"] if parameters else []),
+        *([f"privacy {found.privacy}"] if found.privacy else []),
+        "",
+        format_summary(found),
+        *map(format_notice, describe_notices(filter(is_prominent, found.notices))),
+        "",
+    ]
+    if found.only_evaluates:
+        return "\n".join([*lines, *format_evaluation(found), *_format_ending(found)])
+    lines += [
+        table(
+            (
+                "ROUND",
+                "STATE",
+                "TRAINED",
+                *(("DELIVERIES", "MODELS") if gossip else ()),
+                "TRAINING",
+                "EVALUATION",
+                "NOT COUNTED",
+            ),
+            _merge_rounds(
+                (
+                    r.number,
+                    r.state,
+                    r.num_sites,
+                    *((r.num_deliveries, r.num_models) if gossip else ()),
+                    format_metrics(r.training_metrics, metric),
+                    format_metrics(r.evaluation_metrics, metric),
+                    _format_excluded(r, found.reason, printed),
+                )
+                for r in found.rounds
+            ),
+        ),
+    ]
+    if last := next((r for r in reversed(found.rounds) if r.evaluation_metrics), None):
+        lines += ["", *_format_pooling(last), *_format_performance(found)]
+    if found.sites:
+        lines += ["", _format_shares(found)]
+    if found.code:
+        lines += ["", _format_code(found)]
+    if found.plan["aggregator"]["name"] == AGREEMENT:
+        lines += _format_weights(found)
+    if comparison := compare_latest(found.to_json()):
+        lines += ["", _format_comparison(comparison)]
+    return "\n".join([*lines, *_format_ending(found)])
+
+
+def _merge_rounds(rows: Iterable[tuple[object, ...]]) -> list[tuple[object, ...]]:
+    """Merge consecutive rows that differ only in their round number, which is the first cell."""
+    merged: list[tuple[object, ...]] = []
+    for cells, group in groupby(rows, lambda row: row[1:]):
+        alike = list(group)
+        if len(alike) >= MIN_MERGED_ROUNDS:
+            alike = [(f"{alike[0][0]}-{alike[-1][0]}", *cells)]
+        merged += alike
+    return merged
+
+
+def format_verdict(run: Run, width: int = VERDICT_WIDTH) -> list[str]:
+    """Return the verdict's heading and its wrapped lines, or nothing if the run has not ended."""
+    verdict = run.verdict
+    if verdict is None:
+        return []
+    rows = {"Result": verdict.result, "Sites": verdict.participation, "Privacy": verdict.privacy}
+    rows["Defences"] = " ".join(verdict.missing_defences.values())
+    lines = [f"run {run.state}: {verdict.label}"]
+    for name, text in rows.items():
+        label = f"  {name:9}"
+        lines += textwrap.wrap(
+            escape(text), width, initial_indent=label, subsequent_indent=" " * len(label), break_on_hyphens=False
+        )
+    return lines
+
+
+def is_prominent(notice: Notice) -> bool:
+    """Return whether ``show`` and ``watch`` print a notice: a warning, or an operator's change to the plan."""
+    return notice.level == "warning" or notice.code.startswith(("amended_", "extended_after_"))
+
+
+def _format_ending(run: Run) -> list[str]:
+    lines = ["", "For all metrics and notes, add --json or use 'foedus run report'."]
+    if run.ended:
+        lines += ["", *format_verdict(run)]
+    return lines
+
+
+def _format_code(run: Run) -> str:
+    """Return the table of the sites' code. Notices name the library versions that differ."""
+    rows = [
+        (one.code_sha256[:12], f"{one.first_round} to {one.last_round or 'last'}", format_sites(one.sites))
+        for one in run.code
+    ]
+    return table(("CODE", "ROUNDS", "SITES"), rows)
+
+
+def format_evaluation(run: Run) -> list[str]:
+    """Return the lines with the result of a run that only evaluates: each metric, and each site's own values."""
+    if not run.rounds:
+        return ["No site has been asked yet."]
+    round, metric = run.rounds[-1], run.plan["evaluation"]["metric"]
+    rows = []
+    for part in round.participations:
+        outcome = format_metrics(part.metrics, metric) or ": ".join(filter(None, (part.code, part.reason)))
+        if part.verdict == "accepted" and run.plan["evaluation"]["protection"] != "none":
+            outcome = "masked"
+        rows.append((part.site, part.verdict, part.num_examples or "-", outcome))
+    sites = table(("SITE", "STATUS", "EXAMPLES", "EVALUATION"), rows)
+    if not run.metrics:
+        return [sites]
+    values = [(name, f"{run.metrics[name]:.4g}") for name in rank_metrics(run.metrics, metric)]
+    return [sites, "", table(("METRIC", "VALUE"), values), "", *_format_pooling(round), *_format_performance(run)]
+
+
+def format_notice(notice: Mapping[str, Any]) -> str:
+    """Format one result of ``describe_notices`` as a line of text."""
+    label = "warning" if notice["level"] == "warning" else "note"
+    more = f" and {notice['num_rounds'] - 1} more" if notice["num_rounds"] > 1 else ""
+    when = f" (round {notice['round']}{more})" if notice["round"] else ""
+    return f"{label}{when}: {notice['text']}"
+
+
+def _format_pooling(round: Round) -> list[str]:
+    """Say how a round's evaluation metrics were combined, and show a small confusion matrix."""
+    lines = [escape(sentence) for sentence in describe_pooling(round.evaluation_metrics, round.pooled)]
+    matrix = (round.pooled or {}).get("confusion_matrix", ())
+    if 0 < len(matrix) <= MAX_SHOWN_CLASSES:
+        headings = ("TRUE CLASS", *(f"PREDICTED {index}" if not index else str(index) for index in range(len(matrix))))
+        names = (round.pooled or {}).get("labels") or [""] * len(matrix)
+        rows = [(f"{index} {names[index]:.20}".strip(), *row) for index, row in enumerate(matrix)]
+        lines += ["", f"Confusion matrix in round {round.number}:", table(headings, rows)]
+    return lines
+
+
+def _format_performance(run: Run) -> list[str]:
+    """Show the latest metrics with their intervals, by class and, for a binary outcome, at a few thresholds."""
+    performance = run.performance
+    if not performance:
+        return []
+    shown = [tables.tabulate_metrics(tables.list_estimates(performance)), *tables.list_details(performance, run.labels)]
+    lines = []
+    for headings, rows in shown:
+        if rows:
+            lines += ["", table([heading.upper() for heading in headings], rows)]
+    return [*lines, tables.describe_intervals(performance)]
+
+
+def _format_shares(run: Run) -> str:
+    num_rounds = sum(round.complete for round in run.rounds)
+    rows = [
+        (
+            one.site,
+            one.status or "-",
+            one.num_asked,
+            one.num_excluded,
+            f"{one.num_counted} of {num_rounds}",
+            format_share(one.num_counted, num_rounds),
+        )
+        for one in run.sites
+    ]
+    return table(("SITE", "STATUS", "ASKED", "EXCLUDED BY RULE", "ROUNDS COUNTED", "SHARE"), rows)
+
+
+def _format_weights(run: Run) -> list[str]:
+    """Plot each site's weight with one bar per round, and a dot where it sent no valid update."""
+    rounds = [one for one in run.rounds if one.complete][-MAX_PLOTTED_ROUNDS:]
+    weights = relate_weights((one.number, part.site, part.weight) for one in rounds for part in one.participations)
+    if not weights:
+        return []
+    rows = []
+    for site, own in weights.items():
+        bars = {number: BARS[round(weight * (len(BARS) - 1))] for number, weight in own.items()}
+        rows.append((site, "".join(bars.get(one.number, "·") for one in rounds), f"{own[max(own)]:.0%}"))
+    heading = f"WEIGHT IN ROUNDS {rounds[0].number} TO {rounds[-1].number}"
+    return ["", table(("SITE", heading, "LATEST"), rows), EXPLANATION]
+
+
+def _format_comparison(comparison: Comparison) -> str:
+    headings = [f"{name} {model}" for name in comparison.metrics for model in ("PERSONAL", "GLOBAL")]
+    rows = [
+        (site, count or "-", *("-" if value is None else f"{value:.4g}" for pair in pairs for value in pair))
+        for site, count, pairs in comparison.rows
+    ]
+    return f"Personal and global models in round {comparison.round}:\n{table(('SITE', 'EXAMPLES', *headings), rows)}"
+
+
+def _format_models(run: Run, *, gossip: bool) -> list[str]:
+    if run.only_evaluates:
+        return [f"model {run.initial_sha256}"]
+    if not gossip:
+        return [f"last model {run.last_sha256}", f"best model {run.best_sha256 or '-'}"]
+    last = f"the same at all sites, {run.last_sha256}" if run.last_sha256 else "each site has its own"
+    return [f"last model {last}; export it at a site with 'foedus site model {run.id}'"]
+
+
+def _format_excluded(round: Round, run_reason: str, printed: set[str]) -> str:
+    """Describe the sites not counted in a round, each with its reason, its score and the highest accepted score.
+
+    For a round aborted after unmasking, also list the sites in its aggregate. A refusal that appears in ``run_reason``
+    or ``printed`` is abbreviated; new ones are added to ``printed``.
+    """
+    counted = [p.score for p in round.participations if p.verdict == "accepted" and p.score is not None]
+    entries, excluded = [], []
+    if round.state == "spent":
+        summed = [p.site for p in round.participations if p.verdict == "accepted" and p.code]
+        entries.append(f"{round.reason}; sites in the aggregate: {', '.join(summed)}")
+    for p in round.participations:
+        if p.verdict in ("accepted", "asked"):
+            continue
+        reasons = [": ".join(filter(None, (p.code, p.reason)))] if p.reason else []
+        if p.score is not None:
+            reasons.append(f"score {p.score:.3g}" + (f", highest accepted {max(counted):.3g}" if counted else ""))
+        excluded.append((p.site, (p.verdict, "; ".join(reasons))))
+    for sites, (verdict, reason) in group_sites(excluded):
+        repeated = verdict == "refused" and (reason in printed or reason in run_reason)
+        printed.add(reason)
+        shown = f"{reason.partition(':')[0]}: {REPEATED}" if repeated else reason
+        entries.append(f"{sites} {verdict}" + (f" ({shown})" if reason else ""))
+    return "; ".join(entries)
+
+
+def format_event(found: Event | operations_pb2.RunEvent) -> str:
+    """Format an event as one line."""
+    event = found if isinstance(found, Event) else read_event(found)
+    plan = event.run.plan
+    metrics = format_metrics(event.metrics, plan["evaluation"]["metric"] if plan else "loss")
+    kind = "evaluation" if event.name in ("round_evaluated", "model_adopted") else "training"
+    parts = [
+        format_time(event.time),
+        event.name.replace("_", " "),
+        f"round {event.round}" if event.round else "",
+        event.site,
+        f"{kind}: {metrics}" if metrics else "",
+        event.detail,
+    ]
+    if event.name == "watch_began":
+        parts.append(
+            f"{event.run.state}, {event.run.round} rounds done" + (f", {event.run.reason}" if event.run.reason else "")
+        )
+    return "  ".join(escape(part) for part in parts if part)
+
+
+def describe_run(message: operations_pb2.Run) -> dict[str, Any]:
+    """Convert a run and its rounds to the object that ``--json`` prints."""
+    return read_run(message).to_json()

@@ -1,0 +1,188 @@
+"""The contents of the dashboard's views, read from a real server without a browser."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+
+import numpy as np
+import pytest
+from dashboards import TABS, open_dashboard
+from foedus.core.clock import ManualClock
+from foedus.core.output import format_time
+from foedus.models.layout import infer_layout
+from foedus.models.modelfile import Model
+from foedus.protos.v1 import operations_pb2 as pb
+from foedus.researcher.dashboard.source import Cache
+from histories import START, store_run
+from loopback import loopback, plan, update_bytes
+from real_sites import TASK, enrolled, serving
+
+
+def read_charts(page):
+    charts = (json.loads(html.unescape(text)) for text in re.findall('data-chart="(.*?)"', page))
+    return {chart["label"]: {one["label"]: one["values"] for one in chart["series"]} for chart in charts}
+
+
+async def test_views_of_a_stored_run(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 3, ["a", "b", "eve"])
+        overview = await dashboard.read(f"runs/{run}/overview?round=2")
+        assert re.search("Timeline of round 2 .* a refused .* 1.0 s 5.0 s 2.0 s – b done No times reported", overview)
+        assert "eve not used" in overview
+        assert read_charts(await dashboard.view(f"runs/{run}/overview"))["auc"] == {
+            "Evaluation": [0.01, 0.02, 0.03],
+            "Lowest site": [0.01, 0.02, 0.03],
+            "Highest site": [0.03, 0.04, 0.05],
+        }
+        updates = await dashboard.read(f"runs/{run}/updates")
+        assert "a 67% 3 2 0 0 1 7 b 100% 3 3 0 0 0 7 eve 0% 3 0 3 0 0 7" in updates
+        assert updates.endswith("a train refused 1 2 not today SiteVeto")  # and not eve's exclusions
+        assert "Downloaded by sites 18 kB Uploaded by sites 9 kB" in await dashboard.read(f"runs/{run}/traffic")
+        other = store_run(local, 2, ["a"], timed=False)
+        assert "No traffic has been recorded" in await dashboard.read(f"runs/{other}/traffic")
+        compared = read_charts(await dashboard.view("runs"))["Evaluation auc"]
+        assert compared == {f"toy ({other[:6]})": [0.01, 0.02, None], f"toy ({run[:6]})": [0.01, 0.02, 0.03]}
+        store_run(local, 0, [], wanted=plan(evaluation={"metric": "mae"}))
+        assert read_charts(await dashboard.view("runs")) == {"Evaluation auc": compared}
+        assert f"Run finished run {other}" in await dashboard.read("audit")
+        for query in ("round=-1", "round=" + "9" * 5000, "round=%C2%B2", "round=99999999999", "page=7&before=x"):
+            for route in ("runs", "audit", f"runs/{run}/overview", f"runs/{run}/updates"):
+                await dashboard.view(f"{route}?{query}")
+
+
+@pytest.mark.parametrize("has_errors", [True, False], ids=["current", "stored without errors"])
+async def test_noise_is_marked_rounded_and_kept_within_the_range(tmp_path, has_errors):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 2, ["a", "b"], metric="loss")
+        pooled = {"metrics": [], "private_sites": ["a", "b"]}
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute(
+                "UPDATE participations SET metrics = ?, privacy_json = ? WHERE phase = 'evaluate'",
+                ('{"loss": -65.0}', '{"bounds": {"loss": [0, 4]}}'),
+            )
+            for number, value, error in ((1, 1.23456, 9.0), (2, 0.009078, 0.25)):
+                errors = {"standard_errors": {"loss": error}} if has_errors else {}
+                db.execute(
+                    "UPDATE rounds SET evaluation_metrics = ?, pooled = ? WHERE number = ?",
+                    (json.dumps({"loss": value}), json.dumps(pooled | errors), number),
+                )
+        overview = await dashboard.read(f"runs/{run}/overview")
+        for tab in ("overview", "learning"):
+            chart = read_charts(await dashboard.view(f"runs/{run}/{tab}"))["loss"]
+            del chart["Training"]
+            if has_errors:
+                assert chart == {
+                    "Evaluation (noisy)": [1.2, 0.01],
+                    "95% interval: low": [0, 0],
+                    "95% interval: high": [4, 0.5],
+                }
+            else:
+                assert list(chart) == ["Evaluation (noisy)"]
+        if has_errors:
+            assert "Latest loss 0.01 noisy 95% interval of the noise: 0 to 0.5." in overview
+            assert "0.01 ± 0.25 loss, noisy" in await dashboard.read("runs")
+        else:
+            assert "Latest loss 0.0091 noisy" in overview
+
+
+@pytest.mark.parametrize(
+    ("reason", "whom"),
+    [
+        ("waiting for a, st-b (approval pending); c (declined); to go on without c, use 'x'", " for a, st-b, c"),
+        ("the committee needs 4 candidates, and 3 can serve: start west (not connected)", " for west"),
+        ("waiting for a, b to reconnect, for up to 60 s", " for a, b"),
+        ("waiting for 4 sites with task 'toy', 2 connected", ""),
+    ],
+)
+async def test_a_waiting_run_says_for_whom_and_since_when(tmp_path, reason, whom):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 2, ["a"])
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE runs SET state = 'running', reason = ?, created = 1", (reason,))
+        for route in ("runs", f"runs/{run}/overview"):
+            badge = re.search('<span class="badge warn long">(.*?)<', await dashboard.view(route))[1]
+            assert badge == f"waiting{whom}, no progress since {format_time(START + 30)}"
+
+
+async def test_a_finished_run_opens_with_its_curves(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 1, ["a"])
+        bins = [{"predicted": 0.5, "observed": {"value": 0.4, "low": 0.3, "high": 0.5}}]
+        pooled = {"metrics": [], "performance": {"metrics": {}, "calibration": bins}}
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE rounds SET pooled = ?", (json.dumps(pooled),))
+        assert re.search("ROC and calibration curves .* Rounds completed", await dashboard.read(f"runs/{run}/overview"))
+
+
+async def test_weights_are_plotted_and_a_losing_site_is_named(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 4, ["a", "b", "eve"], wanted=plan(aggregator={"name": "agreement", "f": 1}))
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE participations SET weight = 0.4 WHERE score IS NOT NULL")
+            db.execute("UPDATE participations SET weight = weight / 10 WHERE site = 'eve' AND round > 1")
+            db.execute("UPDATE runs SET state = 'paused'")
+        updates = await dashboard.read(f"runs/{run}/updates")
+        assert f"foedus run amend {run} --remove-site eve'" in updates
+        assert re.search("a 100% .*b 100% .*eve 10% ", updates)
+        assert "eve had a low weight in 3 of 4 rounds" in await dashboard.view(f"runs/{run}/updates")
+
+
+async def test_a_run_says_what_it_waits_for(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        quick, slow = local.site("quick"), local.site("slow")
+        await quick.connect()
+        run = await local.submit(plan(cohort={"count": 2, "quorum": 1, "round_seconds": 3000}))
+        assert re.search("Waiting for .* missing: slow", await dashboard.read("runs"))
+        for tab in TABS:  # there is no round yet
+            await dashboard.view(f"runs/{run}/{tab}")
+        await slow.connect()
+        await quick.upload(await quick.hear("assignment"), update_bytes(1))
+        expected = "Round 1: waiting for slow (working). 1 of 2 updates received; the quorum of 1 is met. Time limit in"
+        assert expected in await dashboard.read("runs")
+        # The certificate is valid for a day, and may be less than a second old.
+        assert re.search(r"slow connected now toy .* in (23 h 5\d|24 h 0) min", await dashboard.read("sites"))
+
+
+async def test_slow_reads_are_repeated_only_after_a_change_and_a_rest():
+    clock, reads = ManualClock(), []
+    cache = Cache(clock.monotonic)
+
+    async def read():
+        clock.advance(1)
+        reads.append(1)
+        return len(reads)
+
+    assert [await cache.get("key", revision, read) for revision in (1, 2)] == [1, 1]
+    clock.advance(10)
+    assert [await cache.get("key", revision, read) for revision in (1, 2)] == [1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"coordinator": "asynchronous", "buffer": {"size": 2}, "cohort": {"minimum": 3}}, "asynchronous rounds"),
+        ({"privacy": {"unit": "site", "target_epsilon": 4}}, r"Privacy loss ε = (4|3\.9\d*) of 4"),
+    ],
+)
+async def test_views_of_real_runs(tmp_path, changes, expected):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        arrays = {"w": np.zeros(4, np.float32)}
+        model = Model.of(infer_layout(arrays, {}), arrays)
+        source = TASK.replace('"running": np.ones(2, np.float32), "seen": np.array([3])', "").replace(
+            '"running": Role.BUFFER', ""
+        )
+        async with serving(local, *[await enrolled(local, name, source=source) for name in "abc"]):
+            run = await local.submit(
+                plan(**{"rounds": 4, "cohort": {"count": 3}, "evaluation": {"metric": "auc"}} | changes), model
+            )
+            while (await local.operator().ShowRun(pb.RunRequest(run=run))).state in ("queued", "running"):
+                for tab in TABS:
+                    await dashboard.view(f"runs/{run}/{tab}")
+        assert re.search(f"finished.*{expected}", await dashboard.read(f"runs/{run}/overview"))
+        if "privacy" in changes:
+            accounts = [json.loads(round.account_json)["epsilon"] for round in (await local.show(run)).rounds]
+            chart = read_charts(await dashboard.view(f"runs/{run}/privacy"))["Cumulative ε"]
+            assert chart == {"Spent": pytest.approx(accounts), "Budget": [4] * 4}
