@@ -54,11 +54,11 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from .client_sdk.adaptation.local import adapt_site_model, evaluate_site_model
     from .client_sdk.connection.results import fetch_site_model
     from .client_sdk.data.held_out.seed import split_seed
     from .client_sdk.data.people.split import split_records
     from .client_sdk.site import Site
+    from .client_sdk.site_models import adapt_site_model, evaluate_site_model
     from .client_sdk.task import LocalResult, TrainingJob
     from .client_sdk.tasks.adapters.flower.task import from_flower
     from .client_sdk.tasks.adapters.lightning import from_lightning

@@ -10,9 +10,9 @@ from dataclasses import replace
 from ..client_sdk.policy.ledger.balance import compute_guarantee, group_private_runs
 from ..client_sdk.policy.ledger.entries import Purpose, Use
 from ..client_sdk.policy.ledger.settings import DatasetSettings
-from ..client_sdk.rounds.isolation.call import NO_CONTROL
-from ..client_sdk.rounds.task_calls import FingerprintSplit
+from ..client_sdk.rounds.fingerprints import FingerprintSplit
 from ..client_sdk.task import Task, TrainingJob, get_privacy_unit
+from ..client_sdk.trainer.call import NO_CONTROL
 from ..client_sdk.training.algorithm.runner import dp_sgd_parameters
 from ..core.logs import log_event
 from ..core.parameters import use_parameters

@@ -13,9 +13,9 @@ from typing import Any
 
 from ..client_sdk.policy.ledger.forecast import choose_metrics_epsilon
 from ..client_sdk.policy.ledger.settings import DatasetSettings
-from ..client_sdk.rounds.evaluation import find_private_obstacle
-from ..client_sdk.rounds.private_metrics import add_default_privacy
 from ..client_sdk.task import Measurement, outline_evaluation
+from ..client_sdk.trainer.evaluation import find_private_obstacle
+from ..client_sdk.trainer.private_metrics import add_default_privacy
 from ..core.class_names import use_labels
 from ..core.notice import Notice
 from ..core.parameters import use_parameters

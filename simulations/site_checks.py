@@ -10,12 +10,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ..client_sdk.diagnostics.example_trial import FindFaults, refuse_faults
-from ..client_sdk.rounds.isolation.call import NO_CONTROL
-from ..client_sdk.rounds.task_calls import JobSettings, ListDoubts
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.placement import find_torch_task
 from ..client_sdk.tasks.repeats import require_person
 from ..client_sdk.tasks.survey import find_equal_rows
+from ..client_sdk.trainer.call import NO_CONTROL
+from ..client_sdk.trainer.task_calls import JobSettings, ListDoubts
 from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..plan import Plan

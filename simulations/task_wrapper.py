@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from ..client_sdk.rounds.evaluation import SplitTask, evaluate_units, find_count_layout, require_per_example
 from ..client_sdk.task import (
     DpSgdParameters,
     EvaluationOutline,
@@ -17,6 +16,7 @@ from ..client_sdk.task import (
     get_privacy_unit,
     outline_evaluation,
 )
+from ..client_sdk.trainer.evaluation import SplitTask, evaluate_units, find_count_layout, require_per_example
 from ..metrics.layout import CountLayout
 from ..models.layout import Layout
 from ..models.modelfile import Model

@@ -32,8 +32,8 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
     RUN is the run's name or ID; by default the last training run. The results are exact, and have 95% intervals.
     No result is sent, and nothing is charged.
     """
-    from ..adaptation.local import evaluate_site_model
     from ..adaptation.report import describe_evaluation
+    from ..site_models import evaluate_site_model
 
     result = evaluate_site_model(home, run, **options)
     emit(asdict(result), _format_sections(describe_evaluation(result)), as_json=as_json)
@@ -63,8 +63,8 @@ def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None
     not private.
     """
     from ...models.modelfile import NOT_PRIVATE
-    from ..adaptation.local import adapt_site_model
     from ..adaptation.report import describe_comparison
+    from ..site_models import adapt_site_model
 
     if options["positive"] is not None and options["sensitivity"] is None:
         raise click.UsageError("--positive needs --sensitivity")

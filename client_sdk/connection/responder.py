@@ -19,9 +19,9 @@ from ..config import RecordsEntry
 from ..protection.session.client import SecAggClient
 from ..protection.session.evaluation import mask_metrics
 from ..rounds.budget import PrivacyBudgets
-from ..rounds.isolation.failures import SEE_LOG
 from ..rounds.isolation.site_tasks import SiteWorkers
 from ..storage.home import SiteHome
+from ..trainer.failures import SEE_LOG
 
 log = logging.getLogger(__name__)
 

@@ -51,14 +51,11 @@ from ..rounds.gossip.peer import Peer
 from ..rounds.gossip.private_evaluation import has_evaluation_left
 from ..rounds.gossip.trainer import SiteTrainer
 from ..rounds.health import is_fault
-from ..rounds.isolation.call import Interrupted
 from ..rounds.isolation.site_tasks import SiteTask, call_task, cancel_loads, read_layout, refresh_task, retire_workers
 from ..rounds.job import Job, Refused, build_refusal, build_training_job
 from ..rounds.policy_check import check_assignment, get_protection
 from ..rounds.privacy_report import PrivacyReporter
-from ..rounds.private_metrics import add_default_privacy
 from ..rounds.schema import build_schema
-from ..rounds.task_calls import DescribeEvaluation, LocalBuffers, StoredModel
 from ..rounds.task_thread import run_task_code
 from ..rounds.transport.inline import InlineUploads
 from ..rounds.transport.transfer import Connect
@@ -71,6 +68,9 @@ from ..storage.run_labels import LabelStore
 from ..storage.state_store import StateStore
 from ..studies.surveys import SurveyStore
 from ..task import Measurement
+from ..trainer.call import Interrupted
+from ..trainer.private_metrics import add_default_privacy
+from ..trainer.task_calls import DescribeEvaluation, LocalBuffers, StoredModel
 from .base_worker import BaseWorker, Turn
 
 log = logging.getLogger(__name__)

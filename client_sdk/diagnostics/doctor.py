@@ -38,6 +38,7 @@ from ..config.devices.choice import Devices
 from ..connection.enrolment import describe_server, recover
 from ..connection.ledger_keeper import require_no_gap
 from ..connection.renewal import describe_expiry
+from ..findings import Finding, fail_check
 from ..policy import Policy, check_membership
 from ..policy.code_approval import list_changed_tasks, load_policy
 from ..policy.ledger.split_change import describe_split_change
@@ -50,13 +51,12 @@ from ..storage.home import PIN_ROSTER_KEY, Credentials, SiteHome
 from ..studies.surveys import read_site_rules
 from ..task import Task
 from ..tasks.placement import find_torch_task
+from ..trainer.device_checks import check_device, check_listed_gpus, check_rehearsal
 from .doctor_algorithms import check_algorithms
 from .doctor_committee import examine_committee
 from .doctor_defaults import check_defaults
-from .doctor_devices import check_device, check_listed_gpus, check_rehearsal
 from .doctor_peers import examine_peers
 from .doctor_requirements import describe_requirements
-from .findings import Finding, fail_check
 
 WAIT_SECONDS: Final = 10.0  # timeout of each network check
 SCAN_SECONDS: Final = 10.0  # time for trying single examples of each dataset
@@ -276,7 +276,7 @@ def check_tasks(
 def _check_examples(name: str, task: Task, *, run_model: bool) -> list[Finding]:
     if (torch_task := find_torch_task(task)) is None:
         return []
-    from .example_scan import check_examples
+    from ..trainer.example_scan import check_examples
 
     try:
         return check_examples(f" of {name}", torch_task, SCAN_SECONDS, run_model=run_model)

@@ -9,8 +9,8 @@ from ...algorithms.description import list_needing_consent
 from ...algorithms.registry import BUILT_IN, find_algorithm, list_algorithms
 from ...core.name_lookup import nearest
 from ...errors import ConfigError
+from ..findings import Finding, fail_check
 from ..policy.algorithms import ORDINARY
-from .findings import Finding, fail_check
 
 
 def check_algorithms(allowed: Collection[str], *, hides_updates: bool = False) -> list[Finding]:

@@ -9,11 +9,11 @@ from ...privacy.committee.limits import TRUST_MODEL
 from ...privacy.committee.roster import NUM_MEMBERS, CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc
+from ..findings import Finding, fail_check
 from ..policy import Policy, check_membership
 from ..protection.committee.rosters import verify_rosters
 from ..rounds.transport.rpc import translate_rpc_errors
 from ..storage.home import Credentials, SiteHome
-from .findings import Finding, fail_check
 
 WAIT_SECONDS: Final = 10.0
 _NAME: Final = "committee"

@@ -8,10 +8,10 @@ from contextlib import suppress
 from ...errors import FoedusError
 from ...planning.consents import PLAIN
 from ...planning.requirements import Limit
+from ..findings import Finding
 from ..policy import Policy
 from ..storage.home import SiteHome
 from ..studies.overview import Study, list_studies
-from .findings import Finding
 
 _BUDGET = Limit("for no budget", 'max_epsilon = "none"', "--max-epsilon none")
 _APPROVAL = Limit("for no approvals", "approve_studies = false", "--no-approve-studies")

@@ -10,12 +10,12 @@ from typing import Final
 from ...errors import FoedusError, ProtocolError
 from ...privacy.pki.certificates import peer_name, read_identity
 from ..config import PeerSettings
+from ..findings import Finding, fail_check
 from ..policy import ANY_SITE, Policy, check_membership
 from ..protection.committee.links import LINK
 from ..rounds.peers.sender import DELIVER
 from ..rounds.transport.rpc import translate_rpc_errors
 from ..storage.home import Credentials, SiteHome
-from .findings import Finding, fail_check
 
 WAIT_SECONDS: Final = 10.0  # timeout for each peer
 MAX_PROBED: Final = 32  # neighbours contacted in one check

@@ -5,8 +5,8 @@ from __future__ import annotations
 from ...core.extensions import TABULAR_TASK
 from ...planning.consents import CONSENTS
 from ...planning.requirements import Limit
+from ..findings import Finding
 from ..policy import Policy
-from .findings import Finding
 
 
 def describe_requirements(policy: Policy) -> list[Finding]:

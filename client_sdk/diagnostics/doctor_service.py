@@ -19,13 +19,13 @@ from ...core.clock import SystemClock
 from ...core.files import write_private
 from ...core.supervision.service import read_failure
 from ...errors import FoedusError, StoreError
-from ..rounds.isolation.call import Call, Control, Interrupted
+from ..findings import Finding, fail_check
 from ..rounds.isolation.pool import WorkerPool
 from ..storage.home import SiteHome
 from ..storage.status_file import is_running, read_status
 from ..task import Task
 from ..tasks.placement import DeviceReport
-from .findings import Finding, fail_check
+from ..trainer.call import Call, Control, Interrupted
 
 POLL_SECONDS = 1.0
 _FINDINGS = TypeAdapter(list[Finding])

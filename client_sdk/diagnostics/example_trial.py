@@ -19,13 +19,13 @@ from ..data.cache import use_data_scope
 from ..data.held_out.overlap import SplitHistory, check_overlap
 from ..data.people.copies import choose_row_rule
 from ..policy.code_approval import load_policy
-from ..rounds.isolation.call import Call, Control
 from ..storage.home import SiteHome
 from ..studies.overview import Study
 from ..studies.surveys import Scope, list_scopes
 from ..task import Task, get_privacy_unit
 from ..tasks.column_check import describe_padding
 from ..tasks.placement import find_torch_task
+from ..trainer.call import Call, Control
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class FindFaults(Call[dict[Scope, str]]):
             return ""
         if hasattr(task, "ranks"):  # a cluster's model may not fit in this process
             return ""
-        from .example_scan import describe_training_fault  # imports torch
+        from ..trainer.example_scan import describe_training_fault  # imports torch
 
         return describe_training_fault(torch_task, compares_batches=self.compares_batches)
 

@@ -65,12 +65,8 @@ from ..protection.plain.preview import PlainPreview
 from ..protection.registry import begin_preview
 from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..rounds.code_report import describe_code
-from ..rounds.encoding import encode_upload
-from ..rounds.evaluation import evaluate_task, find_private_obstacle
 from ..rounds.isolation.site_tasks import load_site_task
 from ..rounds.loading import InstalledTask
-from ..rounds.private_metrics import add_default_privacy
-from ..rounds.validation import validate_result
 from ..storage.home import SiteHome
 from ..studies.size import read_public_terms, state_run
 from ..studies.surveys import read_site_rules
@@ -78,6 +74,10 @@ from ..task import LocalResult, TrainingJob, job_seed
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
 from ..tasks.placement import join_labels, report_device
+from ..trainer.encoding import encode_upload
+from ..trainer.evaluation import evaluate_task, find_private_obstacle
+from ..trainer.private_metrics import add_default_privacy
+from ..trainer.validation import validate_result
 from ..training.algorithm.features import list_features
 from ..training.algorithm.runner import train_model
 from ..training.algorithm.shared_noise import compute_clipped_sum

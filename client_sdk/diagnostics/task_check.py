@@ -28,19 +28,19 @@ from ...planning.layers import choose_layers, describe_head_only
 from ...planning.noise_limit import check_noise, compare_noise, measure_model
 from ...planning.outline import count_sites_needed, outline_round
 from ...protos.messages import LayerReport
-from ..rounds.evaluation import evaluate_task
-from ..rounds.isolation.call import NO_CONTROL
-from ..rounds.validation import validate_result
+from ..findings import Finding, fail_check
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
 from ..tasks.duration import estimate_seconds
 from ..tasks.layer_report import report_layers
 from ..tasks.placement import find_torch_task
 from ..tasks.repeats import require_person
 from ..tasks.survey import survey_task
+from ..trainer.call import NO_CONTROL
+from ..trainer.evaluation import evaluate_task
+from ..trainer.validation import validate_result
 from ..training.algorithm.runner import dp_sgd_parameters, train_model
 from ..training.algorithm.shared_noise import compute_clipped_sum
 from .example_trial import FindFaults
-from .findings import Finding, fail_check
 from .preview import resolve_plan
 
 if TYPE_CHECKING:
@@ -295,14 +295,14 @@ def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: 
 
 
 def _read_examples(report: TaskReport, task: TorchTask, seconds: float) -> None:
-    from .example_scan import check_examples
+    from ..trainer.example_scan import check_examples
 
     report.findings += check_examples("", task, seconds, run_model=False)
 
 
 def _check_examples(report: TaskReport, task: TorchTask, initial: Model, plan: Plan, seconds: float) -> None:
+    from ..trainer.example_scan import check_examples, scan_held_out_set, scan_training_set
     from ..training.conversion import load_model  # these import torch, which other tasks do not need
-    from .example_scan import check_examples, scan_held_out_set, scan_training_set
 
     if plan.example_privacy is None or task.train_function is not None:
         report.findings += check_examples("", task, seconds, run_model=True)
@@ -321,13 +321,10 @@ def _check_examples(report: TaskReport, task: TorchTask, initial: Model, plan: P
 
 def _check_augmentation(report: TaskReport, task: TorchTask, job: TrainingJob) -> None:
     """Say how often the frozen layers run if random augmentation keeps DP-SGD from caching them."""
-    from ..dpsgd.encoder_cache.augmentation import is_augmented
-    from ..dpsgd.encoder_cache.encoders import can_cache
+    from ..trainer.example_scan import is_cache_defeated
 
     terms = report.dp_sgd
-    if terms is None or not task.encoder_cache_bytes:
-        return
-    if not is_augmented(task.training_batches(job, task.checked_device, private=True)) or not can_cache(task.fresh()):
+    if terms is None or not task.encoder_cache_bytes or not is_cache_defeated(task, job):
         return
     num_steps = terms.steps * select_private_training(job).num_training_rounds
     num_passes = round(num_steps * terms.sampling_probability)

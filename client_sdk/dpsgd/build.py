@@ -10,7 +10,6 @@ from ..training.loading import Batches
 from ..training.spectral_norm import advance_spectral_norms, trains_spectral_norm
 from .checks.fixed_values import find_fixed_values
 from .checks.passes import trial_mode
-from .checks.probe import Runner
 from .checks.validation import ClippingPath, choose_path
 from .checks.weighting import settle_clipping
 from .encoder_cache.augmentation import is_augmented
@@ -19,6 +18,7 @@ from .encoder_cache.runner import open_cache
 from .encoder_cache.store import OutputStore
 from .loss.losses import Losses
 from .ranks import Ranks
+from .runner import Runner
 from .step import DpSgd
 from .tuning.step import RoundTuning
 

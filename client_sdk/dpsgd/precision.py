@@ -12,11 +12,11 @@ from torch import Tensor, nn
 
 from ..config.cluster import Precision
 from ..training.precision import autocast
-from .checks.probe import Runner
 from .gradients.per_sample_gradients import PerSampleGradient
 from .loss.losses import Losses
 from .paths.clipper import Clipper
 from .paths.clipping import ClipBound, ClippedSums
+from .runner import Runner
 
 LOSS_SCALE = 64.0  # a power of two, so that scaling is exact; float16 then holds gradient values from 1e-9 to 1e3
 

@@ -29,7 +29,6 @@ from .checks.doubts import collect_doubts, note_doubts
 from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
-from .checks.probe import Runner
 from .checks.stale_state import require_current_state
 from .checks.weight_origins import WeightOrigins
 from .checks.weighting import expects_weights, require_usable_weights
@@ -37,6 +36,7 @@ from .loading.failures import collect_failures
 from .loading.stacking import substitute_collate
 from .loss.losses import Losses
 from .paths.clipper import Clipper, trainable_parameters
+from .runner import Runner
 
 log = logging.getLogger(__name__)
 

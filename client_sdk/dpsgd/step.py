@@ -25,7 +25,6 @@ from .batching.feed import Feed, Share
 from .batching.padding import Padding
 from .batching.physical_batch import choose_limit
 from .checks.path_trial import BATCHED, VMAP
-from .checks.probe import Runner
 from .encoder_cache.encoders import can_cache
 from .encoder_cache.runner import EncoderCache
 from .loading.sampling import MicroBatch
@@ -44,6 +43,7 @@ from .paths.vmap_clipper import VmapClipper
 from .precision import ScaledClipper
 from .ranks import Ranks
 from .rehearsal import try_example
+from .runner import Runner
 from .slow_passes import SMALL_PASS, report_slow_passes
 from .tuning.step import RoundTuning
 from .units import UnitClipper

@@ -21,10 +21,10 @@ from ..rounds.download import fetch_model
 from ..rounds.executor import JobExecutor
 from ..rounds.isolation.site_tasks import read_layout
 from ..rounds.job import Job
-from ..rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ..rounds.task_thread import run_task_code
 from ..storage.layouts import LayoutStore
 from ..task import LocalResult
+from ..trainer.task_calls import LocalBuffers, StoredModel, Summary
 
 Admit = Callable[[], Awaitable[Layout]]  # checks a job against the policy and the budget, and returns its task's layout
 

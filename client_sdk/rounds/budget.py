@@ -56,10 +56,11 @@ from ..studies.entries import DisclosureKind
 from ..studies.gate import APPROVAL, StudyGate
 from ..studies.size import state_run
 from ..task import TrainingJob
+from ..trainer.call import NO_CONTROL, Control, Interrupted
+from ..trainer.task_calls import FingerprintSample, JobSettings, PlanDpSgd, RequirePerExample
+from .fingerprints import FingerprintSplit
 from .health import RESTORE, HealthCheck, report_fault
-from .isolation.call import NO_CONTROL, Control, Interrupted
 from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
-from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
 log = logging.getLogger(__name__)
 

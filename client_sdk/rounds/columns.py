@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import logging
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -16,40 +16,14 @@ import numpy as np
 from ...algorithms.scaling.comparison import MAX_LISTED, compare_columns
 from ...algorithms.scaling.histograms import NUM_BINS
 from ...core.logs import log_event
-from ...core.parameters import use_parameters
 from ..storage.columns import ColumnRecord, ColumnStore
-from ..task import Task
-from ..tasks.column_check import ColumnComparison, compare_task, list_column_names
+from ..trainer.call import Control, Interrupted
+from ..trainer.health_calls import CompareColumns, NameColumns
+from ..trainer.task_calls import StoredModel
 from .health import report_fault
-from .isolation.call import Call, Control, Interrupted
 from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
-from .task_calls import StoredModel
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class CompareColumns(Call[ColumnComparison]):
-    """Compare a sample of the task's training set with a scale. It does not use the server's weights."""
-
-    scale: tuple[float, ...]
-    parameters: dict[str, Any] = field(default_factory=dict)
-    noisy: bool = False
-
-    def perform(self, task: Task, control: Control) -> ColumnComparison:
-        with use_parameters(self.parameters):
-            return compare_task(task, self.scale, control.check, noisy=self.noisy)
-
-
-@dataclass(frozen=True, slots=True)
-class NameColumns(Call[tuple[str, ...]]):
-    """Return the names of the task's columns. It reads no record."""
-
-    parameters: dict[str, Any]
-
-    def perform(self, task: Task, _control: Control) -> tuple[str, ...]:
-        with use_parameters(self.parameters):
-            return list_column_names(task, only_declared=False)
 
 
 def compare_exactly(store: ColumnStore, task: SiteTask, control: Control, *, noisy: bool = False) -> tuple[str, ...]:

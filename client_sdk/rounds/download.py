@@ -33,10 +33,10 @@ from ..storage.bases import BaseStore
 from ..storage.home import SiteHome
 from ..tasks.personal.received import ReceivedStore
 from ..tasks.personal.store import PersonalRun, PersonalStore
+from ..trainer.task_calls import ListMissingTensors, LocalBuffers, StoredModel
 from ..training.algorithm.broadcast import require_broadcast_size
 from .isolation.site_tasks import SiteTask, call_task, read_layout
 from .job import Job
-from .task_calls import ListMissingTensors, LocalBuffers, StoredModel
 from .task_thread import run_task_code
 from .transport.backoff import Backoff
 from .transport.patches import rebuild_model, select_patches

@@ -25,18 +25,27 @@ from ..storage.columns import ColumnStore
 from ..storage.local_buffers import discard_local_buffers
 from ..storage.state_store import StateStore
 from ..task import JobOrigin, LocalResult, Measurement, TrainingJob
+from ..trainer.call import Call, Control
+from ..trainer.encoding import find_compressor, needs_dither
+from ..trainer.task_calls import (
+    Evaluate,
+    JobSettings,
+    LocalBuffers,
+    PlanDpSgd,
+    StoredModel,
+    Summary,
+    TrainModel,
+    TrainUpdate,
+)
 from .budget import PrivacyBudgets
 from .columns import ColumnCheck
 from .download import BaseFetcher
-from .encoding import find_compressor, needs_dither
 from .full_disk import require_room
 from .health import is_fault
-from .isolation.call import Call, Control
 from .isolation.site_tasks import SiteTask, call_task, read_layout
 from .job import Interrupted, Job
 from .policy_check import get_protection
 from .privacy_report import PrivacyReporter
-from .task_calls import Evaluate, JobSettings, LocalBuffers, PlanDpSgd, StoredModel, Summary, TrainModel, TrainUpdate
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)

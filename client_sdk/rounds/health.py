@@ -11,27 +11,21 @@ import hmac
 import logging
 import random
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
 from ...core.files import write
 from ...core.logs import log_event
-from ...core.memory import is_out_of_memory
-from ...core.parameters import use_parameters
 from ...core.review_rules import NOT_READY
 from ...errors import ConfigError, FoedusError, Objection, StoreError, TaskFailed
-from ...models.layout import stored_bytes
 from ...plan import LocalTraining
-from ..data.people.contents import reading_alike
 from ..policy.ledger.record_key import derive_secret
 from ..storage.data_samples import DataSample, SampleStore
 from ..storage.home import SiteHome
-from ..task import Task, get_layout
-from ..tasks.placement import find_torch_task
-from .isolation.call import Call, Control, Interrupted
-from .isolation.failures import redact_error
+from ..trainer.call import Control, Interrupted
+from ..trainer.failures import redact_error
+from ..trainer.health_calls import SAMPLE_SIZE, FitsDevice, SampleData
 from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
 
 log = logging.getLogger(__name__)
@@ -40,9 +34,6 @@ MAX_UNREADABLE = 16  # examples of the sample; the noise alone reaches this at o
 MAX_LOST = 10
 SPARE_BYTES = 1 << 20
 RESTORE = "restore the files or the mount; 'foedus site doctor' shows the errors"
-if TYPE_CHECKING:
-    from ..tasks.torch_task import TorchTask
-SAMPLE_SIZE = 32
 
 
 def draw_noise(seed: int) -> float:
@@ -143,78 +134,3 @@ class HealthCheck:
                 raise
             failure = error if isinstance(error, FoedusError) else redact_error(error)
             raise report_fault(self.task, f"{cause}: {failure}", failure.hint or RESTORE) from error
-
-
-@dataclass(frozen=True, slots=True)
-class SampleData(Call[DataSample | None]):
-    """Read a sample of the training or the held-out set. A stream or another kind of task gives None."""
-
-    training: LocalTraining
-    held_out: bool
-    seed: int
-
-    def perform(self, task: Task, control: Control) -> DataSample | None:
-        torch_task = find_torch_task(task)
-        if torch_task is None or torch_task.train_function is not None:
-            return None
-        get_layout(task, self.training)  # as in training, the model function is the first that may draw a split
-        with use_parameters(self.training.parameters):
-            examples = torch_task.open_records(held_out=self.held_out)
-            if examples is None:
-                return None
-            return read_sample(examples, self.seed, control.check)
-
-
-def read_sample(examples: Any, seed: int, check: Callable[[], None]) -> DataSample:
-    """Read one random example from each of ``SAMPLE_SIZE`` equal parts of a set."""
-    size, generator = len(examples), random.Random(seed)
-    count, num_unreadable = min(size, SAMPLE_SIZE), 0
-    with reading_alike(examples) as read:
-        for part in range(count):
-            check()
-            if read(generator.randrange(part * size // count, (part + 1) * size // count)) is None:
-                num_unreadable += 1
-    return DataSample(size, num_unreadable / max(1, count))
-
-
-@dataclass(frozen=True, slots=True)
-class FitsDevice(Call[bool]):
-    """Return whether the task's own model fits its device.
-
-    Building a large model takes long, so an allocation of its size stands in for it unless ``builds`` is set.
-    """
-
-    training: LocalTraining
-    evaluates: bool
-    builds: bool
-
-    def perform(self, task: Task, _control: Control) -> bool:
-        torch_task = find_torch_task(task)
-        if torch_task is None or hasattr(task, "ranks"):  # a cluster's model need not fit one device
-            return True
-        with use_parameters(self.training.parameters):
-            if not self.builds and _has_memory(lambda: _allocate(torch_task)):
-                return True
-            return _has_memory(lambda: self._build(torch_task))
-
-    def _build(self, task: TorchTask) -> None:
-        task.fresh().to(task.checked_device)
-        if self.evaluates:
-            task.rehearsals.has_evaluated = False
-            task.rehearse_evaluation()
-
-
-def _allocate(task: TorchTask) -> None:
-    import torch
-
-    if task.checked_device.type != "cpu":
-        torch.empty(sum(map(stored_bytes, task.layout().tensors)), dtype=torch.uint8, device=task.checked_device)
-
-
-def _has_memory(action: Callable[[], None]) -> bool:
-    """Ignore other errors: under the server's weights, a record may have left the device in an error state."""
-    try:
-        action()
-    except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-        return not is_out_of_memory(error) and not is_out_of_memory(error.__cause__ or error)
-    return True

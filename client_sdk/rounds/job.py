@@ -18,9 +18,9 @@ from ...protos.config_digest import training_sha256
 from ...protos.messages import Assignment, Refusal, Work
 from ..data.cache import DataScope
 from ..task import TrainingJob, job_seed, no_report
-from .isolation.call import Control
-from .isolation.call import Interrupted as Interrupted
-from .isolation.failures import redact_error
+from ..trainer.call import Control
+from ..trainer.call import Interrupted as Interrupted
+from ..trainer.failures import redact_error
 from .timing import JobTimer
 from .transport.backoff import Backoff
 

@@ -12,7 +12,7 @@ from ...core.files import write
 from ...errors import ConfigError, StoreError
 from ..config import SiteConfig, TaskEntry
 from ..config.devices.choice import UNSET, SiteDevice
-from ..config.devices.survey import find_obstacle, survey_gpus
+from ..config.devices.survey import find_obstacle, is_cuda_available, survey_gpus
 from ..config.devices.visibility import VISIBLE, read_visible
 from ..policy.current import open_policy
 from ..policy.tables.registered import load_data_settings
@@ -70,9 +70,7 @@ def require_gpu(home: SiteHome, config: SiteConfig, task: object) -> None:
         return
     if config.tasks[found.name].layout is not None and config.cluster.sbatch is not None:  # it trains on other machines
         return
-    import torch
-
-    if torch.cuda.is_available():
+    if is_cuda_available():
         with suppress(StoreError):
             write(home.gpu, b"", durable=False)
         return

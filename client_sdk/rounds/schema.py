@@ -4,30 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from ...core.logs import log_event
 from ...errors import FoedusError
 from ...protos.bounds import MAX_SCHEMA_BYTES, printable
 from ...protos.messages import TaskSchema
 from ..storage.home import SiteHome
-from ..task import Task
-from ..tasks.interchange.description import describe_task
-from .isolation.call import Call, Control
-from .isolation.failures import redact_error
+from ..trainer.call import Control
+from ..trainer.failures import redact_error
+from ..trainer.review_calls import DescribeTask
 from .isolation.site_tasks import SiteTask, call_task, get_name, refresh_task
 from .policy_check import check_description
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class DescribeTask(Call[str]):
-    """Return the schema of the task's model as JSON."""
-
-    def perform(self, task: Task, _control: Control) -> str:
-        return describe_task(task).to_json()
 
 
 async def build_schema(home: SiteHome, task: SiteTask, should_stop: Callable[[], bool]) -> TaskSchema:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from .isolation.failures import redact_error
+from ..trainer.failures import redact_error
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from ..dpsgd.batching.physical_batch import count_bytes
-from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.logging_watch import LoggingWatch
 from ..dpsgd.checks.path_trial import LOOP, VMAP
 from ..dpsgd.checks.synthetic import Fill, describe_shapes
@@ -27,6 +26,7 @@ from ..dpsgd.passes.fixed import FixedPass, Stack, divide_pass
 from ..dpsgd.passes.planning import Demand, TrialPlanner
 from ..dpsgd.passes.slot_check import Trial
 from ..dpsgd.passes.slots import draw_slots
+from ..dpsgd.paths.index_bounds import check_indices
 from ..dpsgd.vmap.group import ExampleGroup, open_group, unobserved
 from ..dpsgd.vmap.operations import MappedOperations
 from ..dpsgd.vmap.recurrent import RecurrentLayers

@@ -24,11 +24,11 @@ from ...errors import CannotLearn
 from ...metrics.layout import MAX_CURVES
 from ...metrics.predictions import CountedMetrics
 from ..config.cluster import Precision
-from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import read_templates
 from ..dpsgd.checks.synthetic import Fill, Source, synthesize
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
+from ..dpsgd.paths.index_bounds import check_indices
 from ..training.batch_types import batch_leaves, map_batch, to_device
 from ..training.datasets import distinct_examples
 from ..training.precision import autocast

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial, reduce
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -27,25 +27,27 @@ from ...privacy.events import PoissonSampledGaussian
 from ...privacy.mechanisms.gaussian import deviation, fresh_secret
 from ..data.held_out.seed import split_seed
 from ..dpsgd.calibration import require_charged
-from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
 from ..dpsgd.loading.failures import FailureLog
 from ..dpsgd.loading.sampling import MicroBatch, PoissonSampler, micro_batches
 from ..dpsgd.mechanism import GaussianNoise
+from ..dpsgd.paths.index_bounds import check_indices
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.batch_types import to_device
 from ..training.loading import Batches
 from ..training.rng import isolated_randomness
 from ..training.standardize import Standardize, list_layers, read_rows
 from ..training.trainer import module_mode
-from .torch_interface import TaskInterface
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
 
 _Encode = Callable[[Any], Floats]
 
 
 def train_or_measure(
-    task: TaskInterface,
+    task: TorchTask,
     received: Model,
     job: TrainingJob,
     terms: DpSgdParameters | None,
@@ -63,7 +65,7 @@ def train_or_measure(
     return replace(result, extras={**result.extras, HISTOGRAMS: histograms})
 
 
-def fit_own_scale(task: TaskInterface, model: Model) -> Model:
+def fit_own_scale(task: TorchTask, model: Model) -> Model:
     """Give a model that lacks a scale that of the task's training set, without noise, for training alone."""
     with _open_encoder(task, model) as encode:
         batches = islice(task.batches(task.train_data(), 256, task.checked_device).with_sizes(), MAX_UNITS)
@@ -72,7 +74,7 @@ def fit_own_scale(task: TaskInterface, model: Model) -> Model:
 
 
 def read_sample(
-    task: TaskInterface, module: nn.Module, size: int, check: Callable[[], None], *, held_out: bool = False
+    task: TorchTask, module: nn.Module, size: int, check: Callable[[], None], *, held_out: bool = False
 ) -> list[list[Floats]]:
     """Return the rows that each layer of the module receives, for each example of a random sample."""
     device, sample = task.checked_device, []
@@ -97,7 +99,7 @@ def sum_histograms(sample: Sequence[Sequence[Floats]], *, noisy: bool) -> Floats
 
 
 def _release(
-    task: TaskInterface, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
+    task: TorchTask, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
 ) -> tuple[Vector, int]:
     """Return the noisy mean histograms, and the size that the site reports."""
     sum_FH = _make_zeros(model)
@@ -164,7 +166,7 @@ def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -
 
 
 @contextmanager
-def _open_encoder(task: TaskInterface, model: Model) -> Iterator[_Encode]:
+def _open_encoder(task: TorchTask, model: Model) -> Iterator[_Encode]:
     """Yield a function that returns the histograms of what the task's loss passes to the layers for a batch."""
     with _open_reader(task, task.load_module(model)) as read:
         yield lambda batch: _encode(read(batch))
@@ -175,7 +177,7 @@ def _encode(inputs: Sequence[Floats]) -> Floats:
 
 
 @contextmanager
-def _open_reader(task: TaskInterface, module: nn.Module) -> Iterator[Callable[[Any], list[Floats]]]:
+def _open_reader(task: TorchTask, module: nn.Module) -> Iterator[Callable[[Any], list[Floats]]]:
     """Yield a function that returns the rows that the task's loss passes to each layer for a batch."""
     layers = list_layers(module)
     if not layers:

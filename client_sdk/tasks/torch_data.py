@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -45,7 +46,9 @@ from ..training.workers import WorkerOptions
 from .pooled_metrics import PooledMetrics
 from .target_probe import TargetProbe
 from .torch_classes import find_table, read_sets, renumber
-from .torch_interface import TaskInterface
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
 
 SAMPLE_SIZE = 64
 
@@ -54,7 +57,7 @@ SAMPLE_SIZE = 64
 class TaskData:
     """The datasets of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TaskInterface
+    task: TorchTask
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
         batches = self._open_batches(data, batch_size, device, seed)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
@@ -45,16 +46,18 @@ from ..training.trainer import (
 )
 from .recipe import apply_settings
 from .torch_data import TaskData
-from .torch_interface import TaskInterface
 from .torch_rehearsal import take_step
 from .typical import keep_typical
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
 
 
 @dataclass(frozen=True, slots=True)
 class TaskDpSgd:
     """The private training of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TaskInterface
+    task: TorchTask
 
     def calibrate(self, job: TrainingJob) -> DpSgdParameters:
         if job.privacy is None:

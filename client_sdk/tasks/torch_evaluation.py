@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -23,7 +23,6 @@ from ...metrics.reported import flatten_metrics
 from ..config.cluster import Precision
 from ..config.data_rules import get_data_rules
 from ..data.people.identifiers import People
-from ..dpsgd.checks.index_bounds import OutOfRange, check_indices
 from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
@@ -32,6 +31,7 @@ from ..dpsgd.loss.class_weights import PublicWeights
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.losses import NEEDS_BATCH
 from ..dpsgd.paths.clipping import disable_tf32
+from ..dpsgd.paths.index_bounds import OutOfRange, check_indices
 from ..losses import predict
 from ..task import Measurement, compares_with_constant, evaluates_unpadded
 from ..training.datasets import distinct_examples
@@ -46,32 +46,15 @@ from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResult, Replicas, copy_batch
 
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
+
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 OnError = Callable[[str, Exception], None]  # receives the name of a log event, and its error
 
 _HINT = "give the task an evaluation_loss that accepts held-out batches"
-
-
-class EvaluatedTask(Protocol):
-    """The part of a ``TorchTask`` that defines its evaluation."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def loss(self) -> Loss: ...
-    @property
-    def evaluation_loss(self) -> Loss | None: ...
-    @property
-    def metrics(self) -> Metrics | None: ...
-    @property
-    def precision(self) -> Precision: ...
-    @property
-    def public_class_weights(self) -> bool: ...
-    @property
-    def person(self) -> Any: ...
-    def find_units(self, examples: Any, check: Callable[[], None]) -> People | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +80,7 @@ class Evaluator:
     has_people: bool
 
     @staticmethod
-    def for_task(task: EvaluatedTask) -> Evaluator:
+    def for_task(task: TorchTask) -> Evaluator:
         """Return the evaluator of a task. The training loss need not accept held-out batches if there are metrics."""
         own = task.evaluation_loss
         is_optional = own is None and task.metrics is not None

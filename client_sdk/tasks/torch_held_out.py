@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
@@ -36,15 +36,17 @@ from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
 from .torch_evaluation import Evaluator, SeparateEvaluation, log_first_errors
-from .torch_interface import TaskInterface
 from .torch_rehearsal import rehearse_evaluation
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
 
 
 @dataclass(frozen=True, slots=True)
 class TaskEvaluation:
     """The evaluation of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TaskInterface
+    task: TorchTask
 
     def evaluate(self, model: Model, check: Callable[[], None]) -> Measurement:
         self.task.layout()  # as in training, the model function is the first that may draw a split and cache it

@@ -18,12 +18,12 @@ from ...errors import CannotLearn, ConfigError
 from ...models.layout import Layout
 from ..config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from ..dpsgd.checks.faults import MACHINE_FAULT, is_machine_error
-from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import SEE_TRACEBACK, read_templates
 from ..dpsgd.checks.weight_origins import WeightOrigins
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
 from ..dpsgd.loss.class_weights import DECLARE, MAKE_PUBLIC
+from ..dpsgd.paths.index_bounds import check_indices
 from ..dpsgd.step import DpSgd
 from ..dpsgd.tuning.step import RoundTuning
 from ..task import TrainingJob

@@ -16,8 +16,6 @@ with explain_imports():
     from torch import nn
     from torch.utils.data import default_collate
 
-from torch import nn
-
 from ...errors import ConfigError
 from ...metrics.layout import CountLayout
 from ...models.base_state import BaseState, get_run_head
@@ -66,11 +64,11 @@ from .torch_data import TaskData
 from .torch_dp_sgd import TaskDpSgd
 from .torch_evaluation import Evaluator
 from .torch_held_out import TaskEvaluation
-from .torch_interface import Train as Train
 from .torch_training import TaskTraining
 
 BUILD_SEED = SPLIT_SEED  # wherever no job supplies a seed; a split that the model function draws is then the same
 
+Train = Callable[[nn.Module, Any, TrainingJob], tuple[int, Mapping[Any, Any]]]
 TensorStyle = Literal["colwise", "rowwise", "sequence", "vocabulary", "colwise_gather_output", "rowwise_split_input"]
 
 

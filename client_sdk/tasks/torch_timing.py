@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -28,8 +28,10 @@ from ..training.rng import isolated_randomness
 from ..training.trainer import module_mode
 from .recipe import apply_settings
 from .torch_dp_sgd import TaskDpSgd
-from .torch_interface import TaskInterface
 from .typical import is_common, list_typical, round_size
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
 
 _FEWEST_COPIES, _MOST_COPIES = 24, 256
 _TIMED_SECONDS = 1.0  # the aim for the step with the most copies
@@ -45,7 +47,7 @@ class _Speed:
     forward: float
 
 
-def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: float | None) -> float:
+def estimate_training_seconds(task: TorchTask, job: TrainingJob, noise: float | None) -> float:
     """Return the time for all rounds of a job's run without loading data, or 0 if no synthetic values suit the task."""
     data = task.training_batches(apply_settings(task.recipe, job), task.checked_device, private=True)
     indices, num_alike = list_typical(data)
@@ -76,7 +78,7 @@ def estimate_training_seconds(task: TaskInterface, job: TrainingJob, noise: floa
     return seconds + speed.setup + num_passes * num_examples * speed.forward
 
 
-def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches, batch_size: int) -> _Speed | None:
+def _measure_speed(task: TorchTask, job: TrainingJob, data: Batches, batch_size: int) -> _Speed | None:
     module = task.fresh().to(data.device)
     state = ModelState(module, parameters=False)  # the model function may return the same module every time
     runner = AutocastRunner(module, task.precision, data.device)
@@ -97,7 +99,7 @@ def _measure_speed(task: TaskInterface, job: TrainingJob, data: Batches, batch_s
         state.restore()
 
 
-def _time_steps(task: TaskInterface, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> _Speed:
+def _time_steps(task: TorchTask, job: TrainingJob, runner: AutocastRunner, copies: Batches) -> _Speed:
     assert job.privacy is not None  # noqa: S101  (the caller has calibrated it)
     size = copies.batch_size
     terms = DpSgdParameters(job.privacy, 4 * size, size, steps=1, noise_multiplier=1.0)

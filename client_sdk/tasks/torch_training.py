@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 from torch import nn
 
@@ -34,14 +35,16 @@ from .recipe import apply_schedule
 from .torch_columns import train_or_measure
 from .torch_data import TaskData
 from .torch_dp_sgd import TaskDpSgd
-from .torch_interface import TaskInterface, Train
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask, Train
 
 
 @dataclass(frozen=True, slots=True)
 class TaskTraining:
     """The training loop of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TaskInterface
+    task: TorchTask
 
     def run(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
         """Train with the built-in loop, which uses DP-SGD if there are ``terms``."""

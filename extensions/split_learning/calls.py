@@ -6,11 +6,11 @@ import hashlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...client_sdk.rounds.encoding import update_blocks
-from ...client_sdk.rounds.isolation.call import Call, Control, Interrupted
-from ...client_sdk.rounds.task_calls import JobSettings, StoredModel, Summary
-from ...client_sdk.rounds.validation import validate_measurement
 from ...client_sdk.task import Task
+from ...client_sdk.trainer.call import Call, Control, Interrupted
+from ...client_sdk.trainer.encoding import update_blocks
+from ...client_sdk.trainer.task_calls import JobSettings, StoredModel, Summary
+from ...client_sdk.trainer.validation import validate_measurement
 from ...client_sdk.training.frozen_source import guard_base
 from ...core.files import atomic_write
 from ...core.parameters import use_parameters

@@ -11,11 +11,11 @@ from pathlib import Path
 from ...client_sdk.rounds.executor import JobExecutor
 from ...client_sdk.rounds.isolation.site_tasks import call_task
 from ...client_sdk.rounds.job import Refused
-from ...client_sdk.rounds.task_calls import JobSettings, Summary
 from ...client_sdk.rounds.task_thread import run_task_code
 from ...client_sdk.rounds.transport.backoff import Backoff
 from ...client_sdk.rounds.transport.transfer import Connect, is_retryable
 from ...client_sdk.studies.entries import DisclosureKind
+from ...client_sdk.trainer.task_calls import JobSettings, Summary
 from ...core.logs import log_event
 from ...errors import ConnectionFailed
 from ...plan import SplitLearning

@@ -17,11 +17,11 @@ from ...client_sdk.rounds.download import BaseFetcher, fetch_model
 from ...client_sdk.rounds.isolation.site_tasks import SiteTask, SiteWorkers, call_task, refresh_task
 from ...client_sdk.rounds.job import Interrupted, Job, Refused, build_refusal, build_training_job
 from ...client_sdk.rounds.policy_check import check_assignment
-from ...client_sdk.rounds.task_calls import JobSettings, Summary
 from ...client_sdk.rounds.task_thread import run_task_code
 from ...client_sdk.rounds.transport.transfer import Connect, upload
 from ...client_sdk.storage.home import SiteHome
 from ...client_sdk.storage.payload import UploadPayload
+from ...client_sdk.trainer.task_calls import JobSettings, Summary
 from ...core.logs import log_event
 from ...errors import (
     AccessDenied,

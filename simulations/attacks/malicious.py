@@ -15,7 +15,6 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from ...client_sdk.rounds.evaluation import SplitTask
 from ...client_sdk.task import (
     DpSgdParameters,
     LocalResult,
@@ -26,6 +25,7 @@ from ...client_sdk.task import (
     get_privacy_unit,
     job_seed,
 )
+from ...client_sdk.trainer.evaluation import SplitTask
 from ...client_sdk.training.algorithm.runner import train_model
 from ...client_sdk.training.schedule import track_steps
 from ...errors import ConfigError

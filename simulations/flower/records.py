@@ -18,8 +18,8 @@ with explain_imports():
 
 from ...algorithms.extras import list_uploads
 from ...algorithms.interface import Tensors
-from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import LocalResult
+from ...client_sdk.trainer.validation import validate_result
 from ...errors import InvalidUpdate, LayoutMismatch
 from ...metrics.reported import flatten_metrics, keep_finite
 from ...models.layout import Layout, Role, TensorSpec, infer_layout

@@ -12,9 +12,9 @@ import numpy as np
 from ...aggregators.registry import aggregator_for
 from ...algorithms.interface import Tensors
 from ...client_sdk.data.held_out.overlap import SplitHistory
-from ...client_sdk.rounds.evaluation import evaluate_task
-from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import JobOrigin, LocalResult, Measurement, Task, TrainingJob
+from ...client_sdk.trainer.evaluation import evaluate_task
+from ...client_sdk.trainer.validation import validate_result
 from ...client_sdk.training.algorithm.runner import train_model
 from ...core.parameters import use_parameters
 from ...metrics.layout import Counts

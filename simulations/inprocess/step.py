@@ -17,8 +17,8 @@ from ...algorithms.interface import Tensors
 from ...algorithms.interface.server_round import Trend
 from ...algorithms.registry import algorithm_for
 from ...algorithms.tuning.run_structure import get_structure
-from ...client_sdk.rounds.encoding import encode_result
 from ...client_sdk.task import LocalResult
+from ...client_sdk.trainer.encoding import encode_result
 from ...core.files import disable_fsync, remove_path, storage_errors
 from ...errors import ProtocolError, TooFewUpdates
 from ...models.layout import Layout, drop_frozen

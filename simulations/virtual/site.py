@@ -18,8 +18,6 @@ from ...algorithms.interface import Tensors
 from ...client_sdk.connection.base_worker import BaseWorker, Turn
 from ...client_sdk.data.cache import read_data_once
 from ...client_sdk.data.held_out.overlap import SplitHistory
-from ...client_sdk.rounds.encoding import build_upload_header, encode_upload, find_compressor
-from ...client_sdk.rounds.evaluation import evaluate_task
 from ...client_sdk.rounds.gossip.merge_ledger import MergeLedger, open_merge_ledger
 from ...client_sdk.rounds.gossip.model_store import GossipStore
 from ...client_sdk.rounds.gossip.peer import NOT_EVALUATED, Peer
@@ -28,10 +26,12 @@ from ...client_sdk.rounds.job import Job, build_training_job
 from ...client_sdk.rounds.task_thread import run_task_code
 from ...client_sdk.rounds.transport.patches import select_patches
 from ...client_sdk.rounds.transport.transfer import MODELS_KEPT
-from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.storage.local_buffers import restore_local_buffers, save_local_buffers
 from ...client_sdk.storage.state_store import StateStore
 from ...client_sdk.task import JobOrigin, LocalResult, Measurement, Task, job_seed, no_check
+from ...client_sdk.trainer.encoding import build_upload_header, encode_upload, find_compressor
+from ...client_sdk.trainer.evaluation import evaluate_task
+from ...client_sdk.trainer.validation import validate_result
 from ...client_sdk.training.algorithm.initial_model import prepare_initial
 from ...client_sdk.training.algorithm.runner import train_model
 from ...core.clock import Clock, ManualClock

@@ -7,11 +7,11 @@ import threading
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.rounds.encoding import update_blocks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.client_sdk.tasks.sklearn_task import sklearn_task
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.trainer.encoding import update_blocks
 from foedus.models.layout import Role
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import LocalTraining

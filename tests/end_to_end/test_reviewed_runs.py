@@ -134,7 +134,7 @@ def test_a_quorum_does_without_a_refusing_site_that_the_minimum_counts(federatio
 
 
 def test_a_run_stops_early_if_its_held_out_sets_give_no_metrics(tmp_path, monkeypatch):
-    monkeypatch.setattr("foedus.client_sdk.rounds.evaluation._MIN_COUNT", 12)  # so that no noise passes for examples
+    monkeypatch.setattr("foedus.client_sdk.trainer.evaluation._MIN_COUNT", 12)  # so that no noise passes for examples
     tasks = {site: make_task(seed, 30, test_data=lambda: make_rows(9, 1)) for seed, site in enumerate(TASKS)}
     plan = PLAN | {"rounds": 40, "evaluation": {"every": 2}}
     with foedus.local_federation(tasks, policy=BUDGET, folder=tmp_path / "federation") as federation:

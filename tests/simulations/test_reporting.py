@@ -76,7 +76,7 @@ def test_reported_metrics_are_the_exact_ones_with_noise(keys):
 def test_a_large_model_is_kept_twice_and_evaluated_on_request(monkeypatch):
     monkeypatch.setattr(ledger, "MAX_KEPT_BYTES", 1)
     with monkeypatch.context() as patch:
-        patch.setattr("foedus.client_sdk.rounds.evaluation.evaluate_units", None)
+        patch.setattr("foedus.client_sdk.trainer.evaluation.evaluate_units", None)
         history = run(privacy=PRIVACY)
         stored = pickle.loads(pickle.dumps(history))  # noqa: S301
     assert stored.rounds == history.rounds

@@ -53,7 +53,7 @@ PRELOADED = {
     "foedus": (
         "foedus.cli",
         "foedus.client_sdk.commands.site",
-        "foedus.client_sdk.rounds.isolation.host",
+        "foedus.client_sdk.trainer.host",
         "foedus.client_sdk.site",
         "foedus.client_sdk.tasks.array_task",
         "foedus.server.app",

@@ -12,7 +12,7 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.overrides import TorchFunctionMode
 
 from ....errors import ConfigError
-from ...dpsgd.checks.index_bounds import OutOfRange, check_indices
+from ...dpsgd.paths.index_bounds import OutOfRange, check_indices
 from ...tasks.torch_task import BUILD_SEED, TorchTask
 from ...training.batch_types import batch_leaves, to_device
 from ...training.rng import isolated_randomness

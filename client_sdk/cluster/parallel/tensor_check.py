@@ -20,7 +20,7 @@ from torch.distributed.tensor.parallel import loss_parallel
 
 from ....core.memory import trim_heap
 from ....errors import ConfigError
-from ...dpsgd.checks.index_bounds import check_indices
+from ...dpsgd.paths.index_bounds import check_indices
 from ...tasks.torch_task import TorchTask
 from ...training.batch_types import map_batch, to_device
 from ...training.conversion import HALF

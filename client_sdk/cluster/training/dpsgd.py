@@ -20,14 +20,14 @@ from torch.distributed.tensor import DTensor
 from ....privacy.mechanisms.gaussian import fresh_secret
 from ...data.people.identifiers import People
 from ...dpsgd.build import build_dp_sgd
-from ...dpsgd.checks.index_bounds import check_indices
-from ...dpsgd.checks.probe import Runner
 from ...dpsgd.checks.validation import infer_example_losses
 from ...dpsgd.encoder_cache.store import OutputStore
 from ...dpsgd.loss.losses import Losses
 from ...dpsgd.noise.buckets import Partition
 from ...dpsgd.paths.clipper import Clipper, trainable_parameters
+from ...dpsgd.paths.index_bounds import check_indices
 from ...dpsgd.ranks import Ranks
+from ...dpsgd.runner import Runner
 from ...dpsgd.step import DpSgd
 from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.vmap.group import get_mapping_group

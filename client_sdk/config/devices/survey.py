@@ -43,6 +43,13 @@ class Advice:
     hint: str
 
 
+def is_cuda_available() -> bool:
+    """Return whether PyTorch can use a GPU, without the delay of ``nvidia-smi``."""
+    import torch
+
+    return torch.cuda.is_available()
+
+
 def survey_gpus() -> Survey:
     """Ask PyTorch and ``nvidia-smi``, which also knows the GPUs that a CPU build of PyTorch does not see."""
     import torch

@@ -39,8 +39,6 @@ from ...policy.review import review_plan
 from ...rounds.budget import PrivacyBudgets
 from ...rounds.code_report import describe_code
 from ...rounds.columns import prepare_review
-from ...rounds.isolation.call import Control, Interrupted
-from ...rounds.isolation.failures import redact_error
 from ...rounds.isolation.site_tasks import SiteTask, call_task, read_ported, refresh_task
 from ...storage.columns import ColumnStore
 from ...storage.outbox import Outbox
@@ -54,11 +52,13 @@ from ...studies.review_notes import ReviewNotes, read_notes, save_notes
 from ...studies.secret_runs import review_initial_model
 from ...studies.size import PublicTerms, round_use
 from ...studies.surveys import SurveyStore, needs_survey
+from ...trainer.call import Control, Interrupted
+from ...trainer.failures import redact_error
+from ...trainer.review_calls import RequireHeldOutPerson
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
 from .task_facts import (
-    RequireHeldOutPerson,
     observe_model,
     plan_noised_sums,
     plan_training,

@@ -3,34 +3,17 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
 
 from ....core.logs import log_event
-from ....core.parameters import use_parameters
 from ....errors import BaseUnavailable, Objection
 from ....models.base_state import FIX, BaseState
-from ....plan import LocalTraining, Plan
-from ...rounds.isolation.call import Call, Control, Interrupted
-from ...rounds.isolation.failures import redact_error
+from ....plan import Plan
 from ...rounds.isolation.site_tasks import SiteTask, call_task
-from ...task import Task
-from ...tasks.interchange.modules import find_torch_task
+from ...trainer.call import Control, Interrupted
+from ...trainer.failures import redact_error
+from ...trainer.review_calls import CompareBase
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class CompareBase(Call[str]):
-    """Return how the task's base differs from these fingerprints, or ""."""
-
-    training: LocalTraining
-    base_state: str
-
-    def perform(self, task: Task, _control: Control) -> str:
-        if (torch_task := find_torch_task(task)) is None:
-            return ""
-        with use_parameters(self.training.parameters):  # they may select the model
-            return torch_task.compare_base(self.base_state)
 
 
 def review_base(task: SiteTask, plan: Plan, base_state: str, control: Control) -> list[Objection]:

@@ -11,14 +11,14 @@ from ....errors import Objection
 from ....plan import LocalTraining
 from ....planning.notices.class_names import RENUMBERED
 from ....protos.objections import LABELS_CONFLICT, is_outranked
-from ...rounds.isolation.call import Control, Interrupted
-from ...rounds.isolation.failures import redact_error
 from ...rounds.isolation.site_tasks import SiteTask, call_task, get_name
-from ...rounds.isolation.task_spec import ReadClasses
 from ...storage.home import SiteHome
 from ...storage.run_labels import LabelStore
 from ...studies.review import RunRequest
 from ...tasks.class_notes import explain_objection
+from ...trainer.call import Control, Interrupted
+from ...trainer.failures import redact_error
+from ...trainer.review_calls import ReadClasses
 from ...training.class_numbering import CONFLICT, MATCHED, UNKNOWN, TaskClasses, compare_classes
 
 log = logging.getLogger(__name__)

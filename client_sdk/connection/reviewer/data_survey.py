@@ -22,15 +22,16 @@ from ...policy.ledger.ledger import Ledger
 from ...policy.ledger.paid_records import Records, read_records
 from ...policy.site_ledger import open_ledger
 from ...rounds.columns import compare_exactly
-from ...rounds.isolation.call import NO_CONTROL, Call, Control, Interrupted
+from ...rounds.fingerprints import FingerprintSplit
 from ...rounds.isolation.pool import WorkerPool
 from ...rounds.isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name, refresh_task
-from ...rounds.isolation.task_spec import LoadTask, SiteFile, SurveyData
-from ...rounds.task_calls import FingerprintSplit
+from ...rounds.isolation.task_spec import LoadTask, SiteFile
 from ...storage.columns import ColumnStore
 from ...storage.home import SiteHome
 from ...studies.surveys import Scope, SurveyStore, needs_survey
 from ...tasks.entry import code_sha256
+from ...trainer.call import NO_CONTROL, Call, Control, Interrupted
+from ...trainer.review_calls import SurveyData
 
 log = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from ....errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefu
 from ....protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
 from ....protos.objections import hash_review, list_refusing
 from ...data.cache import read_data_once
-from ...rounds.isolation.call import Control, Interrupted
-from ...rounds.isolation.failures import redact_error
 from ...rounds.task_thread import run_task_code
 from ...studies.review_notes import remove_notes
+from ...trainer.call import Control, Interrupted
+from ...trainer.failures import redact_error
 from .assessment import Assessor
 
 log = logging.getLogger(__name__)

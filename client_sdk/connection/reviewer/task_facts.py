@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import hmac
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from ....algorithms.personalised import find_personal
 from ....algorithms.private_training.selection import select_private_training
-from ....core.parameters import use_parameters
 from ....errors import ConfigError
-from ....plan import LocalTraining, Plan
+from ....plan import Plan
 from ....planning.noise_limit import has_noise_limit
 from ....planning.outline import outline_round
 from ....privacy.events import Event, event_from_json
@@ -19,65 +18,24 @@ from ....privacy.secagg.client.dp_events import make_example_event
 from ....protos.messages import LayerReport
 from ...policy.ledger.record_key import derive_secret
 from ...policy.ledger.reservations import PlannedUse
-from ...rounds.evaluation import SplitTask
 from ...rounds.health import draw_noise
-from ...rounds.isolation.call import Call, Control, Interrupted
 from ...rounds.isolation.site_tasks import SiteTask, call_task, read_layout
-from ...rounds.private_metrics import find_default_obstacle
-from ...rounds.task_calls import DescribeEvaluation, JobSettings, ListDoubts, PlanDpSgd
 from ...storage.home import SiteHome
 from ...studies.cost import RunWork, plan_rounds
 from ...studies.review import RunRequest, TaskTraits
-from ...task import Task, job_seed
-from ...tasks.duration import estimate_seconds
-from ...tasks.layer_report import report_layers, report_size
-from ...tasks.repeats import require_person
-from ...training.algorithm.structure import read_structure
+from ...task import job_seed
+from ...trainer.call import Control, Interrupted
+from ...trainer.private_metrics import find_default_obstacle
+from ...trainer.review_calls import (
+    ChecksSplit,
+    EstimateSeconds,
+    ReadStructure,
+    ReportLayers,
+    ReportSize,
+)
+from ...trainer.task_calls import DescribeEvaluation, JobSettings, ListDoubts, PlanDpSgd
 
 _FEWEST_DOUBLINGS, _MOST_DOUBLINGS = 4, 31  # of the seconds that a review states
-
-
-@dataclass(frozen=True, slots=True)
-class ChecksSplit(Call[bool]):
-    """Return whether the task can compare its training and held-out records."""
-
-    def perform(self, task: Task, _control: Control) -> bool:
-        return isinstance(task, SplitTask)
-
-
-@dataclass(frozen=True, slots=True)
-class RequireHeldOutPerson(Call[None]):
-    """Raise ``ConfigError`` if the held-out set has repeated people, and the task names no ``person``."""
-
-    training: LocalTraining
-
-    def perform(self, task: Task, _control: Control) -> None:
-        with use_parameters(self.training.parameters):
-            require_person(task, training=False)
-
-
-@dataclass(frozen=True, slots=True)
-class ReadStructure(Call[str]):
-    """Return the result of ``read_structure``."""
-
-    job: JobSettings
-
-    def perform(self, task: Task, control: Control) -> str:
-        return read_structure(task, self.job.to_job(control))
-
-
-@dataclass(frozen=True, slots=True)
-class ReportLayers(Call[LayerReport]):
-    """Return the result of ``report_layers``."""
-
-    activity = "choosing the layers to train"
-
-    plan_json: str
-    job: JobSettings
-    num_sites: int
-
-    def perform(self, task: Task, control: Control) -> LayerReport:
-        return report_layers(task, Plan.model_validate_json(self.plan_json), self.job.to_job(control), self.num_sites)
 
 
 def read_layers(task: SiteTask, request: RunRequest, site: str, control: Control) -> LayerReport:
@@ -89,35 +47,12 @@ def read_layers(task: SiteTask, request: RunRequest, site: str, control: Control
     return call_task(task, ReportLayers(plan.model_dump_json(), job, request.num_sites), control)
 
 
-@dataclass(frozen=True, slots=True)
-class ReportSize(Call[int]):
-    """Return the result of ``report_size``."""
-
-    job: JobSettings
-
-    def perform(self, task: Task, control: Control) -> int:
-        return report_size(task, self.job.to_job(control))
-
-
 def read_size(task: SiteTask, request: RunRequest, site: str, control: Control) -> int:
     """Return the site's rounded size if the run has yet to be compared with the noise limit, and otherwise 0."""
     plan = request.plan
     if not has_noise_limit(plan) or request.rounds_done or request.rounds_trained:
         return 0
     return call_task(task, ReportSize(_describe_job(plan, request.run, plan.rounds, site, 1)), control)
-
-
-@dataclass(frozen=True, slots=True)
-class EstimateSeconds(Call[float]):
-    """Return the result of ``estimate_seconds``."""
-
-    activity = "timing a step"
-
-    job: JobSettings
-    noise: float
-
-    def perform(self, task: Task, control: Control) -> float:
-        return estimate_seconds(task, self.job.to_job(control), self.noise)
 
 
 def time_training(home: SiteHome, task: SiteTask, request: RunRequest, site: str, control: Control) -> int:

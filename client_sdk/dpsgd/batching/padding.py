@@ -22,16 +22,17 @@ from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import CPU, Batches
 from ...training.rng import seed_everything
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
-from ..checks.index_bounds import check_indices
-from ..checks.probe import Noiseless, Runner, randomize
+from ..checks.probe import Noiseless, randomize
 from ..gradients.model_state import ModelState
 from ..loading.failures import release_frames
 from ..loading.outline import Outline
 from ..loss.losses import Losses
 from ..paths.clipper import trainable_parameters
 from ..paths.clipping import ClipBound
+from ..paths.index_bounds import check_indices
 from ..paths.vmap_clipper import VmapClipper
 from ..paths.vmap_forward import forward_apart
+from ..runner import Runner
 from ..vmap.group import open_group
 from ..vmap.stacks import list_stackable, stack
 

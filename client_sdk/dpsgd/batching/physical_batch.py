@@ -34,7 +34,7 @@ from ..checks.faults import explain_machine_fault, find_working_example
 from ..checks.logging_watch import find_logging
 from ..checks.metadata import strip_metadata
 from ..checks.passes import open_passes
-from ..checks.probe import Runner, spread_indices
+from ..checks.probe import spread_indices
 from ..checks.synthetic import describe_shapes, stack_singles
 from ..encoder_cache.encoders import can_cache
 from ..gradients.model_state import ModelState, local_values
@@ -45,6 +45,7 @@ from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..paths.clipping import ClipBound
 from ..paths.vmap_clipper import VmapClipper
 from ..paths.vmap_forward import forward_apart
+from ..runner import Runner
 from ..vmap.group import open_group
 from ..vmap.stacks import stack
 

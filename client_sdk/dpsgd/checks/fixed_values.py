@@ -25,9 +25,10 @@ from ...training.loading import Batches
 from ..gradients.provenance import list_inputs, list_tensors
 from ..loss.losses import Losses
 from ..paths.clipper import trainable_parameters
+from ..runner import Runner
 from .doubts import note_doubts
 from .passes import open_passes, read_templates, trial_mode
-from .probe import Runner, randomize
+from .probe import randomize
 
 _Table = nn.Embedding | nn.EmbeddingBag
 

@@ -17,8 +17,8 @@ from ...training.trainer import Loss
 from ..gradients.model_state import ModelState
 from ..gradients.provenance import force_eager, list_inputs, list_tensors
 from ..loss.losses import Losses
+from ..runner import Runner
 from ..vmap.allow_list import LOSSES
-from .probe import Runner
 
 _READS = frozenset({"item", "tolist", "numpy", "__array__", "__int__", "__float__", "__repr__", "__format__"})
 _LOSSES = frozenset(LOSSES.split())

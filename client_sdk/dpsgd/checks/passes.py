@@ -26,8 +26,9 @@ from ..loss.class_weights import read_shares
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..paths.clipping import ClipBound
-from .index_bounds import OutOfRange
-from .probe import Noiseless, Runner, spread_indices
+from ..paths.index_bounds import OutOfRange
+from ..runner import Runner
+from .probe import Noiseless, spread_indices
 from .synthetic import Template, describe_schema
 from .value_reads import ValueReads, trace_value_reads
 

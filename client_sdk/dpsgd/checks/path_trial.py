@@ -21,14 +21,15 @@ from ..gradients.model_state import ModelState
 from ..loading.failures import release_frames
 from ..loss.losses import Losses
 from ..paths.clipping import ClipBound, ClippedSums
+from ..paths.index_bounds import check_indices
 from ..paths.vmap_forward import forward_apart
+from ..runner import Runner
 from ..vmap.group import UnbatchableError, open_group
 from ..vmap.stacks import stack
-from .index_bounds import check_indices
 from .logging_watch import find_logging
 from .metadata import ignores_metadata, strip_metadata
 from .passes import open_passes, read_templates
-from .probe import Probe, Runner
+from .probe import Probe
 from .synthetic import FILLS, Fill, can_synthesize, describe_shapes, imitate, stack_singles
 
 BATCHED, VMAP, LOOP = "batched", "vmap", "one example at a time"

@@ -7,7 +7,6 @@ LoRA's initial B, hides every layer before it. An example that raises is passed 
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -32,61 +31,17 @@ from ..gradients.provenance import force_eager
 from ..loading.sampling import concatenate, group_by_shape
 from ..loss.class_weights import ClassWeights
 from ..loss.losses import Losses
-from ..paths.clipper import Clipper, GhostClipper, trainable_parameters
+from ..paths.clipper import trainable_parameters
 from ..paths.clipping import ClipBound, ClippedSums
 from ..paths.hooks import UnbatchableError
-from ..paths.vmap_clipper import VmapClipper
+from ..runner import Runner
 from .digests import describe_settings, hash_batch, hash_module, hash_shards
-from .index_bounds import check_indices
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4
 _MAX_HASHED_BYTES = 64 << 20  # hashing a larger model would page in all of a memory-mapped base
 _NORMALIZED = ClipBound(1e-3)  # clips almost every gradient, so that all examples weigh the same in a comparison
 _DRAWS = {"rand": 0.75, "rand_like": 0.75, "bernoulli": 1, "bernoulli_": 1, "randn": 0, "randn_like": 0}
-
-
-class Runner:
-    """Runs a model in one process. A cluster overrides the methods with collective ones."""
-
-    is_sharded = False
-    rank = 0
-
-    def __init__(self, model: nn.Module) -> None:
-        self.model = model
-
-    def build_clipper(self, model: nn.Module) -> Clipper:
-        """Return the batched clipper."""
-        return GhostClipper(model)
-
-    def build_vmap_clipper(self, model: nn.Module) -> Clipper:
-        """Return the clipper for passes under ``vmap``."""
-        return VmapClipper(model)
-
-    @contextmanager
-    def context(self, seed: int, device: torch.device) -> Iterator[None]:
-        """Seed one forward pass and its backward pass."""
-        seed_everything(seed, device)
-        yield
-
-    def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
-        """Return the losses of a batch of ``size`` examples."""
-        with check_indices(next(self.model.parameters()).device):
-            return losses(self.model, batch, size)
-
-    def without_ranks(self) -> Runner:
-        """Return a runner for trials in which the other replicas take no part. The model must not be sharded."""
-        alone = copy.copy(self)
-        vars(alone).update(any=bool)
-        return alone
-
-    def any(self, flag: bool) -> bool:
-        """Return whether the flag is set in any process. Machines may round differently, but must take one path."""
-        return flag
-
-    def sum(self, values: Tensor) -> Tensor:
-        """Return the sum of a host tensor over all processes."""
-        return values
 
 
 @contextmanager

@@ -21,8 +21,9 @@ from ..loading.failures import log_locally
 from ..loading.stacking import is_stacking
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper
+from ..runner import Runner
 from .path_trial import BATCHED, LOOP, VMAP, try_examples
-from .probe import Probe, Runner, hash_task, open_probe
+from .probe import Probe, hash_task, open_probe
 
 log = logging.getLogger(__name__)
 

@@ -21,9 +21,9 @@ from ..loading.failures import collect_failures, log_locally
 from ..loss.class_weights import DECLARE, MAKE_PUBLIC
 from ..loss.losses import Losses
 from ..loss.weight_rules import WeightRules, read_plan_weights
+from ..runner import Runner
 from .doubts import note_doubts
 from .passes import Pass, open_passes, read_templates, trial_mode
-from .probe import Runner
 from .synthetic import FILLS
 from .weight_origins import WeightOrigins
 

@@ -25,13 +25,13 @@ from ....errors import ConfigError
 from ...training.batch_types import map_batch, to_device
 from ...training.rng import isolated_randomness
 from ..checks.digests import UncacheableError, hash_batch, hash_rows
-from ..checks.index_bounds import check_indices
 from ..checks.synthetic import FILLS, Fill, describe_schema, describe_shapes, imitate, synthesize
 from ..gradients.model_state import ModelState
 from ..gradients.provenance import force_eager
 from ..gradients.substitutes import substitute_values
 from ..loading.sampling import MicroBatch
 from ..loss.losses import Losses
+from ..paths.index_bounds import check_indices
 from ..vmap.group import DivergenceError, UnbatchableError, open_group, unobserved
 from ..vmap.operations import MappedOperations
 from ..vmap.randomness import ExampleRandomness

@@ -13,12 +13,10 @@ from torch import Tensor, nn
 
 from ...training.batch_types import to_device
 from ...training.loading import Batches
-from ..checks.index_bounds import check_indices
 from ..checks.logging_watch import find_logging
 from ..checks.metadata import ignores_metadata
 from ..checks.passes import open_passes
 from ..checks.path_trial import choose_group_path
-from ..checks.probe import Runner
 from ..checks.synthetic import Fill
 from ..encoder_cache.runner import CachedRunner, EncoderCache
 from ..gradients.model_state import ModelState
@@ -27,7 +25,9 @@ from ..loading.sampling import MicroBatch
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper
 from ..paths.clipping import full_precision
+from ..paths.index_bounds import check_indices
 from ..paths.vmap_forward import forward_apart
+from ..runner import Runner
 from ..vmap.group import ExampleGroup, get_group, open_group
 from .fixed import FixedPass
 

@@ -30,9 +30,9 @@ from ...training.batch_types import batch_leaves
 from ...training.loading import Batches
 from ..checks.fixed_values import find_padding_rows
 from ..checks.passes import open_passes, read_templates, trial_mode
-from ..checks.probe import Runner
 from ..gradients.model_state import local_values
 from ..loss.losses import Losses
+from ..runner import Runner
 from .centring import CentredLayer, is_pointwise
 
 # The operations with which a weight acts as a layer. A weight penalty only adds to the loss.

@@ -11,7 +11,7 @@ from ....algorithms.compression.uploads import UpdateCompressor
 from ....algorithms.extras import build_update_layout
 from ....core.files import atomic_write, private_folder
 from ....protos.messages import UploadHeader
-from ...rounds.encoding import build_upload_header
+from ...trainer.encoding import build_upload_header
 from ..interface import Disclosure, PreviewRound, PreviewUpdate
 
 IN_THE_CLEAR = "the change in each trainable value, plus the model's buffers, unmasked: the server sees it"

@@ -24,10 +24,10 @@ from ...rounds.budget import log_spent
 from ...rounds.executor import JobExecutor
 from ...rounds.job import Interrupted, Job
 from ...rounds.privacy_report import PrivacyReporter
-from ...rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ...rounds.upload import Uploader, find_update, require_prepared
 from ...storage.layouts import LayoutStore
 from ...storage.payload import UploadPayload
+from ...trainer.task_calls import LocalBuffers, StoredModel, Summary
 from ..interface import Admit, SiteProtection, store_layout
 from .client import SecAggClient, build_local_context, read_update
 from .shared_noise import HeldSums, sum_gradients

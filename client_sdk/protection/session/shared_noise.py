@@ -15,53 +15,15 @@ from pathlib import Path
 
 import numpy as np
 
-from ....core.files import atomic_write, storage_errors
+from ....core.files import storage_errors
 from ....errors import InvalidUpdate
 from ....privacy.secagg.client.state import SiteState
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....protos.messages import UploadHeader, Work
 from ...policy.ledger.entries import Use
 from ...rounds.executor import JobExecutor
-from ...rounds.isolation.call import Call, Control, Interrupted
-from ...rounds.task_calls import JobSettings, StoredModel, Summary
-from ...task import Task
-from ...training.algorithm.broadcast import read_broadcast
-from ...training.algorithm.shared_noise import compute_clipped_sum
-from ...training.frozen_source import guard_base
+from ...trainer.task_calls import StoredModel, SumGradients, Summary, SumTerms
 from ..interface import UpdateSpent
-
-
-@dataclass(frozen=True, slots=True)
-class SumTerms:
-    """The numbers of one part of a ``ClippedSum``."""
-
-    clip_norm: float
-    noise_multiplier: float
-    batch_size: float
-    num_examples: int
-
-
-@dataclass(frozen=True, slots=True)
-class SumGradients(Call[list[SumTerms]]):
-    """Take a step with shared noise, and write the parts of its clipped sum to ``output`` as consecutive arrays."""
-
-    activity = "training"
-
-    model: StoredModel
-    job: JobSettings
-    output: Path
-
-    def perform(self, task: Task, control: Control) -> list[SumTerms]:
-        received, job = self.model.read(), self.job.to_job(replace(control, report=lambda _: control.check()))
-        job = replace(job, broadcast=read_broadcast(self.model.broadcast, job.algorithm, received.layout))
-        with guard_base(received, task) as model:
-            parts = compute_clipped_sum(task, model, job).parts
-        if job.should_stop():  # the sum may be partial
-            raise Interrupted
-        with atomic_write(self.output, mode=0o600, durable=False) as file:
-            for part in parts:
-                np.save(file, part.sum_D, allow_pickle=False)
-        return [SumTerms(part.clip_norm, part.noise_multiplier, part.batch_size, part.num_examples) for part in parts]
 
 
 async def sum_gradients(executor: JobExecutor, use: Use, received: StoredModel) -> ClippedSum:

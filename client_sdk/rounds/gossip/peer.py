@@ -35,7 +35,7 @@ from ....models.modelfile import Model
 from ....privacy.peers.envelopes import ExchangeId
 from ....protos.messages import Assignment, Delivery, Evaluation, Outcome, Refusal, Release, SiteMessage
 from ...task import LocalResult, Measurement
-from ..encoding import require_finite
+from ...trainer.encoding import require_finite
 from ..peers.transport import PeerTransport, sent_file
 from .agreement import AgreementMixing
 from .exchange import ModelExchange

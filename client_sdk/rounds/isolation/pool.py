@@ -12,9 +12,9 @@ from ....core.logs import log_event
 from ....errors import ConfigError, TaskFailed
 from ...config.data_rules import NO_RULES, DataRules
 from ...tasks.placement import DeviceReport
-from .call import Call, Control, Interrupted
-from .environment import Environment
-from .failures import SEE_LOG
+from ...trainer.call import Call, Control, Interrupted
+from ...trainer.environment import Environment
+from ...trainer.failures import SEE_LOG
 from .hangs import Patience
 from .task_spec import LoadTask
 from .worker_process import GRACE_SECONDS, WorkerProcess

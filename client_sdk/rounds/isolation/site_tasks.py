@@ -35,12 +35,13 @@ from ...task import get_layout
 from ...task_source.snapshot import OWN_PACKAGE, read_code
 from ...tasks.entry import code_sha256
 from ...tasks.placement import DeviceReport, place_task, report_device
+from ...trainer.call import NO_CONTROL, Call, Control
+from ...trainer.failures import SEE_LOG
+from ...trainer.gpu_memory import release_gpu_memory
+from ...trainer.review_calls import DescribePorted, ReadLayout
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
-from .call import NO_CONTROL, Call, Control
-from .failures import SEE_LOG
-from .gpu_memory import release_gpu_memory
 from .pool import WorkerPool
-from .task_spec import DescribePorted, LoadTask, ReadLayout, SiteFile
+from .task_spec import LoadTask, SiteFile
 from .worker_process import GRACE_SECONDS
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""The calls with which a worker loads its task from ``site.toml`` and describes it."""
+"""The call with which a worker loads its task from ``site.toml``."""
 
 from __future__ import annotations
 
@@ -6,20 +6,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ....core.configuration import validate
-from ....core.parameters import use_parameters
 from ....core.toml_parser import parse_toml
-from ....plan import LocalTraining
-from ....planning.ported_training import PortedTraining, describe_ported
 from ...config import SiteConfig
 from ...storage.home import SiteHome
-from ...task import Task, get_layout
+from ...task import Task
 from ...tasks.entry import require_code
 from ...tasks.placement import DeviceReport, report_device
-from ...tasks.survey import DataSurvey, survey_task
-from ...training.class_numbering import TaskClasses, read_classes
+from ...trainer.call import Control, Load
 from ..loading import load_tasks, make_tabular_entry
 from ..readiness import open_task_mounts, record_task, require_gpu
-from .call import Call, Control
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +31,7 @@ class SiteFile:
 
 
 @dataclass(frozen=True, slots=True)
-class LoadTask(Call[DeviceReport]):
+class LoadTask(Load[DeviceReport]):
     """Import the task ``name``, but only if its code has the digest ``code_sha256``."""
 
     activity = "loading the task"
@@ -64,47 +59,3 @@ class LoadTask(Call[DeviceReport]):
         config = self.site.parse()
         has_layout = self.name in config.tasks and config.tasks[self.name].layout is not None
         return report_device(task, config.devices, has_layout=has_layout, may_initialise=True)
-
-
-@dataclass(frozen=True, slots=True)
-class ReadLayout(Call[str]):
-    """Return the layout of the task's model as JSON."""
-
-    activity = "loading the model"
-
-    training: LocalTraining | None = None
-
-    def perform(self, task: Task, _control: Control) -> str:
-        return get_layout(task, self.training).to_json()
-
-
-@dataclass(frozen=True, slots=True)
-class DescribePorted(Call[PortedTraining | None]):
-    """Describe the training code that the task was ported from, without reading a record."""
-
-    def perform(self, task: Task, _control: Control) -> PortedTraining | None:
-        return describe_ported(task)
-
-
-@dataclass(frozen=True, slots=True)
-class ReadClasses(Call[TaskClasses | None]):
-    """Return what the task and its datasets say about their classes."""
-
-    training: LocalTraining
-
-    def perform(self, task: Task, _control: Control) -> TaskClasses | None:
-        with use_parameters(self.training.parameters):  # they may select the data
-            return read_classes(task, probe=True)
-
-
-@dataclass(frozen=True, slots=True)
-class SurveyData(Call[DataSurvey]):
-    """Read the task's data with the parameters of ``training``, or else with none."""
-
-    activity = "reading the data"
-
-    training: LocalTraining | None = None
-
-    def perform(self, task: Task, control: Control) -> DataSurvey:
-        with use_parameters(self.training.parameters if self.training else {}):
-            return survey_task(task, control.check)

@@ -23,12 +23,12 @@ from ....core.supervision.process_tree import ProcessTree, describe_exit
 from ....core.supervision.stacks import DUMP_SIGNAL
 from ....core.waits import Reminder
 from ....errors import TaskFailed
-from .call import Call, Control, Interrupted, decode_result, encode_call
-from .channel import SLOT_BYTES, Channel, Message, Slot, map_slots
-from .environment import Environment
-from .failures import SEE_LOG, WorkerTraceback, decode_error
+from ...trainer.call import Call, Control, Interrupted, decode_result, encode_call
+from ...trainer.channel import SLOT_BYTES, Channel, Message, Slot, map_slots
+from ...trainer.environment import Environment
+from ...trainer.failures import SEE_LOG, WorkerTraceback, decode_error
+from ...trainer.log_forwarding import replay_record
 from .hangs import HangDetector, Patience
-from .log_forwarding import replay_record
 from .task_spec import LoadTask
 
 log = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ MAX_DUMP_BYTES = 32 << 10
 # With -c, processes that the task spawns have no main module to import again.
 _BOOTSTRAP = (
     "import json, sys; sys.path[:], sys.argv[:], descriptors = json.loads(sys.argv[1]); "
-    "from foedus.client_sdk.rounds.isolation.host import main; main(*descriptors)"
+    "from foedus.client_sdk.trainer.host import main; main(*descriptors)"
 )
 
 

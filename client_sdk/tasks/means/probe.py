@@ -28,10 +28,10 @@ from torch.nn.modules.conv import _ConvNd
 from ....errors import CannotLearn
 from ....metrics.reported import flatten_metrics
 from ...config.mean_metrics import Finding, MetricFindings
-from ...dpsgd.checks.index_bounds import check_indices
 from ...dpsgd.checks.passes import read_templates
 from ...dpsgd.checks.synthetic import FILLS, Fill, Source, synthesize
 from ...dpsgd.gradients.model_state import ModelState
+from ...dpsgd.paths.index_bounds import check_indices
 from ...training.batch_types import batch_leaves
 from ...training.datasets import distinct_examples
 from ...training.loading import Batches

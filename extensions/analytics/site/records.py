@@ -14,11 +14,11 @@ import numpy as np
 
 from ....client_sdk.config import RecordsEntry
 from ....client_sdk.policy.tables.registered import TableEntry
-from ....client_sdk.rounds.isolation.call import Call, Control
 from ....client_sdk.rounds.isolation.task_spec import SiteFile
 from ....client_sdk.storage.mounts import MountRecord
 from ....client_sdk.task import Task
 from ....client_sdk.tasks.entry import load_attribute, require_code
+from ....client_sdk.trainer.call import Call, Control
 from ....columns.cells import Values, find_column, to_array
 from ....core import extensions
 from ....core.configuration import validate_json

@@ -24,11 +24,11 @@ from ....client_sdk.policy import Policy, is_within_hours
 from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.protection.session.client import SecAggClient
 from ....client_sdk.rounds.budget import PrivacyBudgets
-from ....client_sdk.rounds.isolation.call import Call, Control
 from ....client_sdk.rounds.isolation.pool import WorkerPool
 from ....client_sdk.rounds.isolation.site_tasks import SiteWorkers, is_imported
 from ....client_sdk.rounds.task_thread import run_task_code
 from ....client_sdk.storage.home import SiteHome
+from ....client_sdk.trainer.call import Call, Control
 from ....core.configuration import validate_json
 from ....core.logs import log_event
 from ....errors import Objection, SiteVeto

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ....client_sdk.policy.tables.registered import TableEntry
-from ....client_sdk.rounds.isolation.call import Call, Control
 from ....client_sdk.rounds.isolation.site_tasks import ANALYSIS_IDLE_SECONDS
 from ....client_sdk.task import Task
+from ....client_sdk.trainer.call import Call, Control
 from ....core.files import sha256_file
 from ....errors import SiteVeto
 from ....privacy.queries.overlap import QuerySketch, sketch_query

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....client_sdk.config import SiteConfig
-from ....client_sdk.diagnostics.findings import Finding, fail_check
+from ....client_sdk.findings import Finding, fail_check
 from ....client_sdk.storage.home import SiteHome
 from ....errors import FoedusError
 from ....privacy.attested_code import CodeDigests

@@ -11,17 +11,17 @@ from ....algorithms.registry import algorithm_for
 from ....client_sdk.policy.ledger.entries import Use
 from ....client_sdk.protection.interface import SiteProtection
 from ....client_sdk.rounds.download import download_for_job, fetch_model
-from ....client_sdk.rounds.encoding import apply_update
 from ....client_sdk.rounds.executor import JobExecutor
 from ....client_sdk.rounds.isolation.site_tasks import read_layout
 from ....client_sdk.rounds.job import Job
-from ....client_sdk.rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ....client_sdk.rounds.task_thread import run_task_code
 from ....client_sdk.rounds.transport.transfer import evict_oldest
 from ....client_sdk.rounds.upload import Uploader
 from ....client_sdk.storage.home import SiteHome
 from ....client_sdk.storage.payload import UploadPayload
 from ....client_sdk.studies.run_keys import require_run_key
+from ....client_sdk.trainer.encoding import apply_update
+from ....client_sdk.trainer.task_calls import LocalBuffers, StoredModel, Summary
 from ....core.files import atomic_write, private_folder, storage_errors
 from ....errors import MessageTooLarge, SiteVeto
 from ....models.modelfile import MAX_HEADER_BYTES, model_bytes, write_round_model

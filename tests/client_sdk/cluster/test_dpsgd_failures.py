@@ -5,8 +5,8 @@ import pytest
 import raising_task
 from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from raising_task import FAULTS, NUM_SOUND, sum_by_hand, sum_by_step
 
 pytestmark = pytest.mark.slow

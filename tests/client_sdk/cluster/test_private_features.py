@@ -14,8 +14,8 @@ from cluster_tuning_cases import make_job
 from foedus import TrainingJob
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
-from foedus.client_sdk.rounds.evaluation import evaluate_task, evaluate_units
 from foedus.client_sdk.rounds.loading import load_tasks
+from foedus.client_sdk.trainer.evaluation import evaluate_task, evaluate_units
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.errors import ConfigError, TaskFailed

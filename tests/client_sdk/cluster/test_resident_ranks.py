@@ -11,10 +11,10 @@ from cluster_resident_task import read_notes
 from cluster_settings import make_cluster_settings
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.config.cluster import ParallelLayout
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.entry import load_task
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.supervision import process_tree
 from foedus.plan import Cohort, ExamplePrivacy, LocalTraining

@@ -9,11 +9,11 @@ from cluster_watch_cases import evaluation_called_off
 from foedus.client_sdk.cluster.task import ClusterTask
 from foedus.client_sdk.config import SiteConfig, TaskEntry
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.job import Interrupted
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import TrainingJob, evaluate_model
 from foedus.client_sdk.tasks.entry import require_code
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.core.configuration import load
 from foedus.errors import ConfigError

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.diagnostics.example_trial import FindFaults
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.errors import ConfigError
 from torch import nn
 from torch.nn import functional

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, VMAP
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.task import no_check
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.plan import Evaluation
 from observed_passes import add_checkpoint, observe_passes
 from raising_task import FAULTS, NUM_SOUND, Records, example_losses, sum_by_hand, sum_by_step, task

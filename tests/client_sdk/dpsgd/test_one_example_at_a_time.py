@@ -15,15 +15,15 @@ import torch
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.losses import ClassificationLoss
-from foedus.client_sdk.rounds.evaluation import find_private_obstacle
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.isolation.site_tasks import call_task
 from foedus.client_sdk.rounds.loading import InstalledTask
-from foedus.client_sdk.rounds.task_calls import JobSettings, PlanDpSgd, RequirePerExample
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.surveys import read_site_rules
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
+from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.client_sdk.trainer.evaluation import find_private_obstacle
+from foedus.client_sdk.trainer.task_calls import JobSettings, PlanDpSgd, RequirePerExample
 from foedus.core.parameters import use_parameters
 from foedus.errors import ConfigError
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining

@@ -7,7 +7,7 @@ import foedus
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.rounds.evaluation import evaluate_task
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.metrics.layout import Counts
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits as bce

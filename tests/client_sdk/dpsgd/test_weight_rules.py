@@ -10,9 +10,9 @@ import pytest
 import torch
 from foedus.client_sdk.config.data_rules import DataNotes
 from foedus.client_sdk.losses import BinaryLoss
-from foedus.client_sdk.rounds.evaluation import find_private_obstacle
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.entry import load_task
+from foedus.client_sdk.trainer.evaluation import find_private_obstacle
 from foedus.core.parameters import use_parameters
 from foedus.errors import CannotLearn
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining

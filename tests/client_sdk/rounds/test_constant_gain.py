@@ -8,10 +8,10 @@ import pytest
 import torch
 from dp_accounting import get_sigma_gaussian
 from foedus import PooledMetrics, TorchTask, simulate
-from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.tasks import constant_outputs
 from foedus.client_sdk.tasks.torch_held_out import TaskEvaluation
+from foedus.client_sdk.trainer.evaluation import evaluate_task
+from foedus.client_sdk.trainer.private_metrics import add_default_privacy
 from foedus.metrics.gain import Gain
 from foedus.plan import Evaluation
 from foedus.privacy.evaluation_gain import ExampleLosses, release_gain

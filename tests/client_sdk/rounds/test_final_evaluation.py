@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from dp_accounting import get_sigma_gaussian
 from foedus import ArrayTask, PooledMetrics
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.gossip.private_evaluation import has_evaluation_left
-from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.task import JobOrigin
+from foedus.client_sdk.trainer.evaluation import evaluate_task
+from foedus.client_sdk.trainer.private_metrics import add_default_privacy
 from foedus.metrics.layout import CountLayout
 from foedus.plan import EvaluationPrivacy
 from foedus.planning.resolver import resolve

@@ -8,8 +8,8 @@ import pytest
 import torch
 from dp_accounting import get_sigma_gaussian
 from foedus import ArrayTask, PooledMetrics, TorchTask, simulate, sklearn_task
-from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.client_sdk.rounds.private_metrics import add_default_privacy
+from foedus.client_sdk.trainer.evaluation import evaluate_task
+from foedus.client_sdk.trainer.private_metrics import add_default_privacy
 from foedus.errors import ProtocolError
 from foedus.metrics.layout import Counts
 from foedus.metrics.regression import MAGNITUDES_B, PREFIX, RegressionSums, assess_r2, estimate_regression_errors

@@ -15,12 +15,13 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.connection.responder import QueryResponder
 from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
-from foedus.client_sdk.rounds.health import draw_noise, has_shrunk, is_fault, is_mostly_unreadable, read_sample
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.health import draw_noise, has_shrunk, is_fault, is_mostly_unreadable
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.data_samples import DataSample, SampleStore
 from foedus.client_sdk.storage.evaluations import EvaluationStore, StoredEvaluation
 from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.client_sdk.trainer.health_calls import read_sample
 from foedus.errors import BudgetExhausted, TaskFailed
 from foedus.plan import LocalTraining
 from foedus.privacy.events import Gaussian

@@ -16,11 +16,11 @@ from foedus.algorithms.scaling.measuring_round import choose_scale
 from foedus.client_sdk.connection.reviewer.base_state import review_base
 from foedus.client_sdk.rounds.columns import ColumnCheck, compare_exactly
 from foedus.client_sdk.rounds.health import is_fault
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.columns import ColumnStore
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.tasks.column_check import describe_mismatches, describe_padding
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.errors import BaseUnavailable, ConfigError, TaskFailed
 from foedus.plan import Plan
 from laboratory_task import COLUMNS, build, draw, to_micromoles

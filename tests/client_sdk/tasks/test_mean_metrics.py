@@ -9,8 +9,8 @@ import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.config.data_rules import DataNotes
-from foedus.client_sdk.rounds.evaluation import evaluate_task, find_private_obstacle
 from foedus.client_sdk.tasks.survey import describe_metrics
+from foedus.client_sdk.trainer.evaluation import evaluate_task, find_private_obstacle
 from foedus.errors import ConfigError, FoedusError
 from foedus.plan import Evaluation
 from opt_outs import OPEN_POLICY, PLAIN

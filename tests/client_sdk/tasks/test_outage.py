@@ -3,9 +3,9 @@
 import foedus
 import pytest
 import torch
-from foedus.client_sdk.rounds.evaluation import evaluate_units
 from foedus.client_sdk.tasks import outage
 from foedus.client_sdk.tasks.torch_held_out import TaskEvaluation
+from foedus.client_sdk.trainer.evaluation import evaluate_units
 
 FEATURES = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 

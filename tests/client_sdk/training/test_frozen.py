@@ -12,9 +12,9 @@ import pytest
 import release_frozen_task
 import safetensors.torch
 import torch
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
-from foedus.client_sdk.rounds.task_calls import ListMissingTensors
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.client_sdk.trainer.task_calls import ListMissingTensors
 from foedus.client_sdk.training.conversion import load_model, module_to_layout, module_to_model
 from foedus.client_sdk.training.frozen_source import build_frozen, guard_base
 from foedus.core import digest_cache

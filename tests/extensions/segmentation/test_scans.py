@@ -13,7 +13,7 @@ import torch
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.config.data_rules import InvalidRecords
-from foedus.client_sdk.rounds.isolation.failures import redact_error
+from foedus.client_sdk.trainer.failures import redact_error
 from foedus.errors import ConfigError, FoedusError
 from foedus.extensions.segmentation.masks import score_mask
 from foedus.models.modelfile import write_model

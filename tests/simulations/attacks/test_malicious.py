@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.client_sdk.rounds.encoding import update_blocks
 from foedus.client_sdk.task import LocalResult, Task, TrainingJob, job_seed
 from foedus.client_sdk.tasks.array_task import ArrayTask
+from foedus.client_sdk.trainer.encoding import update_blocks
 from foedus.errors import ConfigError, InvalidUpdate, LayoutMismatch
 from foedus.models.modelfile import Model
 from foedus.plan import LocalTraining

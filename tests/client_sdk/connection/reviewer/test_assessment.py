@@ -29,7 +29,6 @@ from foedus.client_sdk.policy.ledger.paid_records import list_paid
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy.ledger.witness import Link
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.outbox import Outbox
@@ -45,6 +44,7 @@ from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.tasks.torch_rehearsal import rehearse_evaluation
 from foedus.client_sdk.tasks.typical import is_common
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.client_sdk.training.loading import CPU
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters

@@ -21,13 +21,13 @@ from foedus.client_sdk.policy.ledger.new_budgets import NewBudgets
 from foedus.client_sdk.policy.ledger.paid_records import hash_records
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.executor import JobExecutor
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.entries import Proposal
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.record import StudyRecord
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt
 from foedus.plan import Evaluation, LocalTraining
 from foedus.privacy.events import Gaussian

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 from class_folders import NAMES, ImageFolder, build_task, task_for
 from foedus.client_sdk.connection.reviewer.class_names import review_classes
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.storage.run_labels import LabelStore
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.core.class_names import get_run_labels, use_labels
 from foedus.plan import Plan
 from opt_outs import PLAIN

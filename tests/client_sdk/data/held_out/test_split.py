@@ -12,8 +12,8 @@ import pytest
 import torch
 from foedus.client_sdk.data.held_out.overlap import SplitHistory, check_overlap, keep_history
 from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.task import TrainingJob, no_check
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.plan import Evaluation, LocalTraining
 from opt_outs import OPEN_POLICY
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, TensorDataset, random_split

@@ -10,12 +10,12 @@ from dp_accounting import get_epsilon_gaussian
 from foedus import TorchTask, TrainingJob, sklearn_task
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
-from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.loading import InstalledTask
 from foedus.client_sdk.rounds.privacy_report import PrivacyReporter
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.task import no_check
+from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.errors import ConfigError
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
 from foedus.protos.messages import Phase

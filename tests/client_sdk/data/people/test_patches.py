@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.rounds.evaluation import evaluate_units
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.trainer.evaluation import evaluate_units
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch.nn.functional import cross_entropy

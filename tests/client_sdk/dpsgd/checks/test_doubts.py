@@ -4,7 +4,7 @@ import foedus
 import pytest
 import torch
 from foedus.client_sdk.diagnostics.example_trial import FindFaults
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from torch.utils.data import TensorDataset
 
 X = torch.randn(20, 4, generator=torch.Generator().manual_seed(0))

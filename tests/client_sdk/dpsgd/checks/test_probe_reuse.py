@@ -2,9 +2,9 @@
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.probe import Runner
 from foedus.client_sdk.dpsgd.checks.validation import BATCHED, LOOP, choose_path
 from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches

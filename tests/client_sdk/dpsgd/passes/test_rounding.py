@@ -9,11 +9,11 @@ import pytest
 import torch
 from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.dpsgd.build import build_dp_sgd
-from foedus.client_sdk.dpsgd.checks.probe import Runner
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.ranks import Ranks
+from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.dpsgd.units import UnitClipper
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks import mapped_evaluation

@@ -17,11 +17,11 @@ import psutil
 import pytest
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.rounds.isolation import hangs, site_tasks
-from foedus.client_sdk.rounds.isolation.call import Control, Interrupted
 from foedus.client_sdk.rounds.isolation.site_tasks import SiteWorkers, call_task, read_layout, refresh_task, view_tasks
 from foedus.client_sdk.rounds.isolation.task_spec import SiteFile
-from foedus.client_sdk.rounds.task_calls import JobSettings, StoredModel, TrainUpdate
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.trainer.call import Control, Interrupted
+from foedus.client_sdk.trainer.task_calls import JobSettings, StoredModel, TrainUpdate
 from foedus.core import waits
 from foedus.core.logs import JsonLines
 from foedus.errors import ConfigError, InvalidUpdate, TaskFailed

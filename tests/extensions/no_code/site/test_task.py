@@ -7,10 +7,10 @@ import pandas as pd
 import pytest
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.policy.tables.options import ReadOptions
-from foedus.client_sdk.rounds.evaluation import find_own_code_obstacle
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
-from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.client_sdk.trainer.evaluation import find_own_code_obstacle
+from foedus.client_sdk.trainer.task_calls import DescribeEvaluation
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.core.parameters import use_parameters
 from foedus.errors import ConfigError, SiteVeto

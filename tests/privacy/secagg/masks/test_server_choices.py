@@ -6,7 +6,7 @@ from contextlib import suppress
 import numpy as np
 import pytest
 from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.rounds.encoding import add_dither
+from foedus.client_sdk.trainer.encoding import add_dither
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.server.state_machine import MaskingPhase

@@ -4,9 +4,9 @@ import sys
 import weakref
 from types import SimpleNamespace
 
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL, Call
 from foedus.client_sdk.rounds.isolation.site_tasks import call_task
 from foedus.client_sdk.rounds.loading import InstalledTask
+from foedus.client_sdk.trainer.call import NO_CONTROL, Call
 
 
 def test_the_cache_is_emptied_after_cyclic_garbage_is_collected(monkeypatch):

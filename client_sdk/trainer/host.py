@@ -19,23 +19,22 @@ from typing import Any, cast
 
 import psutil
 
-from ....core.class_names import use_labels
-from ....core.memory import trim_heap
-from ....core.supervision.stacks import dump_stacks_on_signal
-from ....errors import FoedusError, TaskFailed
-from ....models.base_state import use_base_state
-from ....protos.bounds import MAX_EXAMPLES
-from ...config.data_rules import DataRules, use_data_rules
-from ...data.cache import DataScope, use_data_scope
-from ...task import Task
-from ...training.examples import watch_reads
-from .call import Control, Interrupted, decode_call, encode_result
+from ...core.class_names import use_labels
+from ...core.memory import trim_heap
+from ...core.supervision.stacks import dump_stacks_on_signal
+from ...errors import FoedusError, TaskFailed
+from ...models.base_state import use_base_state
+from ...protos.bounds import MAX_EXAMPLES
+from ..config.data_rules import DataRules, use_data_rules
+from ..data.cache import DataScope, use_data_scope
+from ..task import Task
+from ..training.examples import watch_reads
+from .call import Control, Interrupted, Load, decode_call, encode_result
 from .channel import Channel, Message, Slot, map_slots
 from .environment import apply_changes
 from .failures import encode_error, redact_error
 from .gpu_memory import release_gpu_memory
 from .log_forwarding import ForwardingHandler
-from .task_spec import LoadTask
 
 OOM_SCORE = "500"  # makes the kernel's out-of-memory killer prefer the worker to the site
 MAX_GROWTH_BYTES = 8 << 20
@@ -46,7 +45,7 @@ class Host:
 
     def __init__(self, channel: Channel, slots: memoryview) -> None:
         self._channel, self._slots = channel, slots
-        self._task = cast("Task", None)  # calls that need a task follow a LoadTask
+        self._task = cast("Task", None)  # calls that need a task follow a Load
         self._log_handler = ForwardingHandler(channel)
         self._busy = self._terminated = False
         self._control = Control(report=self._report, check=self._check, should_stop=self._should_stop)
@@ -77,7 +76,7 @@ class Host:
             apply_changes(message["environment"])
             call = decode_call(message)
             rules = DataRules(**message["rules"])
-            if isinstance(call, LoadTask):
+            if isinstance(call, Load):
                 with use_data_rules(rules):  # a task may split its data on import
                     self._task = call.load()
                 gc.collect()

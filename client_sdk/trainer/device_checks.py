@@ -11,10 +11,10 @@ from ..config import TaskEntry
 from ..config.devices.choice import Devices
 from ..config.devices.mismatch import MISMATCH
 from ..config.devices.survey import find_obstacle, survey_gpus
+from ..findings import Finding
 from ..task import Task, TrainingJob
 from ..tasks.placement import find_torch_task, report_device
 from ..training.algorithm.runner import dp_sgd_parameters
-from .findings import Finding
 
 if TYPE_CHECKING:
     from ..tasks.torch_task import TorchTask

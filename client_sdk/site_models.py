@@ -9,44 +9,44 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from ...columns.dictionary import hash_dictionary
-from ...core import extensions
-from ...core.configuration import load
-from ...core.extensions import TABULAR_TASK
-from ...core.files import sha256_file
-from ...core.lookup import resolve_name
-from ...core.overwrite import check_output, draft_file
-from ...core.parameters import DICTIONARY, use_parameters
-from ...errors import BaseUnavailable, ConfigError, NotFound
-from ...models.card import ModelCard, tabulate_classes, write_card
-from ...models.head_only import use_form
-from ...models.interchange.checkpoint import is_foedus_model
-from ...models.kinds import PREPROCESSING, describe_tabular_model, read_class_names
-from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
-from ..config import SiteConfig
-from ..config.data_rules import use_data_rules
-from ..connection.results import _add_labels, open_best_model
-from ..data.held_out.overlap import has_same_held_out, keep_history
-from ..policy.code_approval import require_approved
-from ..policy.history import read_secret_runs
-from ..policy.ledger.split_change import MOVED
-from ..policy.schema import Policy
-from ..rounds.gossip.model_store import GossipStore
-from ..rounds.loading import load_tasks, make_tabular_entry
-from ..storage.home import SiteHome
-from ..studies.record import StudyRecord
-from ..studies.secret_runs import find_secret_run
-from ..studies.surveys import SurveyStore
-from ..task import Task
-from ..tasks.column_check import list_column_names
-from ..tasks.interchange.importing import import_model
-from ..tasks.personal.received import ReceivedRun, ReceivedStore
-from ..tasks.personal.store import PersonalStore
-from ..tasks.placement import find_torch_task
-from ..training.frozen_source import with_own_base
-from . import engine
-from .recipe import Progress
-from .report import Sections, SiteComparison, SiteEvaluation, describe_comparison, save_comparison
+from ..columns.dictionary import hash_dictionary
+from ..core import extensions
+from ..core.configuration import load
+from ..core.extensions import TABULAR_TASK
+from ..core.files import sha256_file
+from ..core.lookup import resolve_name
+from ..core.overwrite import check_output, draft_file
+from ..core.parameters import DICTIONARY, use_parameters
+from ..errors import BaseUnavailable, ConfigError, NotFound
+from ..models.card import ModelCard, tabulate_classes, write_card
+from ..models.head_only import use_form
+from ..models.interchange.checkpoint import is_foedus_model
+from ..models.kinds import PREPROCESSING, describe_tabular_model, read_class_names
+from ..models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
+from .adaptation import engine
+from .adaptation.recipe import Progress
+from .adaptation.report import Sections, SiteComparison, SiteEvaluation, describe_comparison, save_comparison
+from .config import SiteConfig
+from .config.data_rules import use_data_rules
+from .connection.results import _add_labels, open_best_model
+from .data.held_out.overlap import has_same_held_out, keep_history
+from .policy.code_approval import require_approved
+from .policy.history import read_secret_runs
+from .policy.ledger.split_change import MOVED
+from .policy.schema import Policy
+from .rounds.gossip.model_store import GossipStore
+from .rounds.loading import load_tasks, make_tabular_entry
+from .storage.home import SiteHome
+from .studies.record import StudyRecord
+from .studies.secret_runs import find_secret_run
+from .studies.surveys import SurveyStore
+from .task import Task
+from .tasks.column_check import list_column_names
+from .tasks.interchange.importing import import_model
+from .tasks.personal.received import ReceivedRun, ReceivedStore
+from .tasks.personal.store import PersonalStore
+from .tasks.placement import find_torch_task
+from .training.frozen_source import with_own_base
 
 FETCH = "fetch the final model with 'foedus site model', which the server records, and pass it as --model"
 

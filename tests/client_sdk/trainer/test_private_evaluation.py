@@ -8,9 +8,9 @@ import torch
 from foedus import ArrayTask, TorchTask, simulate
 from foedus.client_sdk.cluster.task import ClusterTask
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
-from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.task import no_check
 from foedus.client_sdk.tasks.sklearn_task import sklearn_task
+from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.plan import Evaluation
 from foedus.simulations.virtual.fleet import INSTANT_FLEET
 from sklearn.linear_model import SGDClassifier, SGDRegressor

@@ -9,10 +9,10 @@ import pytest
 import torch
 from dp_accounting import get_sigma_gaussian
 from foedus import ArrayTask, PooledMetrics, TorchTask, simulate
-from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.client_sdk.rounds.isolation.call import NO_CONTROL
-from foedus.client_sdk.rounds.private_metrics import add_default_privacy, find_default_obstacle
-from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
+from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.client_sdk.trainer.evaluation import evaluate_task
+from foedus.client_sdk.trainer.private_metrics import add_default_privacy, find_default_obstacle
+from foedus.client_sdk.trainer.task_calls import DescribeEvaluation
 from foedus.core.notice import Notice
 from foedus.errors import ProtocolError
 from foedus.plan import Evaluation, EvaluationPrivacy, LocalTraining, Plan

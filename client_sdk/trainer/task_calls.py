@@ -23,11 +23,7 @@ from ...plan import AlgorithmPlan, Evaluation, ExamplePrivacy, LocalTraining
 from ...privacy.events import PoissonSampledGaussian, event_to_json
 from ...privacy.guarantee import Coverage
 from ...protos.messages import Work
-from ..data.held_out.keys import SplitDigest
 from ..data.held_out.overlap import keep_history
-from ..data.people.copies import choose_row_rule
-from ..policy.ledger.members import name_split
-from ..policy.ledger.paid_records import hash_records, write_records
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
@@ -35,10 +31,11 @@ from ..tasks.placement import find_torch_task
 from ..tasks.repeats import require_person
 from ..training.algorithm.broadcast import read_broadcast
 from ..training.algorithm.runner import dp_sgd_parameters, train_model
+from ..training.algorithm.shared_noise import compute_clipped_sum
 from ..training.frozen_source import build_frozen, guard_base, remember_verified
+from .call import Call, Control, Interrupted
 from .encoding import encode_upload
-from .evaluation import SplitTask, evaluate_task, find_own_code_obstacle, find_private_obstacle, require_per_example
-from .isolation.call import Call, Control, Interrupted
+from .evaluation import evaluate_task, find_own_code_obstacle, find_private_obstacle, require_per_example
 from .validation import validate_result
 
 
@@ -326,38 +323,6 @@ class RequirePerExample(Call[Coverage]):
 
 
 @dataclass(frozen=True, slots=True)
-class FingerprintSplit(Call[str]):
-    """Return the name of the task's split, or "" unless its two sets are known to be disjoint.
-
-    With the ``ledger`` folder of a site, the name continues one of the ``charged`` splits of ``dataset`` if it can.
-    The keys of the records, if there are any, are then written to ``output``. Without a dataset, no split is recorded.
-    """
-
-    training: LocalTraining | None
-    ledger: Path | None = None
-    dataset: str = ""
-    charged: tuple[str, ...] = ()
-    output: Path | None = None
-
-    def perform(self, task: Task, control: Control) -> str:
-        if not isinstance(task, SplitTask):
-            return ""
-        if self.training is None:
-            get_layout(task, None)  # as in training, the model function is the first that may draw a split
-        with use_parameters(self.training.parameters if self.training else {}):  # they may select the data
-            split = task.fingerprint_split(control.check)
-        if self.ledger is None or not isinstance(split, SplitDigest):
-            return str(split)
-        keys = np.concatenate([split.training, split.held_out]) if split.records is None else split.records
-        if self.output is not None and len(keys):
-            rule = choose_row_rule(getattr(find_torch_task(task), "equal_rows", None))
-            has_twins = rule == "patients" and not split.names_people
-            records = hash_records(self.ledger, keys, names_people=split.names_people, has_twins=has_twins)
-            write_records(self.output, records)
-        return name_split(self.ledger, self.dataset, split, self.charged) if self.dataset else str(split)
-
-
-@dataclass(frozen=True, slots=True)
 class FingerprintSample(Call[str]):
     """Return a cheap digest that changes with the task's data, or "" if the task offers none."""
 
@@ -380,3 +345,36 @@ def _train(task: Task, received: Model, job: TrainingJob, metric: str) -> LocalR
         if job.should_stop():  # the result may be partial
             raise Interrupted
     return validate_result(result, (metric,))
+
+
+@dataclass(frozen=True, slots=True)
+class SumTerms:
+    """The numbers of one part of a ``ClippedSum``."""
+
+    clip_norm: float
+    noise_multiplier: float
+    batch_size: float
+    num_examples: int
+
+
+@dataclass(frozen=True, slots=True)
+class SumGradients(Call[list[SumTerms]]):
+    """Take a step with shared noise, and write the parts of its clipped sum to ``output`` as consecutive arrays."""
+
+    activity = "training"
+
+    model: StoredModel
+    job: JobSettings
+    output: Path
+
+    def perform(self, task: Task, control: Control) -> list[SumTerms]:
+        received, job = self.model.read(), self.job.to_job(replace(control, report=lambda _: control.check()))
+        job = replace(job, broadcast=read_broadcast(self.model.broadcast, job.algorithm, received.layout))
+        with guard_base(received, task) as model:
+            parts = compute_clipped_sum(task, model, job).parts
+        if job.should_stop():  # the sum may be partial
+            raise Interrupted
+        with atomic_write(self.output, mode=0o600, durable=False) as file:
+            for part in parts:
+                np.save(file, part.sum_D, allow_pickle=False)
+        return [SumTerms(part.clip_norm, part.noise_multiplier, part.batch_size, part.num_examples) for part in parts]

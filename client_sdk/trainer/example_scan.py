@@ -22,11 +22,14 @@ from ...plan import ExamplePrivacy, LocalTraining
 from ..dpsgd.checks.learnability import GUARD_MEANS
 from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.probe import spread_indices
+from ..dpsgd.encoder_cache.augmentation import is_augmented
+from ..dpsgd.encoder_cache.encoders import can_cache
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.loading.failures import LoadError, collect_failures
 from ..dpsgd.loading.sampling import micro_batches
 from ..dpsgd.precision import AutocastRunner
+from ..findings import Finding
 from ..task import DpSgdParameters, TrainingJob
 from ..tasks.torch_dp_sgd import TaskDpSgd
 from ..tasks.torch_evaluation import Evaluator, SeparateEvaluation
@@ -38,7 +41,6 @@ from ..training.rng import isolated_randomness
 from ..training.schedule import Indices
 from ..training.standardize import list_layers, substitute_outputs
 from .batch_effects import describe_batch_effect
-from .findings import Finding
 
 _SPREAD = 256  # examples that are tried first, from all over the dataset
 _AT_ONCE = 16  # the most examples between two looks at the clock
@@ -245,3 +247,8 @@ def check_examples(suffix: str, task: TorchTask, seconds: float, *, run_model: b
             finding = replace(finding, detail=f"{finding.detail}; warning: {dropped}")
         findings.append(finding)
     return findings
+
+
+def is_cache_defeated(task: TorchTask, job: TrainingJob) -> bool:
+    """Return whether random augmentation keeps DP-SGD from caching the outputs of frozen layers."""
+    return is_augmented(task.training_batches(job, task.checked_device, private=True)) and can_cache(task.fresh())

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
-from foedus.client_sdk.rounds import encoding as outbound
-from foedus.client_sdk.rounds.encoding import update_blocks
+from foedus.client_sdk.trainer import encoding as outbound
+from foedus.client_sdk.trainer.encoding import update_blocks
 from foedus.errors import InvalidUpdate, LayoutMismatch
 from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.models.modelfile import Model

@@ -6,7 +6,7 @@ import logging
 import os
 from contextlib import suppress
 
-from ....core.logs import JsonLines, render_record
+from ...core.logs import JsonLines, render_record
 from .channel import Channel, Message
 
 

@@ -8,11 +8,11 @@ import traceback
 from contextlib import suppress
 from typing import Any
 
-from .... import errors
-from ....core.logs import log_event
-from ....core.memory import is_out_of_memory
-from ....errors import FoedusError, TaskFailed
-from ...config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
+from ... import errors
+from ...core.logs import log_event
+from ...core.memory import is_out_of_memory
+from ...errors import FoedusError, TaskFailed
+from ..config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 
 log = logging.getLogger(__name__)
 

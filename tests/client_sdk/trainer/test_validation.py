@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
-from foedus.client_sdk.rounds.validation import validate_measurement, validate_result
 from foedus.client_sdk.task import LocalResult, Measurement
+from foedus.client_sdk.trainer.validation import validate_measurement, validate_result
 from foedus.errors import InvalidUpdate, TaskFailed
 from foedus.protos.bounds import MAX_EXAMPLES
 

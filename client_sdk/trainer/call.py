@@ -11,9 +11,9 @@ from typing import Any, Generic, TypeVar, get_type_hints
 
 from pydantic import TypeAdapter
 
-from ...config.data_rules import NO_RULES, DataRules
-from ...data.cache import DataScope
-from ...task import Task, never_stop, no_check, no_report
+from ..config.data_rules import NO_RULES, DataRules
+from ..data.cache import DataScope
+from ..task import Task, never_stop, no_check, no_report
 
 R = TypeVar("R")
 
@@ -59,6 +59,14 @@ class Call(ABC, Generic[R]):
     @abstractmethod
     def perform(self, task: Task, control: Control) -> R:
         """Run the code in the process that holds ``task``."""
+
+
+class Load(Call[R]):
+    """The call that gives a worker its task."""
+
+    @abstractmethod
+    def load(self) -> Task:
+        """Import the task. The worker then calls ``perform`` with it."""
 
 
 NO_CONTROL = Control()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ...errors import FoedusError
-from ...planning.requirements import Limit
+from ..errors import FoedusError
+from ..planning.requirements import Limit
 
 
 @dataclass(frozen=True, slots=True)
