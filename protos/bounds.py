@@ -1,41 +1,39 @@
-"""Limits on incoming message fields. Each validator returns its input or raises ``ProtocolError``.
+"""The bounds that ``messages`` declares on its fields, and the limits that senders need too.
 
-``what`` names the field in the error message.
+A ``require_`` function returns its input or raises ``ProtocolError``, in which ``what`` names the field.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence, Sized
+from typing import Annotated
 
 from ..errors import ProtocolError
 from ..metrics.layout import MAX_TEXT_LENGTH
 from ..metrics.reported import is_valid_name
 from ..plan import EvaluationPrivacy
+from .fields import Check, Codec
 
 MAX_OMITTED, MAX_OMISSION_CODE = 64, 32
 MAX_ROUND = 1_000_000  # highest round number
 MAX_PATCHES = 8  # patches that an assignment lists, and so the most rounds that a site can catch up on by patches
 MAX_TASKS = 256  # tasks that one site offers
-MAX_FEATURES = 1024  # optional features that one site lists
 MAX_REASON_LENGTH = 500  # characters of free text, such as the reason for a refusal
 MAX_OBJECTIONS = 32  # in one refusal or review
 MAX_EXAMPLES = 1 << 53  # reported example and step counts; float64 is exact up to this value
-MAX_MASKED_BYTES = 4096  # signed message that accompanies a masked or secret-shared update (``UploadHeader.masked``)
+MAX_SECURE_BYTES = 4 << 20  # a secure aggregation message, or a roster
 MAX_WORDS_BYTES = 4 << 20  # a site's masked answer to a query, or its masked evaluation (``SecureMessage.words``)
 MAX_QUERY_BYTES = 256 << 10  # JSON of an analytics query or of the evaluation settings
 MAX_PROPOSAL_BYTES = 1 << 20  # JSON of a plan with all its defaults
 MAX_PROPOSED_SITES = 10_000  # sites for which a study is described to a site's administrator
+MAX_STATUS_SITES = 12  # names in each list of a ``StudyStatus``
 MAX_PEER_RECORD_BYTES = 512  # signed record that introduces a site to its peers in gossip (decentralised) training
 MAX_LABEL_BYTES = 2048  # header of a site-to-site gossip message
-MAX_GOSSIP_BYTES = 1 << 20  # JSON of a gossip round's settings and aggregation rule
 MAX_EXTRAS_BYTES = 3 << 20  # the encoded statistics of a gossip site (``Evaluation.extras``)
-MAX_SEAL_BYTES = 2 << 10  # signed head of a site's hash-chained log of gossip merges (``Evaluation.seal``)
 LEDGER_STATE_BYTES = 16 << 10  # encrypted summary of a privacy ledger, padded so that its length says nothing
 MAX_WATERMARKS = 64  # runs whose watermarks a site keeps and returns
-MAX_WATERMARK_BYTES = 1024  # token of one watermark
-MAX_STALENESS = 1001  # length of the table that weights an asynchronous update by its staleness
 MAX_COMMITTEE_BYTES = 4 << 20  # a committee job, or each part of a committee offer
 MAX_EXCHANGE_KEYS = 256  # public keys of one committee candidate in a message
 MAX_SCHEMA_BYTES = 4 << 20  # JSON that describes a task's model
@@ -72,12 +70,18 @@ def require_size(data: bytes, limit: int, what: str) -> bytes:
     return data
 
 
+def require_queries(queries: Sequence[str], what: str) -> Sequence[str]:
+    """Validate the total size of a study's queries."""
+    require_size(",".join(queries).encode(), MAX_PROPOSAL_BYTES, what)
+    return queries
+
+
 def printable(text: str) -> str:
     """Truncate untrusted text and replace its control characters with spaces."""
     return "".join(c if c.isprintable() else " " for c in text[:MAX_REASON_LENGTH])
 
 
-def filter_metrics(values: Mapping[str, float]) -> dict[str, float]:
+def _filter_metrics(values: Mapping[str, float], _what: str) -> dict[str, float]:
     """Return the finite metrics with valid names. It never raises, because a metric must not cost its message.
 
     The message size bounds their number until the server, which knows the plan's metric, applies ``limit_metrics``.
@@ -85,12 +89,12 @@ def filter_metrics(values: Mapping[str, float]) -> dict[str, float]:
     return {name: value for name, value in sorted(values.items()) if math.isfinite(value) and is_valid_name(name)}
 
 
-def filter_counts(text: str) -> str:
+def filter_counts(text: str, _what: str = "") -> str:
     """Return a site's encoded counts, or "" if they are too long or hold characters that no encoding has."""
     return text if len(text) <= MAX_TEXT_LENGTH and text.isascii() and text.isprintable() else ""
 
 
-def require_evaluation_privacy(text: str) -> str:
+def require_evaluation_privacy(text: str, _what: str = "") -> str:
     """Validate the private evaluation that a site has chosen, if any, and return it in canonical form."""
     if not text:
         return ""
@@ -103,21 +107,61 @@ def require_evaluation_privacy(text: str) -> str:
     return privacy.model_dump_json(exclude_none=True)
 
 
-def filter_omitted(omitted: Mapping[str, str]) -> dict[str, str]:
+def filter_omitted(omitted: Mapping[str, str], _what: str) -> dict[str, str]:
     """Return a bounded number of the metrics that a site has omitted, with the codes of their reasons."""
     names = sorted(filter(is_valid_name, omitted))[:MAX_OMITTED]
     return {name: omitted[name][:MAX_OMISSION_CODE] for name in names}
 
 
-def require_round(number: int) -> int:
-    """Validate a round number."""
-    if not 1 <= number <= MAX_ROUND:
-        raise ProtocolError(f"the message's round is {number}, expected 1 to {MAX_ROUND}")
-    return number
+def at_most(limit: int, unit: str = "bytes") -> Check:
+    """Refuse a longer value. The bytes of a string are those of its UTF-8 encoding."""
+
+    def require(value: Sized, what: str) -> Sized:
+        length = len(value.encode() if isinstance(value, str) and unit == "bytes" else value)
+        if length > limit:
+            raise ProtocolError(f"{what} has {length} {unit}, expected at most {limit}")
+        return value
+
+    return Check(require)
 
 
-def require_examples(number: int) -> int:
-    """Validate a number of examples."""
-    if number > MAX_EXAMPLES:
-        raise ProtocolError(f"num_examples is {number}, expected at most {MAX_EXAMPLES}")
-    return number
+def between(lowest: float, highest: float, *, above: bool = False) -> Check:
+    """Refuse NaN and a number outside a range. With ``above``, the range excludes ``lowest``."""
+
+    def require(number: float, what: str) -> float:
+        if not lowest <= number <= highest or (above and number == lowest):
+            raise ProtocolError(f"{what} is {number}, expected {'above ' * above}{lowest} up to {highest}")
+        return number
+
+    return Check(require)
+
+
+def one_of(choices: Collection[str], unset: str = "") -> Check:
+    """Refuse any other text. An empty one stands for ``unset``."""
+
+    def require(text: str, what: str) -> str:
+        if (text or unset) not in choices:
+            raise ProtocolError(f"{what} {text[:80]!r} is unknown, expected {', '.join(filter(None, choices))}")
+        return text or unset
+
+    return Check(require)
+
+
+def first(limit: int) -> Check:
+    """Drop the items after the first ``limit``."""
+    return Check(lambda items, _: items[:limit])
+
+
+def capped(limit: int) -> Codec:
+    """Lower a larger number to ``limit``, at both ends."""
+    return Codec(lambda number, _: min(number, limit), lambda number: min(number, limit))
+
+
+Digest = Annotated[str, Check(require_digest)]
+OptionalDigest = Annotated[str, Check(lambda text, what: text and require_digest(text, what))]
+Identifier = Annotated[str, Check(require_identifier)]
+OptionalIdentifier = Annotated[str, Check(lambda text, what: text and require_identifier(text, what))]
+Text = Annotated[str, Codec(lambda text, _: printable(text), lambda text: text[:MAX_REASON_LENGTH])]
+RoundNumber = Annotated[int, between(1, MAX_ROUND)]
+NumExamples = Annotated[int, between(0, MAX_EXAMPLES)]
+Metrics = Annotated[Mapping[str, float], Check(_filter_metrics)]

@@ -1,4 +1,4 @@
-"""Messages between the server and the sites, as frozen dataclasses. ``wire`` converts them to and from protobuf.
+"""Messages between the server and the sites, with the bounds that a receiver enforces; see ``fields``.
 
 In a gossip run, sites average ("mix") their models with neighbours instead of sending updates to the server. Each site
 records its merges in a hash-chained log, the merge ledger.
@@ -7,13 +7,16 @@ records its merges in a hash-chained log, the merge ledger.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Any, Final
 
-from ..errors import Objection
+from ..core.protections import MODES
+from ..errors import ProtocolError
+from ..models.structure import ENCODING
 from ..plan import (
     AggregatorPlan,
     AlgorithmPlan,
@@ -25,9 +28,48 @@ from ..plan import (
     SplitLearning,
 )
 from ..plan import Evaluation as EvaluationPlan
+from . import bounds
+from .address import MAX_ADDRESSES
+from .bounds import (
+    Digest,
+    Identifier,
+    Metrics,
+    NumExamples,
+    OptionalDigest,
+    OptionalIdentifier,
+    RoundNumber,
+    Text,
+    at_most,
+    between,
+    capped,
+    first,
+    one_of,
+)
+from .code import filter_libraries
+from .fields import Check, Codec
+from .objections import NUMBERINGS, Objections
+from .plan_tables import PRIVACY, TRAINING, json_table
 
 SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers in split learning
 STUDY_APPROVAL: Final = "study-approval"  # the feature of a site whose administrator approves each study
+
+PeerCard = Annotated[bytes, at_most(bounds.MAX_PEER_RECORD_BYTES)]
+WatermarkToken = Annotated[bytes, at_most(1024)]
+ExchangeKey = Annotated[bytes, at_most(32)]
+ExchangeKeys = Annotated[tuple[ExchangeKey, ...], at_most(bounds.MAX_EXCHANGE_KEYS, "keys")]
+SealedLedger = Annotated[bytes, at_most(bounds.LEDGER_STATE_BYTES)]
+CommitteeBytes = Annotated[bytes, at_most(bounds.MAX_COMMITTEE_BYTES)]
+ProposalText = Annotated[str, at_most(bounds.MAX_PROPOSAL_BYTES)]
+ProposalBytes = Annotated[bytes, at_most(bounds.MAX_PROPOSAL_BYTES)]
+NumSites = Annotated[int, capped(bounds.MAX_PROPOSED_SITES)]
+NumRounds = Annotated[int, capped(bounds.MAX_ROUND)]
+Epsilon = Annotated[float, between(0, math.inf)]
+ClockReading = Annotated[float, Check(lambda seconds, _: seconds if math.isfinite(seconds) else 0.0)]
+Libraries = Annotated[tuple[tuple[str, str], ...], Codec(lambda versions, _: filter_libraries(versions), dict)]
+ColumnNames = Annotated[tuple[Text, ...], Check(lambda names, _: [name[:64] for name in names[:10]])]
+MetricName = Annotated[str, Check(lambda name, _: name or "loss")]
+Structure = Annotated[str, Check(lambda text, _: text if re.fullmatch(ENCODING, text) else "")]
+Remarks = Annotated[tuple[Text, ...], first(bounds.MAX_OBJECTIONS)]
 
 
 class Phase(StrEnum):
@@ -63,8 +105,8 @@ class Outcome(StrEnum):
 class Work:
     """One phase of one round of a run; a query is a run with one round. The site is known from its certificate."""
 
-    run: str
-    round: int
+    run: Identifier
+    round: RoundNumber
     phase: Phase
 
     def __str__(self) -> str:
@@ -86,24 +128,25 @@ class Work:
 class TaskOffer:
     """A task whose code is installed at a site."""
 
-    name: str
-    code_sha256: str
+    name: Identifier
+    code_sha256: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
     """A site's first message. ``peer_card`` is its signed peer record for gossip (``privacy/peers/records.py``)."""
 
-    version: str
-    tasks: tuple[TaskOffer, ...]
-    unix_seconds: float
-    peer_card: bytes = field(default=b"", repr=False)
-    watermarks: tuple[bytes, ...] = ()
-    committee_record: bytes = field(default=b"", repr=False)  # its peer record as a committee member, if it serves
+    version: Identifier
+    tasks: Annotated[tuple[TaskOffer, ...], at_most(bounds.MAX_TASKS, "items")]
+    unix_seconds: ClockReading
+    peer_card: PeerCard = field(default=b"", repr=False)
+    watermarks: Annotated[tuple[WatermarkToken, ...], first(bounds.MAX_WATERMARKS)] = ()
+    committee_record: PeerCard = field(default=b"", repr=False)  # its peer record as a committee member, if it serves
     without_data: bool = False  # it has neither a task nor records
-    features: frozenset[str] = frozenset()  # optional features that it supports, such as "algorithm:scaffold"
-    committee_keys: tuple[bytes, ...] = field(default=(), repr=False)  # see ``CommitteeKeys.held``
-    device: str = ""  # the devices of its torch tasks, for display
+    # Optional features that it supports, such as "algorithm:scaffold".
+    features: Annotated[frozenset[Text], first(1024)] = frozenset()
+    committee_keys: ExchangeKeys = field(default=(), repr=False)  # see ``CommitteeKeys.held``
+    device: Text = ""  # the devices of its torch tasks, for display
 
 
 class ActivityKind(StrEnum):
@@ -124,12 +167,22 @@ class TimedActivity:
     ended_seconds_ago: float | None
 
 
+def _filter_activities(messages: Sequence[Any], _what: str) -> list[Any]:
+    """Drop surplus, unknown and impossible activities, so that they cannot end a session."""
+    return [
+        one
+        for one in messages[: bounds.MAX_ACTIVITIES]
+        if one.kind in tuple(ActivityKind)
+        and 0 <= one.ended_seconds_ago <= one.started_seconds_ago <= bounds.MAX_ACTIVITY_SECONDS
+    ]
+
+
 @dataclass(frozen=True, slots=True)
 class Timeline:
     """The activities of one job so far."""
 
     work: Work
-    activities: tuple[TimedActivity, ...]
+    activities: Annotated[tuple[TimedActivity, ...], Check(_filter_activities)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +192,11 @@ class TimedTransfer:
     num_bytes: int
     seconds: float
 
+    def sanitise(self) -> TimedTransfer | None:
+        """Drop an impossible transfer."""
+        is_possible = bounds.MIN_TRANSFER_SECONDS <= self.seconds <= bounds.MAX_ACTIVITY_SECONDS
+        return self if self.num_bytes and is_possible else None
+
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
@@ -146,7 +204,7 @@ class Heartbeat:
 
     work: Work | None
     progress: int
-    timelines: tuple[Timeline, ...] = ()
+    timelines: Annotated[tuple[Timeline, ...], first(bounds.MAX_TIMELINES)] = ()
     download: TimedTransfer | None = None
     queued: bool = False  # work waits for machines from the site's cluster scheduler
 
@@ -156,9 +214,9 @@ class Refusal:
     """A site's notice that it will not or cannot do some work. ``code`` names an error class."""
 
     work: Work
-    code: str
-    reason: str
-    objections: tuple[Objection, ...] = ()
+    code: Identifier
+    reason: Text
+    objections: Objections = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,17 +233,17 @@ class Evaluation:
     """
 
     work: Work
-    model_sha256: str
-    num_examples: int
-    metrics: Mapping[str, float]
+    model_sha256: Digest
+    num_examples: NumExamples
+    metrics: Metrics
     attempt: int = 0
-    seal: str = field(default="", repr=False)
+    seal: Annotated[str, at_most(2 << 10)] = field(default="", repr=False)
     leaves: bool = False
-    counts: str = field(default="", repr=False)
+    counts: Annotated[str, Check(bounds.filter_counts)] = field(default="", repr=False)
     overlaps: bool = False
-    privacy_json: str = ""
-    omitted: Mapping[str, str] = field(default_factory=dict)
-    extras: str = field(default="", repr=False)
+    privacy_json: Annotated[str, Check(bounds.require_evaluation_privacy)] = ""
+    omitted: Annotated[Mapping[str, str], Check(bounds.filter_omitted)] = field(default_factory=dict)
+    extras: Annotated[str, at_most(bounds.MAX_EXTRAS_BYTES)] = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,9 +256,9 @@ class Delivery:
 
     work: Work
     attempt: int
-    sender: str
-    receiver: str
-    sha256: str = ""
+    sender: Identifier
+    receiver: Identifier
+    sha256: OptionalDigest = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +266,7 @@ class Ready:
     """A site's notice that it holds an update of this model, ready for secure aggregation."""
 
     work: Work
-    model_sha256: str
+    model_sha256: Digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,21 +274,21 @@ class SecureMessage:
     """A ``privacy.secagg`` protocol message, in either direction. ``words`` is the masked vector of a query."""
 
     work: Work
-    body: bytes = field(repr=False)
-    words: bytes = field(default=b"", repr=False)
+    body: Annotated[bytes, at_most(bounds.MAX_SECURE_BYTES)] = field(repr=False)
+    words: Annotated[bytes, at_most(bounds.MAX_WORDS_BYTES)] = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
     """The server's answer to Hello. ``LocateReply`` in ``enrolment.proto`` describes ``addresses`` and ``instance``."""
 
-    version: str
-    federation: str
+    version: Text
+    federation: Text
     unix_seconds: float
-    heartbeat_seconds: float
-    addresses: tuple[str, ...] = ()
+    heartbeat_seconds: Annotated[float, between(0, 3600, above=True)]
+    addresses: Annotated[tuple[Text, ...], first(MAX_ADDRESSES)] = ()
     instance: int = 0
-    ledger_state: bytes = field(default=b"", repr=False)  # the site's latest ``LedgerState.sealed``
+    ledger_state: SealedLedger = field(default=b"", repr=False)  # the site's latest ``LedgerState.sealed``
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +296,7 @@ class LedgerState:
     """An encrypted summary of a site's privacy ledger, which the server returns in the next ``Welcome``."""
 
     number: int
-    sealed: bytes = field(repr=False)
+    sealed: SealedLedger = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,8 +310,8 @@ class LedgerReceipt:
 class TaskCode:
     """The digest of a task's code, and the name and version of each of ``code.LIBRARIES`` that the site has, sorted."""
 
-    sha256: str
-    libraries: tuple[tuple[str, str], ...] = ()
+    sha256: Digest
+    libraries: Libraries = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,7 +320,7 @@ class CodeReport:
 
     work: Work
     code: TaskCode
-    differing_columns: tuple[str, ...] = ()
+    differing_columns: ColumnNames = ()
     accepts_columns: bool = False  # the site's administrator has accepted that they differ
 
 
@@ -275,15 +333,27 @@ class Ping:
 class PrivacyReport:
     """A site's privacy loss in a run up to ``round``; the fields follow ``privacy.guarantee.Guarantee``."""
 
-    run: str
-    round: int
-    training_epsilon: float
-    held_out_epsilon: float | None
-    delta: float
+    run: Identifier
+    round: RoundNumber
+    training_epsilon: Epsilon
+    held_out_epsilon: Epsilon | None
+    delta: Annotated[float, between(0, math.nextafter(1, 0), above=True)]
     disjoint: bool  # no record is in both the training and the held-out data
-    unit: str = "example"
+    unit: Annotated[str, one_of(("example", "person"), "example")] = "example"
     colluders: int | None = None
-    unmasked_epsilon: float | None = None
+    unmasked_epsilon: Epsilon | None = None
+
+    def sanitise(self) -> PrivacyReport:
+        """Set both fields of shared noise, or neither."""
+        return replace(self, unmasked_epsilon=None if self.colluders is None else self.unmasked_epsilon or 0.0)
+
+
+def _read_links(links: Sequence[Any], what: str) -> frozenset[tuple[str, ...]]:
+    return frozenset(tuple(bounds.require_identifier(end, what) for end in (one.sender, one.receiver)) for one in links)
+
+
+def _write_links(links: frozenset[tuple[str, str]]) -> list[dict[str, str]]:
+    return [{"sender": sender, "receiver": receiver} for sender, receiver in sorted(links)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,14 +372,14 @@ class Peers:
         typical_examples: Unless 0, a site scales its step by its number of examples over this one.
     """
 
-    settings: Gossip
+    settings: Annotated[Gossip, json_table(Gossip, "settings_json", 1 << 20, required=True)]
     attempt: int = 1
-    cards: tuple[bytes, ...] = field(default=(), repr=False)
-    ready: frozenset[str] = frozenset()
+    cards: tuple[PeerCard, ...] = field(default=(), repr=False)
+    ready: frozenset[Identifier] = frozenset()
     evaluates: bool = False
-    delivered: frozenset[tuple[str, str]] = frozenset()
-    aggregator: AggregatorPlan | None = None
-    left: frozenset[str] = frozenset()
+    delivered: Annotated[frozenset[tuple[str, str]], Codec(_read_links, _write_links)] = frozenset()
+    aggregator: Annotated[AggregatorPlan | None, json_table(AggregatorPlan, "aggregator_json", 1 << 20)] = None
+    left: frozenset[Identifier] = frozenset()
     typical_examples: int = 0
 
 
@@ -317,9 +387,11 @@ class Peers:
 class CommitteeOffer:
     """The encoded round descriptor, roster and candidate list for one stage of a committee round."""
 
-    descriptor: bytes = field(repr=False)
-    roster: bytes = field(repr=False)
-    committee_roster: bytes = field(repr=False)
+    descriptor: Annotated[bytes, Codec(at_most(bounds.MAX_COMMITTEE_BYTES).read, name="round_descriptor")] = field(
+        repr=False
+    )
+    roster: CommitteeBytes = field(repr=False)
+    committee_roster: CommitteeBytes = field(repr=False)
     version: int  # of the protocol that the members will run
 
 
@@ -330,17 +402,27 @@ class CountedUpdate:
     Round 0 means that there is none.
     """
 
-    round: int = 0
+    round: Annotated[int, between(0, bounds.MAX_ROUND)] = 0
     model_sha256: str = ""
+
+    def sanitise(self) -> CountedUpdate:
+        """Require the model of an update."""
+        if self.round:
+            bounds.require_digest(self.model_sha256, "the model of the counted update")
+        return self if self.round else CountedUpdate()
 
 
 @dataclass(frozen=True, slots=True)
 class ModelPatch:
     """A file that turns the model ``base_sha256`` into the run's next one (``algorithms/compression/downloads.py``)."""
 
-    base_sha256: str
-    sha256: str
+    base_sha256: Digest
+    sha256: Digest
     num_bytes: int
+
+
+Patches = Annotated[tuple[ModelPatch, ...], Check(lambda patches, _: patches[-bounds.MAX_PATCHES :])]
+ChosenCompression = Annotated[Compression | None, json_table(Compression, "chosen_compression_json")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,38 +437,39 @@ class Assignment:
     """
 
     work: Work
-    run_name: str
-    task: str
-    model_sha256: str
+    run_name: Text
+    task: Identifier
+    model_sha256: Digest
     model_bytes: int
-    layout_sha256: str  # digest of the model's tensor names, shapes, dtypes and roles
-    training: LocalTraining
+    layout_sha256: Digest  # digest of the model's tensor names, shapes, dtypes and roles
+    training: Annotated[LocalTraining, TRAINING]
     cohort_size: int
     rounds: int
     deadline_seconds: float
     seed: int
     local_buffers: bool = False  # buffers, such as BatchNorm statistics, stay at the site (FedBN)
-    protection: Protection = "none"  # secure aggregation mode
+    protection: Annotated[Protection, one_of(MODES, "none")] = "none"  # secure aggregation mode
     examples_per_weight: int = 0  # secure aggregation: examples per unit of weight; 0 weights all updates equally
-    privacy: ExamplePrivacy | None = None
+    privacy: Annotated[ExamplePrivacy, PRIVACY] | None = None
     peers: Peers | None = None
-    staleness: tuple[int, ...] = ()
-    evaluation: EvaluationPlan | None = None
-    metric: str = "loss"
+    staleness: Annotated[tuple[int, ...], at_most(1001, "weights")] = ()
+    evaluation: Annotated[EvaluationPlan | None, json_table(EvaluationPlan, "evaluation_json", brief=True)] = None
+    metric: MetricName = "loss"
     committee: CommitteeOffer | None = None
     counted: CountedUpdate | None = field(default=None, compare=False)
-    algorithm: AlgorithmPlan | None = None  # None is FedAvg
-    broadcast_sha256: str = ""  # the file of vectors that the algorithm sends with the model, if any
+    algorithm: Annotated[AlgorithmPlan | None, json_table(AlgorithmPlan, "algorithm_json")] = None  # None is FedAvg
+    broadcast_sha256: OptionalDigest = ""  # the file of vectors that the algorithm sends with the model, if any
     broadcast_bytes: int = 0
-    split: SplitLearning | None = None
-    compression: Compression | None = None  # the codec for the update
-    patches: tuple[ModelPatch, ...] = field(default=(), compare=False)  # an optional way to the model, oldest first
+    split: Annotated[SplitLearning | None, json_table(SplitLearning, "split_json")] = None
+    # The codec for the update.
+    compression: Annotated[Compression | None, json_table(Compression, "compression_json")] = None
+    patches: Patches = field(default=(), compare=False)  # an optional way to the model, oldest first
     model_content: bytes = field(default=b"", compare=False, repr=False)  # a small model, to save its download
-    chosen_compression: Compression | None = field(default=None, compare=False)  # this site's codec under "auto"
-    evaluation_every: int = 0
-    code_sha256: str = ""  # the code that ``cohort.same_code`` requires
+    chosen_compression: ChosenCompression = field(default=None, compare=False)  # this site's codec under "auto"
+    evaluation_every: NumRounds = 0
+    code_sha256: OptionalDigest = ""  # the code that ``cohort.same_code`` requires
     evaluation_first: bool = False  # the plan's ``evaluation.first``
-    favoured_round: int = 0  # under ``evaluation.favour_last``, the last round, which an extension moves
+    favoured_round: NumRounds = 0  # under ``evaluation.favour_last``, the last round, which an extension moves
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:
@@ -405,6 +488,16 @@ class Assignment:
         """Whether the run uses DP-SGD with shared noise."""
         return self.privacy is not None and self.privacy.noise == "shared"
 
+    def sanitise(self) -> Assignment:
+        """Refuse settings that contradict each other."""
+        if self.work.phase is Phase.QUERY:
+            raise ProtocolError("the server sent an analytics query as an Assignment message, expected a Question")
+        if self.work.phase in (Phase.MIX, Phase.UNITE) and self.peers is None:
+            raise ProtocolError(f"the server's gossip assignment of phase {self.work.phase} lists no peers")
+        if self.split and (self.evaluation or self.protection != "none" or self.privacy or self.peers):
+            raise ProtocolError("the assignment combines split learning with privacy settings that it would void")
+        return self
+
 
 @dataclass(frozen=True, slots=True)
 class Release:
@@ -415,7 +508,7 @@ class Release:
 
     work: Work
     outcome: Outcome
-    reason: str = ""
+    reason: Text = ""
     counted: CountedUpdate | None = field(default=None, compare=False)
     run_ended: bool = field(default=False, compare=False)
 
@@ -430,24 +523,31 @@ class Question:
     """A federated analytics query, with everything that the site's policy needs to accept or refuse it."""
 
     work: Work
-    query_json: str
+    query_json: Annotated[str, at_most(bounds.MAX_QUERY_BYTES, "characters")]
     cohort_size: int
+
+    def sanitise(self) -> Question:
+        """Refuse work of another phase."""
+        if self.work.phase is not Phase.QUERY:
+            raise ProtocolError(f"a query request has the phase {self.work.phase}, expected query")
+        return self
 
 
 @dataclass(frozen=True, slots=True)
 class ParcelWaits:
     """A notice that the server's relay holds a site-to-site message ("parcel") for this site."""
 
-    label: bytes = field(repr=False)  # the message's header (``privacy.peers.envelopes``)
+    # The message's header (``privacy.peers.envelopes``).
+    label: Annotated[bytes, at_most(bounds.MAX_LABEL_BYTES)] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ParcelTaken:
     """A notice that the relay can delete a message. ``code`` names an error class if the site refused it."""
 
-    sealed_sha256: str  # digest of the encrypted message
-    code: str = ""
-    reason: str = ""
+    sealed_sha256: Digest  # digest of the encrypted message
+    code: OptionalIdentifier = ""
+    reason: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -461,8 +561,8 @@ class PublishedRoster:
 class Watermark:
     """A token of a run's progress, which a site returns in ``Hello``. ``rewind`` announces repeated rounds."""
 
-    run: str
-    token: bytes
+    run: Identifier
+    token: WatermarkToken
     rewind: bool = False
 
 
@@ -470,16 +570,16 @@ class Watermark:
 class CommitteeRequest:
     """A request to serve as a member in an encoded committee job, waiting at most ``silence_seconds`` for progress."""
 
-    job: bytes = field(repr=False)
-    silence_seconds: float
+    job: CommitteeBytes = field(repr=False)
+    silence_seconds: Annotated[float, between(0, bounds.MAX_SILENCE_SECONDS, above=True)]
 
 
 @dataclass(frozen=True, slots=True)
 class CommitteeRelease:
     """A notice that a run's committee jobs up to ``round`` are over, so a member can delete their uploads."""
 
-    run: str
-    round: int
+    run: Identifier
+    round: RoundNumber
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,8 +589,8 @@ class KeysInUse:
     The site erases its other keys. With ``rotate``, it also replaces the current one.
     """
 
-    current: bytes = field(repr=False)
-    in_use: tuple[bytes, ...] = field(repr=False)
+    current: ExchangeKey = field(repr=False)
+    in_use: ExchangeKeys = field(repr=False)
     rotate: bool
 
 
@@ -498,33 +598,39 @@ class KeysInUse:
 class CommitteeKeys:
     """A candidate's signed peer record, and the public exchange keys that it has, starting with the record's."""
 
-    record: bytes = field(default=b"", repr=False)
-    held: tuple[bytes, ...] = field(default=(), repr=False)
+    record: PeerCard = field(default=b"", repr=False)
+    held: ExchangeKeys = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class SplitRequest:
     """A request that the split worker serve a data site's assignment over the link with the id ``link``."""
 
-    link: str
-    site: str
+    link: Identifier
+    site: Identifier
     assignment: Assignment
+
+    def sanitise(self) -> SplitRequest:
+        """Refuse an assignment without split learning."""
+        if self.assignment.split is None:
+            raise ProtocolError("the server's request to the split worker has no [split] table")
+        return self
 
 
 @dataclass(frozen=True, slots=True)
 class SchemaRequest:
     """A request to describe a task's model, so that an operator can convert a checkpoint for it."""
 
-    task: str
+    task: Identifier
 
 
 @dataclass(frozen=True, slots=True)
 class TaskSchema:
     """A description of a task's model (``models/interchange/schema.py``), or the reason why the site gives none."""
 
-    task: str
-    schema_json: bytes = field(default=b"", repr=False)
-    refusal: str = ""
+    task: Identifier
+    schema_json: Annotated[bytes, at_most(bounds.MAX_SCHEMA_BYTES)] = field(default=b"", repr=False)
+    refusal: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -534,16 +640,16 @@ class UploadHeader:
     With secure aggregation the content is a masked vector or shares, and ``masked`` is the site's signed message.
     """
 
-    run: str
-    round: int
-    model_sha256: str
-    layout_sha256: str
+    run: Identifier
+    round: RoundNumber
+    model_sha256: Digest
+    layout_sha256: Digest
     num_bytes: int
-    sha256: str
-    num_examples: int
-    num_steps: int
-    metrics: Mapping[str, float] = field(default_factory=dict)
-    masked: bytes = field(default=b"", repr=False)
+    sha256: Digest
+    num_examples: NumExamples
+    num_steps: Annotated[int, capped(bounds.MAX_EXAMPLES)]
+    metrics: Metrics = field(default_factory=dict)
+    masked: Annotated[bytes, at_most(4096)] = field(default=b"", repr=False)
     allows_repeats: bool = False  # other cohorts may aggregate updates of the same model
 
     @property
@@ -557,8 +663,8 @@ class Receipt:
     """The server's recorded decision about an update; ``code`` names an error class if refused."""
 
     accepted: bool
-    code: str = ""
-    reason: str = ""
+    code: Text = ""
+    reason: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -567,7 +673,13 @@ class InlineUpdate:
 
     number: int
     header: UploadHeader
-    content: bytes = field(repr=False)
+    content: Annotated[bytes, at_most(bounds.MAX_INLINE_BYTES)] = field(repr=False)
+
+    def sanitise(self) -> InlineUpdate:
+        """Refuse content of another size than the header's."""
+        if (size := len(self.content)) != self.header.num_bytes:
+            raise ProtocolError(f"the update has {size} bytes, but its header announces {self.header.num_bytes}")
+        return self
 
 
 @dataclass(frozen=True, slots=True)
@@ -585,24 +697,24 @@ class StudyProposal:
     With ``asks_review``, the site reviews the rounds after ``rounds_done``, which start from ``model_sha256``.
     """
 
-    run: str
-    request_json: str
+    run: Identifier
+    request_json: ProposalText
     is_query: bool
-    num_sites: int
-    tabular_json: str = ""
-    signatures: bytes = field(default=b"", repr=False)  # see ``privacy/submitters``
+    num_sites: NumSites
+    tabular_json: ProposalText = ""
+    signatures: ProposalBytes = field(default=b"", repr=False)  # see ``privacy/submitters``
     asks_review: bool = False
-    model_sha256: str = ""
-    rounds_done: int = 0
-    calibrated_rounds: int = 0  # over which a target ε is spread; an extension does not change them
-    labels_json: str = field(default="", repr=False)  # the run's class names
+    model_sha256: OptionalDigest = ""
+    rounds_done: NumRounds = 0
+    calibrated_rounds: NumRounds = 0  # over which a target ε is spread; an extension does not change them
+    labels_json: ProposalText = field(default="", repr=False)  # the run's class names
     best_numbering: str = ""  # among the reviews so far
-    base_state: str = field(default="", repr=False)  # the fingerprints of the frozen base
+    base_state: ProposalText = field(default="", repr=False)  # the fingerprints of the frozen base
     scale: tuple[float, ...] = field(default=(), repr=False, kw_only=True)  # of the initial model, if it has one
     changes_sites: bool = False  # an exact query has other sites than the earlier ones
     adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
     seats_server: bool = False  # the roster names the server for the committee
-    members: bytes = field(default=b"", repr=False)  # the signed names of the latest roster
+    members: ProposalBytes = field(default=b"", repr=False)  # the signed names of the latest roster
 
     @property
     def sha256(self) -> str:
@@ -619,21 +731,21 @@ class StudyProposal:
 class StudyDecision:
     """A site's position on a proposal: "waiting", "approved", "declined" or "withdrawn"."""
 
-    run: str
-    sha256: str
-    state: str
-    reason: str = ""
+    run: Identifier
+    sha256: Digest
+    state: Annotated[str, one_of(("waiting", "approved", "declined", "withdrawn"))]
+    reason: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
 class ReviewRequest:
     """A request to review a fitted plan that is not submitted. The site answers with a ``StudyReview`` of ``id``."""
 
-    id: str
-    plan_json: str
-    num_sites: int
-    model_sha256: str = ""
-    queries_json: tuple[str, ...] = ()
+    id: Identifier
+    plan_json: ProposalText
+    num_sites: NumSites
+    model_sha256: OptionalDigest = ""
+    queries_json: Annotated[tuple[str, ...], Check(bounds.require_queries)] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -645,7 +757,7 @@ class LayerReport:
         is_drowned: Whether the noise would drown the gradients of the other layers, if all sites had this one's size.
     """
 
-    head: str = ""
+    head: Text = ""
     is_drowned: bool = False
 
 
@@ -668,17 +780,17 @@ class StudyReview:
         training_size: Its number of training records or people, rounded up by at most 14%, or 0 if unknown.
     """
 
-    run: str
-    sha256: str
-    objections: tuple[Objection, ...] = ()
-    metrics: str = "none"
+    run: Identifier
+    sha256: Digest
+    objections: Objections = ()
+    metrics: Annotated[str, one_of(("exact", "private", "none"))] = "none"
     has_budget: bool = False
     sites_needed: int = 0
-    warnings: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    numbering: str = ""
+    warnings: Remarks = ()
+    notes: Remarks = ()
+    numbering: Annotated[str, one_of(NUMBERINGS)] = ""
     code: TaskCode | None = None
-    structure: str = ""
+    structure: Structure = ""
     layers: LayerReport = LayerReport()
     training_seconds: int = 0
     training_size: int = 0
@@ -696,9 +808,25 @@ class StudyEnd:
     ``prefers_best`` tells a site that contributed to a run that its verdict judged an earlier model than the last.
     """
 
-    run: str
-    outcome: str
+    run: Identifier
+    outcome: Identifier
     prefers_best: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StudyStatus:
+    """The state of a run at the other sites, for display only.
+
+    Attributes:
+        pending: Some of the sites that have yet to decide.
+        without_data: Some of the committee's candidates that serve the run without their data.
+    """
+
+    run: Identifier
+    pending: Annotated[tuple[Identifier, ...], at_most(bounds.MAX_STATUS_SITES, "names")] = ()
+    without_data: Annotated[tuple[Identifier, ...], at_most(bounds.MAX_STATUS_SITES, "names")] = ()
+    is_paused: bool = False
+    has_more_pending: bool = False
 
 
 SiteMessage = (
@@ -738,6 +866,7 @@ ServerMessage = (
     | InlineReceipt
     | StudyProposal
     | StudyEnd
+    | StudyStatus
     | ReviewRequest
     | LedgerReceipt
     | Ping

@@ -1,14 +1,15 @@
-"""Conversion of a site's objections to and from protobuf. Decoding accepts any input, and sanitises it."""
+"""The rules and the limits of a site's objections."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
-from typing import get_args
+from dataclasses import asdict
+from typing import Annotated, Any, get_args
 
 from ..errors import Objection, Remedy
 from .bounds import MAX_OBJECTIONS, MAX_PROPOSED_SITES, printable
-from .v1 import common_pb2
+from .fields import Codec
 
 _RANKED_NUMBERINGS = ("partial", "full", "matched")
 NUMBERINGS = ("", "unknown", *_RANKED_NUMBERINGS)
@@ -36,26 +37,13 @@ def hash_review(plan_json: str, num_sites: int) -> str:
     return hashlib.sha256(f"{num_sites} {plan_json}".encode()).hexdigest()
 
 
-def objections_to_pb(objections: Sequence[Objection]) -> list[common_pb2.Objection]:
+def write_objections(objections: Sequence[Objection]) -> list[dict[str, Any]]:
     """Encode objections. Those to the study come first, so that the limit on their number cannot hide them."""
-    ordered = sorted(objections, key=lambda one: one.scope != "study")
-    return [
-        common_pb2.Objection(
-            rule=one.rule,
-            reason=printable(one.reason),
-            key=printable(one.key),
-            fix=printable(one.fix),
-            remedy=one.remedy,
-            sites_needed=min(one.sites_needed, MAX_PROPOSED_SITES),
-            scope=one.scope,
-            code=one.code,
-        )
-        for one in ordered[:MAX_OBJECTIONS]
-    ]
+    return list(map(asdict, sanitise_objections(sorted(objections, key=lambda one: one.scope != "study"))))
 
 
-def objections_from_pb(messages: Sequence[common_pb2.Objection]) -> tuple[Objection, ...]:
-    """Decode objections. A remedy or a scope of a later release gets the most cautious meaning."""
+def sanitise_objections(objections: Sequence[Any], _what: str = "") -> tuple[Objection, ...]:
+    """Accept any objections, or their protobuf messages. An unknown remedy or scope gets the most cautious meaning."""
     return tuple(
         Objection(
             rule=printable(one.rule),
@@ -67,8 +55,11 @@ def objections_from_pb(messages: Sequence[common_pb2.Objection]) -> tuple[Object
             scope="evaluation" if one.scope == "evaluation" else "study",
             code=printable(one.code),
         )
-        for one in messages[:MAX_OBJECTIONS]
+        for one in objections[:MAX_OBJECTIONS]
     )
+
+
+Objections = Annotated[tuple[Objection, ...], Codec(sanitise_objections, write_objections)]
 
 
 def find_best_numbering(numberings: Iterable[str]) -> str:

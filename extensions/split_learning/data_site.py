@@ -19,7 +19,7 @@ from ...client_sdk.trainer.task_calls import JobSettings, Summary
 from ...core.logs import log_event
 from ...errors import ConnectionFailed
 from ...plan import SplitLearning
-from ...protos.assignments import work_to_pb
+from ...protos.fields import to_pb
 from ...protos.messages import ActivityKind
 from ...protos.v1 import split_pb2
 from .calls import RunSiteJob
@@ -39,7 +39,7 @@ async def run_split_job(executor: JobExecutor, settings: SplitLearning, connect:
     job, budgets, backoff = executor.job, executor.accounts, Backoff()
     use = replace(await executor.plan_use(), activations=settings.describe_disclosure())
     await asyncio.to_thread(budgets.charge, use)
-    header = split_pb2.SplitHeader(work=work_to_pb(job.work))
+    header = split_pb2.SplitHeader(work=to_pb(job.work))
     kind: DisclosureKind = "activations" if job.work.phase.trains else "evaluation activations"
     run, round, model = job.work.run, job.work.round, job.assignment.model_sha256
     disclose = partial(budgets.studies.disclose, run, round, kind, recipient=settings.worker, model_sha256=model)

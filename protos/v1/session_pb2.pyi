@@ -281,7 +281,7 @@ class Evaluation(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ..., privacy_json: _Optional[str] = ..., omitted: _Optional[_Mapping[str, str]] = ..., extras: _Optional[str] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "review_request", "ledger_receipt", "ping", "following")
+    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "review_request", "study_status", "ledger_receipt", "ping", "following")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -300,6 +300,7 @@ class ServerMessage(_message.Message):
     STUDY_PROPOSAL_FIELD_NUMBER: _ClassVar[int]
     STUDY_END_FIELD_NUMBER: _ClassVar[int]
     REVIEW_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    STUDY_STATUS_FIELD_NUMBER: _ClassVar[int]
     LEDGER_RECEIPT_FIELD_NUMBER: _ClassVar[int]
     PING_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
@@ -321,10 +322,11 @@ class ServerMessage(_message.Message):
     study_proposal: StudyProposal
     study_end: StudyEnd
     review_request: ReviewRequest
+    study_status: StudyStatus
     ledger_receipt: LedgerReceipt
     ping: Ping
     following: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., ledger_receipt: _Optional[_Union[LedgerReceipt, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., study_status: _Optional[_Union[StudyStatus, _Mapping]] = ..., ledger_receipt: _Optional[_Union[LedgerReceipt, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
     __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "scale", "changes_sites", "adds_site", "seats_server", "members")
@@ -441,6 +443,20 @@ class StudyEnd(_message.Message):
     outcome: str
     prefers_best: bool
     def __init__(self, run: _Optional[str] = ..., outcome: _Optional[str] = ..., prefers_best: bool = ...) -> None: ...
+
+class StudyStatus(_message.Message):
+    __slots__ = ("run", "pending", "without_data", "is_paused", "has_more_pending")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    PENDING_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_DATA_FIELD_NUMBER: _ClassVar[int]
+    IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_PENDING_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    pending: _containers.RepeatedScalarFieldContainer[str]
+    without_data: _containers.RepeatedScalarFieldContainer[str]
+    is_paused: bool
+    has_more_pending: bool
+    def __init__(self, run: _Optional[str] = ..., pending: _Optional[_Iterable[str]] = ..., without_data: _Optional[_Iterable[str]] = ..., is_paused: bool = ..., has_more_pending: bool = ...) -> None: ...
 
 class SplitRequest(_message.Message):
     __slots__ = ("link", "site", "assignment")

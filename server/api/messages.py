@@ -8,14 +8,14 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
+from dataclasses import fields
 from functools import cache
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from ...core import extensions
 from ...core.class_names import parse_names
 from ...metrics.labels import list_site_averages
 from ...privacy.lineage import read_lineage
-from ...protos.fields import from_pb
 from .privacy import combine_guarantees, describe_privacy, read_guarantees
 from .results import (
     AmendedRun,
@@ -38,6 +38,12 @@ from .results import (
 
 if TYPE_CHECKING:
     from ...protos.v1 import operations_pb2
+
+
+def from_pb(kind: Any, message: Any, /, **converted: Any) -> Any:
+    """Build a result from the ``converted`` values and the other fields of the same name in a message."""
+    shared = [field.name for field in fields(kind) if field.name in message.DESCRIPTOR.fields_by_name]
+    return kind(**{name: getattr(message, name) for name in shared} | converted)
 
 
 def read_summary(message: operations_pb2.Run) -> RunSummary:

@@ -11,7 +11,7 @@ from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
 from ...planning.privacy_statement import describe_planned_privacy
-from ...protos.objections import objections_from_pb
+from ...protos.objections import sanitise_objections
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ..storage.bases import hash_as_stored
@@ -60,7 +60,7 @@ def read_review(message: operations_pb2.RunReview, privacy: str = "") -> RunRevi
         SiteReview(
             site=one.site,
             absence=one.absence,
-            objections=objections_from_pb(one.objections),
+            objections=sanitise_objections(one.objections),
             metrics=one.metrics,
             has_budget=one.has_budget,
         )

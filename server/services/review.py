@@ -12,7 +12,7 @@ from ...planning.notices.sources import list_plan_notices
 from ...planning.sampling import count_sites_to_answer
 from ...protos.bounds import MAX_PROPOSAL_BYTES, require_digest, require_size
 from ...protos.messages import StudyReview
-from ...protos.objections import STATISTICS_REFUSED, objections_to_pb
+from ...protos.objections import STATISTICS_REFUSED, write_objections
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
 from ..monitoring.notice_sources.code import check_code
@@ -119,7 +119,7 @@ def _answer_to_pb(site: str, answer: StudyReview | str) -> operations_pb2.SiteRe
         return operations_pb2.SiteReview(site=site, absence=answer)
     return operations_pb2.SiteReview(
         site=site,
-        objections=objections_to_pb(answer.objections),
+        objections=write_objections(answer.objections),
         metrics=answer.metrics,
         has_budget=answer.has_budget,
     )

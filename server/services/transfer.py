@@ -17,12 +17,12 @@ from ...core.lookup import resolve_name
 from ...errors import AccessDenied, NotFound, ProtocolError, RunStateError
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView, decode_upload, encode_chunk
+from ...protos.fields import from_pb, to_pb
 from ...protos.incoming import Admit, receive_next
-from ...protos.messages import Phase, Receipt, Work
+from ...protos.messages import Phase, Receipt, UploadHeader, Work
 from ...protos.pace import ChunkSizer
 from ...protos.striping import TOKEN_KEY
 from ...protos.v1 import transfer_pb2
-from ...protos.wire import receipt_to_pb, upload_header_from_pb
 from ..coordinators.gossip.relay import Relay
 from ..federation import Federation
 from ..flow_control.budget import TransferBudget
@@ -94,14 +94,14 @@ class TransferService:
         first = await receive_next(request_iterator)
         if first is None or isinstance(first, ChunkView) or not first.HasField("header"):
             raise ProtocolError("an upload must begin with its header")
-        header = upload_header_from_pb(first.header)
+        header = from_pb(UploadHeader, first.header)
         work = Work(header.run, header.round, Phase.TRAIN)
         if first.split_link:  # the update counts for the data site
             site = self._fed.open_split_relay().find_uploader(site, first.split_link, work)
         await fetch_layout(self._fed, site, work)
         upload = await self._intake.begin(site, header)
         if isinstance(upload, Receipt):
-            yield transfer_pb2.UploadReply(receipt=receipt_to_pb(upload))
+            yield transfer_pb2.UploadReply(receipt=to_pb(upload))
             return
         try:
             admit = bind_admission(self._fed, context, site)
@@ -115,7 +115,7 @@ class TransferService:
                 receipt = await self._intake.finish(upload)  # the last chunk and the scan need memory too
         finally:
             self._intake.abandon(upload)
-        yield transfer_pb2.UploadReply(receipt=receipt_to_pb(receipt))
+        yield transfer_pb2.UploadReply(receipt=to_pb(receipt))
 
     async def UploadStripe(
         self, request_iterator: AsyncIterator[ChunkView | transfer_pb2.UploadMessage], context: Context

@@ -56,13 +56,13 @@ FIRST = {
     "bad task": (
         hello(tasks=[session_pb2.TaskOffer(name="../x", code_sha256=CODE)]),
         ProtocolError,
-        "a task's name is '../x'",
+        "name is '../x'",
     ),
     "bad code": (hello(tasks=[session_pb2.TaskOffer(name="x", code_sha256="1")]), ProtocolError, "code_sha256 is '1'"),
     "too many tasks": (
         hello(tasks=[session_pb2.TaskOffer(name=f"t{n}", code_sha256=CODE) for n in range(257)]),
         ProtocolError,
-        "offers 257 tasks, at most 256",
+        "tasks has 257 items, expected at most 256",
     ),
     "huge": (refusal(reason="x" * (5 << 20)), MessageTooLarge, "larger than max"),
 }
@@ -97,8 +97,8 @@ LATER = {
     "no phase": (refusal(common_pb2.Work(run="a", round=1)), ProtocolError, "phase 0 is unknown"),
     "unknown phase": (beat(common_pb2.Work(run="a", round=1, phase=77)), ProtocolError, "phase 77 is unknown"),
     "no round": (beat(common_pb2.Work(run="a", phase=1)), ProtocolError, "round is 0"),
-    "no code": (refusal(code=""), ProtocolError, "refusal code is ''"),
-    "markup as code": (refusal(code="<b>"), ProtocolError, "refusal code is '<b>'"),
+    "no code": (refusal(code=""), ProtocolError, "code is ''"),
+    "markup as code": (refusal(code="<b>"), ProtocolError, "code is '<b>'"),
     "too many examples": (evaluation(WORK, num_examples=2**60), ProtocolError, "num_examples"),
     "huge": (refusal(reason="x" * (5 << 20)), MessageTooLarge, "larger than max"),
 }

@@ -6,8 +6,8 @@ import asyncio
 
 import numpy as np
 import pytest
-from foedus.protos.assignments import work_from_pb
-from foedus.protos.messages import Evaluation
+from foedus.protos.fields import from_pb
+from foedus.protos.messages import Evaluation, Work
 from foedus.protos.wire import site_message_to_pb
 from loopback import loopback, plan
 
@@ -40,7 +40,7 @@ async def test_a_boast_moves_what_the_rule_lets_it_move(tmp_path, aggregator, bo
         for site in sites:
             order = await site.hear("assignment")
             examples, value = (300, AUC[site.name]) if site.name in AUC else (10**12, boast)
-            said = Evaluation(work_from_pb(order.work), order.model_sha256, examples, {"auc": value})
+            said = Evaluation(from_pb(Work, order.work), order.model_sha256, examples, {"auc": value})
             site.say(site_message_to_pb(said))
         async with asyncio.timeout(60):
             while local.fed.rounds.find(run, 1).state != "evaluated":

@@ -18,8 +18,8 @@ from foedus.plan import AlgorithmPlan, LocalTraining, Plan
 from foedus.planning.check.verdict import Blocked, check_plan
 from foedus.planning.resolver import fit_plan
 from foedus.planning.validation import validate_plan
-from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256, training_sha256
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import Assignment, Phase, Work
 from foedus.simulations.attacks import Malicious, attack
 from foedus.simulations.attacks.eavesdropping import eavesdrop
@@ -107,11 +107,11 @@ def test_assignment_carries_the_algorithm_and_its_digests_cover_it():
     plain = Assignment(work, "run", "slope", digest, 1, digest, LocalTraining(steps=1), 3, 2, 60.0, 0)
     variants = [plain, *(replace(plain, algorithm=AlgorithmPlan(name="fedprox", mu=mu)) for mu in (0.1, 0.2))]
     assert len({*map(config_sha256, variants), *map(training_sha256, variants)}) == 6
-    message = assignment_to_pb(variants[1])
-    assert assignment_from_pb(message) == variants[1]
+    message = to_pb(variants[1])
+    assert from_pb(Assignment, message) == variants[1]
     message.algorithm_json = '{"name": "fedprox", "mu": {"a": 1}}'
     with pytest.raises(ProtocolError):
-        assignment_from_pb(message)
+        from_pb(Assignment, message)
 
 
 @pytest.mark.parametrize("feature", Feature, ids=lambda feature: feature.name)

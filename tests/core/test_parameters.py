@@ -11,8 +11,8 @@ from foedus.client_sdk.policy import Policy, check_parameters
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, ProtocolError
 from foedus.plan import LocalTraining
-from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256, training_sha256
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import Assignment, Phase, Work
 
 VALUES = {"a": 1, "b": 1.0, "c": True, "d": "1", "e": [2**63 - 1, 1e-320, -0.0, False, "γ\n"], "f": [], "g": 1e22}
@@ -28,7 +28,7 @@ def with_parameters(parameters):
 def test_types_survive_storage_and_the_wire():
     sent = with_parameters(VALUES)
     stored = LocalTraining.model_validate_json(sent.training.model_dump_json())
-    received = assignment_from_pb(assignment_to_pb(replace(sent, training=stored)))
+    received = from_pb(Assignment, to_pb(replace(sent, training=stored)))
     assert repr(received.training.parameters) == repr(VALUES)
     assert (received.task, hash(received.training)) == ("toy", hash(sent.training))
 
@@ -65,10 +65,10 @@ def test_invalid_parameters_name_the_cause(text, reason):
     "text", ["[]", "{", '{"x": NaN}', '{"x": null}', '{"x": "\\ud800"}', "[" * 9000, " " * 20_000], ids=range(7)
 )
 def test_a_site_rejects_invalid_parameters_from_the_server(text):
-    message = assignment_to_pb(ASSIGNMENT)
+    message = to_pb(ASSIGNMENT)
     message.training.parameters_json = text
     with pytest.raises(ProtocolError):
-        assignment_from_pb(message)
+        from_pb(Assignment, message)
 
 
 @pytest.mark.parametrize("digest", [config_sha256, training_sha256])

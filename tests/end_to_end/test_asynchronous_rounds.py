@@ -13,7 +13,7 @@ from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, DiskFull
 from foedus.plan import AggregatorPlan, Cohort, FedAvg
 from foedus.plan import Evaluation as EvaluationPlan
-from foedus.protos.assignments import work_from_pb
+from foedus.protos.fields import from_pb
 from foedus.protos.messages import Evaluation, Phase, Refusal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
@@ -38,7 +38,7 @@ async def connected(local, *names):
 
 async def ordered(site, round, phase=Phase.TRAIN):
     """The site's order for a round; those that are said once more are skipped."""
-    while work_from_pb((order := await site.hear("assignment")).work) != Work(order.work.run, round, phase):
+    while from_pb(Work, (order := await site.hear("assignment")).work) != Work(order.work.run, round, phase):
         pass
     return order
 
@@ -58,7 +58,7 @@ async def measured(site, round, loss):
     """The site's order to measure a round's model, which it does."""
     order = await ordered(site, round, Phase.EVALUATE)
     assert await site.download(order.model_sha256)
-    site.say(site_message_to_pb(Evaluation(work_from_pb(order.work), order.model_sha256, 10, {"loss": loss})))
+    site.say(site_message_to_pb(Evaluation(from_pb(Work, order.work), order.model_sha256, 10, {"loss": loss})))
     return order
 
 
@@ -337,7 +337,7 @@ async def test_a_site_that_refuses_holds_nobody_up_who_may_not_lead(tmp_path):
         run = await local.submit(buffered(rounds=3, size=1, max_lead=0))
         for round in (1, 2, 3):
             order = await ordered(sated, round)
-            sated.say(site_message_to_pb(Refusal(work_from_pb(order.work), "SiteVeto", "not today")))
+            sated.say(site_message_to_pb(Refusal(from_pb(Work, order.work), "SiteVeto", "not today")))
             await trained(a, round, 1.0)
         assert (await local.ended(run)).state == "finished"
 

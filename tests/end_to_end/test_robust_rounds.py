@@ -14,8 +14,8 @@ from click.testing import CliRunner
 from foedus.aggregators import rule
 from foedus.cli import root
 from foedus.errors import ConfigError, NotApproved
-from foedus.protos.assignments import work_from_pb
-from foedus.protos.messages import Refusal
+from foedus.protos.fields import from_pb
+from foedus.protos.messages import Refusal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.researcher.commands.report import render
@@ -333,7 +333,7 @@ async def test_without_its_reference_a_round_is_tried_again(tmp_path):
         for name, site in sites.items():
             order = await site.hear("assignment")
             if name == "trusted":
-                site.say(site_message_to_pb(Refusal(work_from_pb(order.work), "TaskFailed", "the disk is away")))
+                site.say(site_message_to_pb(Refusal(from_pb(Work, order.work), "TaskFailed", "the disk is away")))
             else:
                 assert (await site.upload(order, row_bytes(UPDATES[name]))).accepted
         # Four updates are in, more than the quorum; what is missing is the one that counts.

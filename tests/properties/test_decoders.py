@@ -12,9 +12,12 @@ import grpc
 import pytest
 from foedus.errors import ConfigError, FoedusError, ProtocolError
 from foedus.extensions.analytics.shape import MAX_COUNTERS
+from foedus.plan import LocalTraining
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.protos import bounds, wire
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.invitation import PREFIX, Invitation
+from foedus.protos.messages import Assignment, Phase, Receipt, UploadHeader, Work
 from foedus.protos.status import CODE_KEY, HINT_KEY, from_rpc_error, to_status
 from foedus.protos.v1 import common_pb2, session_pb2, transfer_pb2
 from google.protobuf.message import DecodeError
@@ -157,12 +160,12 @@ def test_what_a_site_says_is_bounded(message):
 @given(headers)
 @example(transfer_pb2.UploadHeader(run="a", round=1, num_examples=2**60))
 def test_what_an_upload_claims_is_bounded(message):
-    found = only_protocol_errors(wire.upload_header_from_pb, message)
+    found = only_protocol_errors(from_pb, UploadHeader, message)
     if found is not None:
         assert found.num_examples <= bounds.MAX_EXAMPLES
         assert found.num_steps < 2**63  # what the database can hold
         assert set(found.run) <= set("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
-        assert wire.upload_header_from_pb(wire.upload_header_to_pb(found)) == found
+        assert from_pb(UploadHeader, to_pb(found)) == found
 
 
 @pytest.mark.adversarial
@@ -173,6 +176,7 @@ def test_what_a_server_says_is_bounded(message):
         assert wire.server_message_from_pb(wire.server_message_to_pb(found)) == found
 
 
+DIGEST = "ab" * 32
 QUESTION = common_pb2.Work(run="q", round=1, phase=common_pb2.PHASE_QUERY)
 TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
 
@@ -186,7 +190,11 @@ TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
             "a query request has the phase train, expected query",
         ),
         (
-            session_pb2.ServerMessage(assignment=session_pb2.Assignment(work=QUESTION)),
+            wire.server_message_to_pb(
+                Assignment(
+                    Work("q", 1, Phase.QUERY), "", "toy", DIGEST, 1, DIGEST, LocalTraining(steps=1), 1, 1, 1.0, 0
+                )
+            ),
             "analytics query as an Assignment message",
         ),
         (
@@ -199,7 +207,7 @@ TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
             session_pb2.ServerMessage(
                 secure=session_pb2.SecureMessage(work=QUESTION, words=bytes(bounds.MAX_WORDS_BYTES + 1))
             ),
-            "the masked vector of a query has 4194305 bytes",
+            "words has 4194305 bytes",
         ),
     ],
 )
@@ -218,7 +226,7 @@ def test_a_message_holds_the_most_counters_that_there_can_be():
 def test_random_bytes(data):
     for kind, decode in (
         (session_pb2.SiteMessage, wire.site_message_from_pb),
-        (transfer_pb2.UploadMessage, lambda message: wire.upload_header_from_pb(message.header)),
+        (transfer_pb2.UploadMessage, lambda message: from_pb(UploadHeader, message.header)),
     ):
         decoded(kind, data, decode)
 
@@ -238,7 +246,7 @@ def test_mutated_messages(message, data):
 @pytest.mark.adversarial
 @given(st.text(), st.booleans(), st.text(max_size=5))
 def test_receipts_and_reasons_cannot_write_on_a_terminal(reason, accepted, code):
-    receipt = wire.receipt_from_pb(transfer_pb2.Receipt(accepted=accepted, code=code, reason=reason))
+    receipt = from_pb(Receipt, transfer_pb2.Receipt(accepted=accepted, code=code, reason=reason))
     assert (receipt.reason + receipt.code).isprintable() or not receipt.reason + receipt.code
     assert len(receipt.reason) <= bounds.MAX_REASON_LENGTH
 

@@ -1658,7 +1658,7 @@ MUTATIONS = {
         "False",
     ),
     "version-text-unchecked": Mutation(
-        "code.code_from_pb",
+        "code.filter_libraries",
         "test_only_versions_of_known_libraries_are_decoded",
         "_VERSION.fullmatch(version)",
         "version",

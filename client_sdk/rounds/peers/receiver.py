@@ -17,10 +17,10 @@ from ....core.logs import log_event
 from ....errors import AccessDenied, FoedusError, NotFound
 from ....privacy.peers.envelopes import MessageHeader
 from ....protos.chunks import ChunkView
+from ....protos.fields import to_pb
 from ....protos.incoming import IncomingFiles, PartialFiles, read_label
 from ....protos.messages import ParcelTaken, Receipt, SiteMessage
 from ....protos.v1 import peers_pb2, transfer_pb2
-from ....protos.wire import receipt_to_pb
 from ..download import fetch_parcel
 from ..transport.transfer import Connect
 from .inbox import PeerInbox
@@ -68,7 +68,7 @@ class PeerReceiver:
             with storage_errors(f"saving {partial}"):
                 partial.replace(partial.with_suffix(""))
             await self._store(header)
-        yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
+        yield transfer_pb2.UploadReply(receipt=to_pb(Receipt(True)))
 
     def enqueue(self, encoded: bytes) -> None:
         """Queue a message that is waiting at the relay."""

@@ -14,11 +14,11 @@ from ....core.files import hash_file, preallocate, sha256_file, storage_errors
 from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import ConnectionFailed, CorruptTransfer, FoedusError, InvalidUpdate, PeerUntrusted, ProtocolError
 from ....protos.chunks import decode_chunk, serialise_upload
+from ....protos.fields import from_pb, to_pb
 from ....protos.link import DOWNLOAD_WINDOW_BYTES, find_estimate, select_download_connection
 from ....protos.messages import Receipt
 from ....protos.striping import ChunkReader, open_upload
 from ....protos.v1 import peers_pb2, transfer_pb2
-from ....protos.wire import receipt_from_pb, upload_header_to_pb
 from ...storage.payload import UploadPayload
 from .rpc import translate_rpc_errors
 
@@ -99,7 +99,7 @@ async def upload(connect: Connect, payload: UploadPayload, moved: ProgressCallba
 
     A split worker passes the ``split_link`` of the site for which it uploads.
     """
-    header = transfer_pb2.UploadMessage(header=upload_header_to_pb(payload.header), split_link=split_link)
+    header = transfer_pb2.UploadMessage(header=to_pb(payload.header), split_link=split_link)
     return await send(connect, UPLOAD, header, payload.header.num_bytes, payload.read_chunks, moved)
 
 
@@ -140,7 +140,7 @@ async def send(
             with translate_rpc_errors():
                 async for reply in call:
                     if reply.WhichOneof("body") == "receipt":
-                        return receipt_from_pb(reply.receipt)
+                        return from_pb(Receipt, reply.receipt)
                     if sender.started or reply.resume_offset > num_bytes:
                         raise ProtocolError(
                             f"the receiver made an invalid request to resume the upload at byte {reply.resume_offset}"

@@ -7,10 +7,10 @@ from contextlib import aclosing
 
 from ....errors import ConnectionFailed, ProtocolError, StaleRound
 from ....privacy.committee.member.links import PipeEnd, serve_link
-from ....protos.assignments import work_from_pb
 from ....protos.chunks import ChunkView
+from ....protos.fields import from_pb
 from ....protos.incoming import receive_next
-from ....protos.messages import SplitRequest
+from ....protos.messages import SplitRequest, Work
 from ....protos.v1 import split_pb2
 from ....server.federation import Federation
 from ....server.rounds.assignments import list_outstanding
@@ -43,7 +43,7 @@ class SplitService:
             async for reply in self._relay(request_iterator, who, link, link.worker_end):
                 yield reply
             return
-        work = work_from_pb(first.header.work)
+        work = from_pb(Work, first.header.work)
         assignment = next((one for one in list_outstanding(fed, who.name) if one.work == work), None)
         if assignment is None or assignment.split is None:
             raise StaleRound(f"{who.name} has no open split learning assignment for {work}")

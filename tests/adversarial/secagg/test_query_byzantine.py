@@ -184,6 +184,6 @@ async def test_a_message_too_long_ends_a_session(trial):
     id = await trial.submit(COUNT)
     await eve.hear(Kind.OFFER)
     eve.say(b"x", bytes(MAX_WORDS_BYTES + 1))
-    with pytest.raises(ProtocolError, match="masked vector"):
+    with pytest.raises(ProtocolError, match="words has"):
         await eve.raw.hear("release")
     assert honest(await trial.ended(id)) == ("absent", "")

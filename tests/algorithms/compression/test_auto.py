@@ -23,8 +23,8 @@ from foedus.models.site_state import SiteState
 from foedus.plan import Compression, ExamplePrivacy, LocalTraining, Plan
 from foedus.planning.check.verdict import Blocked, check_plan
 from foedus.planning.resolver import resolve
-from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import training_sha256
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import Assignment, Phase, Work
 from opt_outs import PLAIN
 
@@ -119,8 +119,8 @@ def test_a_residual_without_noise_does_not_enter_a_private_update():
 
 
 def test_a_chosen_codec_changes_no_digest():
-    message = assignment_to_pb(replace(ASSIGNMENT, chosen_compression=Compression(name="int4")))
-    received = assignment_from_pb(message)
+    message = to_pb(replace(ASSIGNMENT, chosen_compression=Compression(name="int4")))
+    received = from_pb(Assignment, message)
     assert (message.task, training_sha256(received)) == ("toy", training_sha256(ASSIGNMENT))
     assert find_compressor(received).settings.name == "int4"
 

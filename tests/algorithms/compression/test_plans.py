@@ -18,8 +18,8 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Compression, LocalTraining, Plan
 from foedus.planning.check.verdict import Blocked, check_plan
-from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import Assignment, ModelPatch, Phase, Work
 from opt_outs import OPEN_TOML, PLAIN
 
@@ -90,7 +90,7 @@ def test_only_a_codec_for_uploads_changes_digests():
     patched = replace(ASSIGNMENT, patches=(ModelPatch("c" * 64, "d" * 64, 5),))
     compressed = replace(patched, compression=Compression(name="random-k", parameters={"rescale": False}))
     assert config_sha256(ASSIGNMENT) == config_sha256(patched) != config_sha256(compressed)
-    received = assignment_from_pb(assignment_to_pb(compressed))
+    received = from_pb(Assignment, to_pb(compressed))
     assert (received, received.patches) == (compressed, patched.patches)
 
 

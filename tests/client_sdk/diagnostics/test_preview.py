@@ -15,6 +15,7 @@ from foedus.errors import ConfigError, InvalidUpdate, PolicyRefused
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
 from foedus.privacy.secagg.crypto.signing import SignedMessage
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import (
     CodeReport,
     CommitteeKeys,
@@ -38,7 +39,7 @@ from foedus.protos.messages import (
     UploadHeader,
     Work,
 )
-from foedus.protos.wire import site_message_from_pb, site_message_to_pb, upload_header_from_pb, upload_header_to_pb
+from foedus.protos.wire import site_message_from_pb, site_message_to_pb
 from opt_outs import OPEN_TOML, PLAIN_TOML, format_open_policy, merge_policy
 
 TASK = """
@@ -113,7 +114,7 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     for key, kind in {**kinds, "upload": UploadHeader}.items():
         assert set(shown[key]) == {field.name for field in fields(kind)}, key
     header = UploadHeader(**{**shown["upload"], "masked": b""})
-    assert upload_header_from_pb(upload_header_to_pb(header)) == header
+    assert from_pb(UploadHeader, to_pb(header)) == header
     work = Work("preview", 1, Phase.EVALUATE)
     evaluation = Evaluation(**{**shown["evaluation"], "work": work})
     assert site_message_from_pb(site_message_to_pb(evaluation)) == evaluation

@@ -12,8 +12,8 @@ from foedus.client_sdk.storage.state_store import StateStore
 from foedus.errors import ConfigError, NotFound, SiteStateLost
 from foedus.models.site_state import NoSiteState, SiteState
 from foedus.plan import ExamplePrivacy, LocalTraining
-from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256, training_sha256
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import Assignment, CountedUpdate, Outcome, Phase, Release, Work
 
 DAY = 86400
@@ -181,7 +181,7 @@ def test_an_extended_run_does_not_expire_and_an_expired_one_is_removed(store):
 
 def test_counted_update_travels_outside_the_digests():
     assignments = [assign(3, counted) for counted in (None, 0, 2)]
-    assert [assignment_from_pb(assignment_to_pb(one)).counted for one in assignments] == [None, name(0), name(2)]
+    assert [from_pb(Assignment, to_pb(one)).counted for one in assignments] == [None, name(0), name(2)]
     assert len({(config_sha256(one), training_sha256(one)) for one in assignments}) == 1
 
 

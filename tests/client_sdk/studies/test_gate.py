@@ -36,7 +36,7 @@ from foedus.privacy import epsilon
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
-from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
+from foedus.protos.fields import from_pb, to_pb
 from foedus.protos.messages import Assignment, Peers, Phase, Question, StudyProposal, Work
 from foedus.server.rounds.objections import is_permanent
 from opt_outs import format_open_policy, set_policy
@@ -97,7 +97,7 @@ def assign(plan, **changes):
     )
     assignment = replace(assignment, protection=plan.protection, privacy=plan.example_privacy, algorithm=plan.algorithm)
     planned = {"evaluation_every": plan.evaluation.every, "examples_per_weight": count_examples_per_weight(plan)}
-    return assignment_from_pb(assignment_to_pb(replace(assignment, **planned | changes)))
+    return from_pb(Assignment, to_pb(replace(assignment, **planned | changes)))
 
 
 def use(round, run="r1", event=Gaussian(noise_multiplier=5.0)):  # noqa: B008

@@ -12,7 +12,7 @@ from foedus.errors import ConfigError
 from foedus.plan import Buffer
 from foedus.planning.staleness import discount
 from foedus.planning.validation import validate_plan
-from foedus.protos.assignments import work_from_pb
+from foedus.protos.fields import from_pb
 from foedus.protos.messages import Phase, Ready, Work
 from foedus.protos.v1 import common_pb2
 from foedus.protos.wire import site_message_to_pb
@@ -106,7 +106,7 @@ async def test_dropout_is_excluded_and_trains_again(tmp_path):
         async with serving(trial.local, *trial.homes[:-1]):
             run = await trial.submit(ready_plan(size=6, rounds=2))
             await says_ready(eve.raw, 1)
-            assert work_from_pb((await eve.raw.hear("assignment")).work) == Work(run, 1, Phase.TRAIN)
+            assert from_pb(Work, (await eve.raw.hear("assignment")).work) == Work(run, 1, Phase.TRAIN)
             await gives_up(trial, "eve", run, 1)
             release = await eve.raw.hear("release")
             assert release.reason == "no response; secure aggregation of round 1 continues without this site"
@@ -226,7 +226,7 @@ async def says_ready(site, round):
     """The site's order to prepare an update in a round, which it says it has."""
     while (order := await site.hear("assignment")).work.phase != common_pb2.PHASE_PREPARE or order.work.round < round:
         pass
-    site.say(site_message_to_pb(Ready(work_from_pb(order.work), order.model_sha256)))
+    site.say(site_message_to_pb(Ready(from_pb(Work, order.work), order.model_sha256)))
 
 
 @pytest.mark.parametrize(

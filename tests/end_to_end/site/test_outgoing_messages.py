@@ -12,7 +12,7 @@ from foedus.client_sdk.studies.outgoing import KEYS, LEDGER_STATE, TOPICS, Statu
 from foedus.client_sdk.studies.overview import list_other_messages
 from foedus.client_sdk.studies.terms import Terms
 from foedus.plan import Plan
-from foedus.protos.wire import upload_header_to_pb
+from foedus.protos.fields import to_pb
 from reviewed_sites import README_PLAN, approve, find_study, list_charges, list_homes, make_task, settle, until
 
 POLICY = {
@@ -62,7 +62,7 @@ def wire(monkeypatch):
     disclose = PrivacyBudgets.disclose_upload
 
     def tap_upload(self, header, *arguments):
-        sent[self.home.path.name].append(upload_header_to_pb(header))
+        sent[self.home.path.name].append(to_pb(header))
         disclose(self, header, *arguments)
 
     monkeypatch.setattr(session.ServerConnection, "_run_session", note_site)

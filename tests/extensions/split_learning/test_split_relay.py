@@ -12,9 +12,9 @@ from foedus.errors import AccessDenied, ConfigError, ConnectionFailed, ProtocolE
 from foedus.extensions.split_learning.link import LINK
 from foedus.plan import Plan
 from foedus.planning.validation import validate_plan
-from foedus.protos.assignments import assignment_from_pb
 from foedus.protos.chunks import decode_split_message
-from foedus.protos.messages import SPLIT_WORKER, Hello, TaskOffer
+from foedus.protos.fields import from_pb
+from foedus.protos.messages import SPLIT_WORKER, Assignment, Hello, TaskOffer
 from foedus.protos.v1 import common_pb2, split_pb2, transfer_pb2
 from foedus.protos.wire import site_message_to_pb
 from loopback import CODE, TASK, loopback, plan, update_bytes
@@ -87,10 +87,10 @@ async def test_the_worker_acts_for_a_site_only_while_that_sites_link_is_open(tmp
 
 async def test_a_site_rejects_an_assignment_that_claims_privacy_beside_split_learning(tmp_path):
     async with start_round(tmp_path) as (*_, assignment):
-        assert assignment_from_pb(assignment).split.worker == "big"
+        assert from_pb(Assignment, assignment).split.worker == "big"
         assignment.protection = "masks"
         with pytest.raises(ProtocolError, match="would void"):
-            assignment_from_pb(assignment)
+            from_pb(Assignment, assignment)
 
 
 @pytest.mark.parametrize(

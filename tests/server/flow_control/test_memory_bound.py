@@ -10,7 +10,8 @@ from foedus.client_sdk.rounds.transport.transfer import upload
 from foedus.client_sdk.storage.payload import UploadPayload
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
-from foedus.protos.wire import upload_header_from_pb
+from foedus.protos.fields import from_pb
+from foedus.protos.messages import UploadHeader
 from loopback import RawSite, plan
 from plain_runs import OpenFederation
 
@@ -53,7 +54,7 @@ def measure_growth(folder, budget):
                 model = Model.of(infer_layout({"w": values}), {"w": values})
                 await asyncio.to_thread(federation.submit, plan(cohort=cohort), model)
                 assignment, *_ = [await site.hear("assignment") for site in sites]
-                payload = UploadPayload(upload_header_from_pb(sites[0].header(assignment, data)), update, seed=0)
+                payload = UploadPayload(from_pb(UploadHeader, sites[0].header(assignment, data)), update, seed=0)
                 Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak
                 before = read_status(pid, "VmRSS")
                 uploads = (upload(lambda site=site: site.channel, payload, lambda _: None) for site in sites[1:])

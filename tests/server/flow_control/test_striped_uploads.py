@@ -13,9 +13,10 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
 from foedus.protos import link, striping
 from foedus.protos.channel import secure_channel
+from foedus.protos.fields import from_pb
+from foedus.protos.messages import UploadHeader
 from foedus.protos.striping import TOKEN_KEY
 from foedus.protos.v1 import common_pb2, transfer_pb2, transfer_pb2_grpc
-from foedus.protos.wire import upload_header_from_pb
 from foedus.server.api import operator
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.flow_control.transfers import StripeMerger
@@ -56,7 +57,7 @@ def connect(site, num_streams):
 
 def make_payload(folder, site, assignment, values):
     (path := folder / f"{site.name}.update").write_bytes(values.tobytes())
-    return UploadPayload(upload_header_from_pb(site.header(assignment, values.tobytes())), path, seed=0)
+    return UploadPayload(from_pb(UploadHeader, site.header(assignment, values.tobytes())), path, seed=0)
 
 
 def make_chunk(offset, data):

@@ -2,7 +2,7 @@
 
 import pytest
 from foedus.errors import ProtocolError
-from foedus.protos.code import code_from_pb
+from foedus.protos.fields import from_pb
 from foedus.protos.messages import TaskCode
 from foedus.protos.v1 import session_pb2
 from foedus.server.monitoring.notice_sources.code import check_code
@@ -34,6 +34,8 @@ def test_notices_stay_short():
 
 def test_only_versions_of_known_libraries_are_decoded():
     libraries = {"torch": "2.6.0", "numpy": "2\x1b[2J<b>", "peft": "1" * 99, "<script>": "1.0"}
-    assert code_from_pb(session_pb2.TaskCode(sha256="a" * 64, libraries=libraries)).libraries == (("torch", "2.6.0"),)
+    assert from_pb(TaskCode, session_pb2.TaskCode(sha256="a" * 64, libraries=libraries)).libraries == (
+        ("torch", "2.6.0"),
+    )
     with pytest.raises(ProtocolError):
-        code_from_pb(session_pb2.TaskCode(sha256="<b>"))
+        from_pb(TaskCode, session_pb2.TaskCode(sha256="<b>"))
