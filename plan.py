@@ -90,7 +90,6 @@ FEWEST_STEPS_OF_HEAD = 2  # per round, if only a linear layer trains; its steps 
 FEWEST_STEPS_OF_FEDPROX = 4  # per round; the proximal term is zero in the first
 TUNED_STEPS_FROM_SCRATCH = 100
 TUNED_STEPS_OF_LORA = 15  # without a head; the noise limits its distance, which more steps would only subdivide
-DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 
 
 class _AdaptiveSettings(Settings):
@@ -135,8 +134,9 @@ class Cohort(Settings):
             and at least this many times ``deadline_seconds``.
         late: With "keep", a late update counts in the next round at 1/√2 of its weight, unless its site sends a new
             one. With "drop", it is discarded.
-        patience_seconds: Longest wait for enough sites to connect. Unlimited if unset. It also limits the wait for
-            sites that are queued on their clusters, which is otherwise 24 hours for each phase of a round.
+        patience_seconds: Longest wait for sites that the run needs, and for the retries of a round. The run then fails,
+            and can be resumed. If unset, it is seven days, 24 hours for a cluster's queue, and unlimited for too few
+            connected sites.
         sites: Names of the only sites that may take part. By default, every site that offers the task may.
         exclude: Names of sites that must not take part.
         reconnect_seconds: Time for which the run waits for an offline site that it could do without, once per absence.
@@ -144,6 +144,9 @@ class Cohort(Settings):
             quorum or samples its sites. See docs/guides/failures.md.
         same_code: Require the same digest of the task's code at all sites. A site that differs is named and charges
             nothing, and the run fails until it is resumed with equal code. By default, a difference is a warning.
+        wait_for: With "all", the run does not go on without a site that is offline or needs a repair. With "quorum", it
+            does if enough sites remain. "auto" waits for all sites whose administrators have approved a run that spends
+            budgets, unless the plan sets ``quorum`` or ``minimum``, or samples its sites.
     """
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -160,6 +163,7 @@ class Cohort(Settings):
     exclude: tuple[Name, ...] = ()
     reconnect_seconds: NonNegative | None = None
     same_code: bool = False
+    wait_for: Literal["auto", "all", "quorum"] = "auto"
 
     def admits(self, site: str) -> bool:
         """Return whether ``sites`` and ``exclude`` allow a site to take part."""
@@ -168,9 +172,8 @@ class Cohort(Settings):
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Leave out unused keys, which keeps the digests of stored plans."""
-        unused = {key for key in ("sites", "exclude", "reconnect_seconds") if getattr(self, key) in ((), None)}
-        if not self.same_code:
-            unused.add("same_code")
+        keys = ("sites", "exclude", "reconnect_seconds", "same_code", "wait_for")
+        unused = {key for key in keys if getattr(self, key) == Cohort.model_fields[key].default}
         return {key: value for key, value in handler(self).items() if key not in unused}
 
     @property
@@ -1102,8 +1105,6 @@ class Plan(_AdaptiveSettings):
             A result can still reveal an update: run ``foedus plan check``. If the key is left out and there are fewer
             than three sites, a run with DP-SGD has "none", which each site is asked to accept.
         secure: Secure aggregation settings.
-        retry_seconds: Time for which a round that misses its quorum is retried, with backoff, before the run fails. The
-            default is seven days.
         max_failed_rounds: If set, the largest number of retries of a round. The listed default limits only retries that
             waiting cannot help or that cost privacy budget. Also limits consecutive rounds that abort after unmasking.
         cohort: Site sampling, quorum and deadlines.
@@ -1123,6 +1124,11 @@ class Plan(_AdaptiveSettings):
     """
 
     adaptive_keys = ("max_failed_rounds", "protection")
+    retired_keys: ClassVar = {
+        "retry_seconds": Retired(
+            lambda seconds: seconds == 7 * 86_400, "set cohort.patience_seconds, or max_failed_rounds = 0 for no retry"
+        )
+    }
 
     name: Name
     task: Name
@@ -1134,7 +1140,6 @@ class Plan(_AdaptiveSettings):
     gossip: Gossip | None = None
     protection: _ProtectionOrAuto = _AUTO
     secure: SecureAggregation = SecureAggregation()
-    retry_seconds: NonNegative = DEFAULT_RETRY_SECONDS
     max_failed_rounds: Annotated[int, Field(ge=0)] = 3
     cohort: Cohort = Cohort()
     training: LocalTraining

@@ -27,6 +27,7 @@ def read_stored_plan(text: str, source: str = "the plan") -> Plan:
         raise ConfigError(f"{source}: Invalid JSON: {error}") from None
     lost = []
     if isinstance(values, dict):
+        values.pop("retry_seconds", None)  # it only set when a run fails, which can then be resumed
         lost = [*_drop_keys(values), *_drop_rule_version(values)]
         values = {"privacy": None, "protection": "none", "aggregator": "mean"} | values  # no default of a new plan
     plan = validate_json(Plan, json.dumps(values), source, STORED)

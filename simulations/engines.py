@@ -19,8 +19,8 @@ COHORT_TIMING_KEYS = (
     "late",
     "patience_seconds",
     "reconnect_seconds",
+    "wait_for",
 )
-RETRY_KEYS = ("retry_seconds", "max_failed_rounds")
 
 
 class Runtime(Enum):
@@ -109,7 +109,8 @@ def describe_emulation(plan: Plan) -> Iterator[Notice]:
 def describe_idle_keys(plan: Plan, runtime: Runtime) -> Iterator[Notice]:
     """Name the plan's time limits and retries, which have no effect in a simulation without a fleet."""
     keys = [f"cohort.{key}" for key in COHORT_TIMING_KEYS if getattr(plan.cohort, key) != getattr(Cohort(), key)]
-    keys += [key for key in RETRY_KEYS if getattr(plan, key) != Plan.model_fields[key].default]
+    if plan.max_failed_rounds != Plan.model_fields["max_failed_rounds"].default:
+        keys.append("max_failed_rounds")
     if runtime is Runtime.VIRTUAL_TIME and plan.training.max_seconds is not None:
         keys.append("training.max_seconds")
     if keys:

@@ -133,7 +133,7 @@ def _remove_time_limits(plan: Plan) -> Plan:
     """Return a plan in which no site is late, and which fails at once if a task does."""
     limits = {"deadline_seconds": DEADLINE_SECONDS, "round_seconds": None, "patience_seconds": PATIENCE_SECONDS}
     cohort = plan.cohort.model_copy(update={**limits, "sites": (), "exclude": ()})  # only admitted sites are enrolled
-    return plan.model_copy(update={"cohort": cohort, "retry_seconds": 0.0})
+    return plan.model_copy(update={"cohort": cohort, "max_failed_rounds": 0})
 
 
 def _read_rounds(federation: RunningFederation, run: Run, sites: Mapping[str, str]) -> tuple[Round, ...]:

@@ -40,6 +40,13 @@ def test_a_plan_that_set_no_retired_key_reads_as_it_was_written():
     assert plan.model_dump() == Plan.model_validate(written | {"buffer": {"size": 5}}).model_dump()
 
 
+def test_a_time_for_retries_is_dropped_from_a_stored_plan_and_refused_in_a_file():
+    assert (read(retry_seconds=0.0), read(retry_seconds=0.0).retired) == (read(), "")
+    assert validate(Plan, PLAN | {"retry_seconds": 604800.0}, "plan.toml") == validate(Plan, PLAN, "plan.toml")
+    with pytest.raises(ConfigError, match=r"retry_seconds = 0 is no longer supported: set cohort\.patience_seconds"):
+        validate(Plan, PLAN | {"retry_seconds": 0}, "plan.toml")
+
+
 def test_stored_digests_keep_the_retired_keys_of_dp_sgd():
     assert ExamplePrivacy(target_epsilon=8).fingerprint() == PRIVACY
 

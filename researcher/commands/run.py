@@ -273,7 +273,7 @@ def stop(id: str, yes: bool, operator: Path, as_json: bool) -> None:
 @click.option("--round-seconds", type=float, help="Time limit of a round; inf unsets it.")
 @click.option("--straggler-factor", type=float, help="Time for stragglers, as a multiple of the quorum's time.")
 @click.option("--reconnect-seconds", type=float, help="Wait for an offline site that the run could do without.")
-@click.option("--patience-seconds", type=float, help="Longest wait for enough sites to connect; inf unsets it.")
+@click.option("--patience-seconds", type=float, help="Longest wait for sites that the run needs; inf unsets it.")
 @_watch_option
 @operator_option
 @json_option

@@ -17,9 +17,9 @@ from ..monitoring.notice_sources.metrics import format_choices
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
 from ..rounds.protection import Attempt, get_protection
-from ..rounds.required_sites import list_required
 from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ..rounds.site_sizes import fit_size
+from ..rounds.site_states import list_required
 from ..storage.records import Run
 from ..studies.consent import list_missing
 

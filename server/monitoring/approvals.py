@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 APPROVAL_PENDING = "approval pending"  # in the run's reason, after the sites' names
+ON_HOLD = "on hold because of "  # in the run's reason, before the sites that have declined or withdrawn
 HOW_TO_APPROVE = "A site's administrator approves the study on its dashboard, or with 'foedus site studies approve'."
 
 

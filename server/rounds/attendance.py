@@ -1,4 +1,4 @@
-"""Pure rules about a run's sites: how long to wait for one, when to do without it, and when to warn.
+"""Pure rules about a run's sites: when to do without one, and when to warn.
 
 ``membership`` applies them to the stored records.
 """
@@ -9,10 +9,9 @@ from dataclasses import dataclass, replace
 
 from ...plan import Plan
 from ..storage.run_sites import RunSite, SiteStatus
-from ..studies.verdict import expects_all as expects_all
+from ..studies.verdict import expects_all
 from .cohort_size import NEVER
 
-RECONNECT_DEADLINES = 5  # the default of cohort.reconnect_seconds, in deadlines: ten minutes
 MAX_BACKOFF_ROUNDS = 8
 SEVERAL_ROUNDS = 3
 
@@ -30,28 +29,6 @@ class Miss:
     last: int
     reason: str
     lasting: bool = False
-
-
-def choose_reconnect_seconds(plan: Plan, *, starting: bool, num_offline: int, num_sites: int) -> float:
-    """Return how long to wait for offline sites once a round could open without them.
-
-    Args:
-        starting: The run has not recorded its sites yet.
-        num_offline: Number of the run's sites that are offline, including those that it no longer waits for.
-    """
-    cohort = plan.cohort
-    if cohort.reconnect_seconds is not None:
-        return cohort.reconnect_seconds
-    lacks_half = 2 * num_offline >= num_sites
-    if starting:  # a dormant enrolment must not delay every run, and a minimum states with how many sites to start
-        waits = bool(cohort.sites) or (expects_all(cohort) and cohort.minimum == 1 and lacks_half)
-    elif plan.coordinator == "synchronous":
-        waits = expects_all(cohort)
-    else:  # asynchronous and gossip runs are chosen so that a few sites cannot hold up the others
-        waits = expects_all(cohort) and lacks_half
-    if not waits:
-        return 0.0
-    return min(RECONNECT_DEADLINES * cohort.deadline_seconds, cohort.patience_seconds or float("inf"))
 
 
 def is_backing_off(record: RunSite, number: int) -> bool:

@@ -24,9 +24,9 @@ from .metrics import combine_answers
 from .model_selection import follow_losses
 from .pooling.outcome import EvaluationOutcome
 from .protection import get_protection
-from .required_sites import list_required
 from .responses import send_assignments
 from .selection_state import drop_departed, judge_evaluation
+from .site_states import list_required
 from .stopping import is_last_round
 
 

@@ -8,10 +8,10 @@ from ...protos.messages import Work
 from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
 from ..storage.retries import count_refusals
-from .required_sites import list_required
 from .responses import collect_responses
 from .retries import is_free_to_repeat, wait_for_required
 from .selection_state import load_selection, will_refuse
+from .site_states import list_required
 from .stopping import is_last_round
 
 DELAYS_SECONDS = (1.0, 5.0)  # before each retry

@@ -1,4 +1,4 @@
-"""A run's sites at the server: who takes part, who is waited for, and who has missed rounds.
+"""A run's sites at the server: who takes part, and who has missed rounds.
 
 The rules are in ``attendance``. Every function may be repeated after a restart.
 """
@@ -112,9 +112,13 @@ def describe_revoked(fed: Federation, run: Run, among: Collection[str] | None = 
     states = ", ".join(f"{site} is {barred[site]}" for site in named)
     if run.plan.aggregator.reference in named:
         return f"; {states}, and the rule cannot do without its reference site"
-    options = " ".join(f"--remove-site {site}" for site in named)
-    whom = "it" if len(named) == 1 else "them"
-    return f"; {states}: to go on without {whom}, use 'foedus run amend {run.id} {options}'"
+    return f"; {states}: to go on without {'it' if len(named) == 1 else 'them'}, use {format_removal(run, named)}"
+
+
+def format_removal(run: Run, sites: Iterable[str]) -> str:
+    """Return the command that removes sites from a run, in quotation marks."""
+    options = " ".join(f"--remove-site {site}" for site in sorted(sites))
+    return f"'foedus run amend {run.id} {options}'"
 
 
 def record_opening(

@@ -1,34 +1,38 @@
 """Retries with exponential backoff for a round that lacks responses.
 
-Temporary causes are retried for ``retry_seconds``. Failures that waiting cannot fix, and failures that cost a site
-privacy budget, are each retried only ``max_failed_rounds`` times.
+Temporary causes are retried for ``cohort.patience_seconds``. Failures that waiting cannot fix, and failures that cost a
+site privacy budget, are each retried only ``max_failed_rounds`` times.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Collection
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import NoReturn
 
 from ...core.review_rules import NOT_READY
-from ...errors import DiskFull, QuorumNotMet, RunStateError
+from ...errors import DiskFull, QuorumNotMet, RunStateError, TaskFailed
 from ...plan import Plan
 from ...protos.messages import Phase, Work
 from ..federation import Federation
+from ..monitoring.events import RunEvent
 from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
 from ..storage.records import Notice, Participation, Round, RoundState, Run, Verdict
 from ..storage.retries import RetryState, load_retry_state, save_retry_state
 from ..studies.review import REVIEWED
 from .membership import describe_revoked, record_failures
-from .required_sites import describe_required, find_awaited, list_required
 from .shortening import list_exhausted
-from .shortfall import Shortfall, format_reasons, list_training_parts
+from .shortfall import Shortfall, diagnose, format_reasons, list_training_parts
 from .site_sizes import await_more_sites, describe_unreachable
+from .site_states import list_required
+from .wait_reasons import describe_required
+from .waiting import FIRST_DELAY_SECONDS, choose_patience
 
-FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 120.0
 CHARGED_DELAYS_SECONDS = (2.0, 120.0, 7200.0)  # few retries may cost privacy budget, so they are spread over hours
 _NOT_FAILED = (Verdict.ASKED, Verdict.ABSENT, Verdict.ACCEPTED)
@@ -46,7 +50,7 @@ def compute_delay(state: RetryState, *, recoverable: bool, charged: bool) -> flo
 def is_exhausted(plan: Plan, state: RetryState, now: float) -> bool:
     """Return whether the plan allows no retry after the failures so far."""
     counted = state.count if plan.limits_attempts else state.permanent
-    return counted > plan.max_failed_rounds or now - state.since >= plan.retry_seconds
+    return counted > plan.max_failed_rounds or now - state.since >= choose_patience(plan.cohort)
 
 
 def fail_attempt(fed: Federation, round: Round, reason: str) -> None:
@@ -78,19 +82,30 @@ async def retry_attempt(
 
 def lacks_required(fed: Federation, run: Run, round: Round, silent: Collection[str]) -> bool:
     """Return whether an attempt must fail for the lack of a required site's update, even if it has its quorum."""
-    awaited = find_awaited(fed, run, Work(run.id, round.number, Phase.TRAIN), silent)
+    awaited = _find_awaited(fed, run, Work(run.id, round.number, Phase.TRAIN), silent)
     return awaited is not None or bool(list_exhausted(fed, run, round))
 
 
 async def wait_for_required(fed: Federation, run: Run, round: Round, work: Work, silent: Collection[str]) -> bool:
     """Wait until the required sites that lack ``work`` should be asked again. Return False if none should."""
-    awaited = find_awaited(fed, run, work, silent)
+    awaited = _find_awaited(fed, run, work, silent)
     if awaited is None or not await wait_to_retry(fed, run, round, awaited):
         return False
     for part in fed.participations.in_phase(run.id, work.round, work.phase):
         if part.verdict is Verdict.REFUSED and part.site in awaited.sites:
             fed.participations.settle(work, part.site, Verdict.ASKED)
     return True
+
+
+def _find_awaited(fed: Federation, run: Run, work: Work, silent: Collection[str]) -> Shortfall | None:
+    """Return the required sites that are ``silent`` or cannot do the work for now, or None if there are none."""
+    required = list_required(fed, run, work.phase)
+    parts = fed.participations.in_phase(run.id, work.round, work.phase) if required else []
+    refused = [part for part in parts if part.site in required and part.verdict is Verdict.REFUSED]
+    if not work.phase.trains:  # a crashed evaluation has used up its share of the budget
+        refused = [part for part in refused if part.code != TaskFailed.__name__ or part.objections]
+    awaited = diagnose(fed, refused, required & {*silent}, spare=0).temporary
+    return Shortfall(awaited, {}, recoverable=True) if awaited else None
 
 
 async def wait_to_retry(
@@ -149,13 +164,13 @@ async def wait_to_retry(
             "then resume the run",
         )
     delay = compute_delay(state, recoverable=shortfall.recoverable, charged=bool(paying))
-    delay = min(delay, state.since + plan.retry_seconds - now)
+    delay = min(delay, state.since + choose_patience(plan.cohort) - now)
     required, command = list_required(fed, run, phase) & shortfall.temporary.keys() - shortfall.waiting, ""
     if required and not advice:
         command = f". {describe_required(fed, run, required)}"
     announce_wait(fed, run, round.number, f"{cause}; retry {state.count} after {delay:.4g} s{command}")
     with fed.collector.time_wait(run.id, required):
-        await _sleep(fed, run, delay)
+        await wait_for_event(fed, run.id, delay, partial(_ends_backoff, fed, run))
     fed.runs.set_reason(run.id, f"{cause}; retry {state.count} is under way{command}")
     return True
 
@@ -184,35 +199,34 @@ def pause_run(fed: Federation, run: Run, reason: str) -> NoReturn:
     raise RunStateError(f"run {run.id} is paused")
 
 
-async def _sleep(fed: Federation, run: Run, seconds: float) -> None:
-    fed.backing_off.add(run.id)
+async def wait_for_event(
+    fed: Federation, run_id: str, seconds: float, wakes: Callable[[RunEvent], bool], *, can_resume: bool = True
+) -> str:
+    """Return the name of the next event that ``wakes`` the run, or "" after ``seconds``."""
+    if can_resume:
+        fed.backing_off.add(run_id)
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds), aclosing(fed.feed.watch()) as events:
+            async with asyncio.timeout(None if seconds == math.inf else seconds), aclosing(fed.feed.watch()) as events:
                 async for event in events:
-                    if event.name in WAKING_EVENTS and _concerns(fed, run, event.run, event.site):
-                        return
-                    if event.name == REVIEWED and event.run == run.id and _is_substitute(fed, run, event.site):
-                        return
+                    if wakes(event):
+                        return event.name
     finally:
-        fed.backing_off.discard(run.id)
+        fed.backing_off.discard(run_id)
+    return ""
 
 
-def _concerns(fed: Federation, run: Run, event_run: str, site: str) -> bool:
-    """Return whether an event can end the wait. Other sites' reconnections must not use up limited retries."""
-    if not site:
-        return event_run in ("", run.id)
+def _ends_backoff(fed: Federation, run: Run, event: RunEvent) -> bool:
+    """Return whether a retry is due after an event. Other sites' reconnections must not use up limited retries."""
+    if event.name not in WAKING_EVENTS and (event.name, event.run) != (REVIEWED, run.id):
+        return False
+    if not event.site:
+        return event.run in ("", run.id)
     round = fed.rounds.last(run.id)
     state = load_retry_state(fed.runs.store, run.id, round.number) if round else None
-    if round is None or state is None or site in state.sites:
+    if event.name != REVIEWED and (state is None or event.site in state.sites):
         return True
-    return _is_substitute(fed, run, site)
-
-
-def _is_substitute(fed: Federation, run: Run, site: str) -> bool:
-    """Return whether a site is available now, but was not when the failed attempt opened."""
-    round = fed.rounds.last(run.id)
-    return round is not None and site not in round.available and site in fed.available_to(run)
+    return round is not None and event.site not in round.available and event.site in fed.available_to(run)
 
 
 def is_free_to_repeat(part: Participation) -> bool:

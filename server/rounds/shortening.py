@@ -14,7 +14,7 @@ from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run
 from .objections import is_permanent
 from .protection import get_protection
-from .required_sites import list_required
+from .site_states import list_required
 
 MAX_SHARE = 0.1  # of the rounds, so that a site cannot end a study by claiming that its budget is spent
 MIN_ROUNDS = 2  # rounds differ in cost, so one repeat can take the budget of two

@@ -67,7 +67,7 @@ async def amend_run(
         changes=amended.changes,
         operator=operator,
         notice=notice,
-        sets_quorum=amendment.quorum is not None,
+        sets_quorum=amendment.quorum is not None and run.plan.cohort.wait_for != "all",
     )
     run = save_amendment(fed.runs, run.id, record)
     record_signature(fed, run, signed)

@@ -63,8 +63,9 @@ class Submission:
 
     @property
     def waits_for_all(self) -> bool:
-        """Whether the author stated no cohort size."""
-        return states_no_size(self.submitted.cohort) and "cohort.minimum" not in self.stated
+        """Whether the author asks for all sites, or states no cohort size."""
+        cohort = self.submitted.cohort
+        return cohort.wait_for == "all" or (states_no_size(cohort) and "cohort.minimum" not in self.stated)
 
 
 async def receive_submission(

@@ -12,12 +12,19 @@ from ...core.review_rules import POSTPONED
 from ...protos.messages import StudyEnd
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
-from .proposals import repeat_review
+from ..storage.records import Run
+from .proposals import RECENT_STUDIES, repeat_review
 from .verdict import select_holders
 
 
+def list_later_runs(fed: Federation, run: Run) -> list[str]:
+    """Return the later runs that can be postponed for ``run``, because they wait for all sites and have not started."""
+    later = [one for one in fed.runs.recent(RECENT_STUDIES) if (one.created, one.id) > (run.created, run.id)]
+    return [one.id for one in later if one.waits_for_all and not fed.run_sites.has_started(one.id)]
+
+
 def postpone_runs(fed: Federation, run: str, later: Collection[str]) -> None:
-    """Free the reservations that block ``run``, of the ``later`` runs. None of those may have started."""
+    """Free the reservations that block ``run``, of the ``later`` runs from ``list_later_runs``."""
     for session in fed.sessions:
         holders = _list_holders(session, run)
         if holders.isdisjoint(later) or session.reviews[run].has_had_turn:

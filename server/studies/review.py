@@ -138,10 +138,10 @@ def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview
 
 
 def awaits_blocked_sites(fed: Federation, run: Run) -> bool:
-    """Return whether a run is about to spend privacy budgets, and its plan was written for all sites."""
+    """Return whether a run starts only with all sites, because it would spend budgets or its plan says so."""
     if not run.waits_for_all or fed.run_sites.has_started(run.id):
         return False
-    if any(review.has_budget for review in list_reviews(fed, run.id).values()):
+    if run.plan.cohort.wait_for == "all" or any(one.has_budget for one in list_reviews(fed, run.id).values()):
         return True
     return "ready" in fed.studies.list_readiness(run.id).values()
 

@@ -90,7 +90,9 @@ def select_holders(reviews: Iterable[StudyReview], runs: Iterable[str]) -> froze
 
 
 def expects_all(cohort: Cohort) -> bool:
-    """Return whether a plan leaves it at the default that every site is in every round."""
+    """Return whether a plan is meant to have every site in every round."""
+    if cohort.wait_for != "auto":
+        return cohort.wait_for == "all"
     return cohort.quorum is None and cohort.count is None and cohort.fraction == 1 and not cohort.over_selection
 
 

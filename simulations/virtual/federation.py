@@ -171,7 +171,8 @@ class VirtualFederation:
             base_blobs = split.adopt(blobs)
         self._num_runs += 1
         id = hashlib.sha256(f"foedus/virtual-run/{self.seed}/{self._num_runs}".encode()).hexdigest()[:12]
-        run = self.server.fed.runs.create(plan, split.model.sha256, id, base_blobs)
+        waits_for_all = plan.cohort.wait_for == "all"  # virtual sites have no budgets, for which "auto" would wait
+        run = self.server.fed.runs.create(plan, split.model.sha256, id, base_blobs, waits_for_all=waits_for_all)
         if structure := poll_structure(plan, select_sites(plan, self.tasks), id):  # their reviews state none
             run = self.server.fed.runs.set_structure(id, structure)
         self._specs[id] = spec

@@ -267,7 +267,7 @@ async def test_failed_run_resumes_after_a_restart_without_training_again(tmp_pat
         (first.path / "outage").touch()
         (first.path / "hold").touch()
         async with serving(trial.local, *homes):
-            run = await trial.submit(default_plan(len(values), retry_seconds=0, **settings))
+            run = await trial.submit(default_plan(len(values), max_failed_rounds=0, **settings))
             phase = Phase.PREPARE if "buffer" in settings else Phase.TRAIN
 
             def others_done():
@@ -297,7 +297,7 @@ async def test_dp_sgd_that_is_under_way_when_the_run_fails_is_not_charged_again(
         (failing.path / "hold").touch()
         stall = slow.path / "stall-in-round-2"
         stall.touch()
-        run = await trial.submit(default_plan(3, protection=protection, privacy=DP_SGD, retry_seconds=0))
+        run = await trial.submit(default_plan(3, protection=protection, privacy=DP_SGD, max_failed_rounds=0))
         await trial.until(lambda: (slow.path / "stalling").exists(), "the slow site trains")
         (failing.path / "hold").unlink()
         assert (await trial.local.ended(run)).state == "failed"

@@ -53,7 +53,7 @@ async def test_latecomer_takes_part_or_is_named(trial, settings, trouble):
     trial.sign()
     trial.hold(*first)
     async with serving(trial.local, *first), AsyncExitStack() as stack:
-        run = await trial.submit(plan(rounds=4, cohort=THREE, retry_seconds=0, **settings))
+        run = await trial.submit(plan(rounds=4, cohort=THREE, max_failed_rounds=0, **settings))
         await trial.until(lambda: trial.verdicts(run), "round 1")
         stack.push_async_callback(stop_sites, start_site(late))
         await trial.until(lambda: trial.local.fed.sessions.get("late"), "the latecomer")

@@ -159,7 +159,7 @@ def test_a_rank_logs_the_unreadable_example_at_the_site(trial):
     )
     trial.fed.add_site("a", f"{source}:task", layout=ParallelLayout(dp=2))
     trial.fed.start_site("a")
-    plan = plain_plan(name="toy", task="toy", rounds=1, training=LocalTraining(epochs=1), retry_seconds=0)
+    plan = plain_plan(name="toy", task="toy", rounds=1, training=LocalTraining(epochs=1), max_failed_rounds=0)
     run = trial.fed.submit(plan, load_task(f"{source}:task", {}, trial.folder).initial(0))
     done = trial.fed.wait(run, seconds=240)
     assert "FileNotFoundError" in told(trial, run, "a")[0].reason

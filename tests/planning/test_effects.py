@@ -59,9 +59,9 @@ NOISE = {"secure.noise": "skellam", "secure.noise_multiplier": 1.0}
 # Keys that take effect in every plan that is not refused, by table. Rules, algorithms and codecs refuse the options
 # that they do not have.
 UNCONDITIONAL = {
-    "": "name task model rounds seed coordinator protection retry_seconds max_failed_rounds purpose approval_reference",
+    "": "name task model rounds seed coordinator protection max_failed_rounds purpose approval_reference",
     "cohort": "fraction count minimum quorum deadline_seconds round_seconds late patience_seconds sites exclude "
-    "reconnect_seconds same_code",
+    "reconnect_seconds same_code wait_for",
     "buffer": "size algorithm staleness max_staleness max_lead",
     "gossip": "topology edges mixing",
     "training": "epochs steps batch_size optimizer learning_rate momentum weight_decay proximal_mu max_seconds "
@@ -86,7 +86,6 @@ def change(value, context=None, trouble=None):
 RUN_CHANGES = {
     "rounds": change(2),
     "seed": change(1),
-    "retry_seconds": change(50.0, {"cohort.quorum": 8}, "fails"),
     "max_failed_rounds": change(0, {"cohort.quorum": 8}, "fails"),
     "cohort.fraction": change(0.5),
     "cohort.count": change(4),
@@ -101,6 +100,7 @@ RUN_CHANGES = {
     "cohort.sites": change(SITES[1:]),
     "cohort.exclude": change(SITES[:1]),
     "cohort.reconnect_seconds": change(50.0, {}, "leaves"),
+    "cohort.wait_for": change("quorum", {}, "leaves"),
     "buffer.size": change(3),
     "buffer.algorithm": change("fedasync", STALE),
     "buffer.mixing": change(0.3, {"buffer.algorithm": "fedasync"}),

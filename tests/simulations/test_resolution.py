@@ -117,9 +117,9 @@ def test_a_fleet_is_refused_where_it_would_be_ignored(keys):
 
 
 def test_time_limits_without_a_fleet_are_named():
-    plan = BASE | {"cohort": {"round_seconds": 5}, "retry_seconds": 1}
+    plan = BASE | {"cohort": {"round_seconds": 5}, "max_failed_rounds": 1}
     (notice,) = [one for one in foedus.simulate(make_tasks(), plan).notices if one.code == "timing_not_simulated"]
-    assert "cohort.round_seconds, retry_seconds had no effect" in notice.text
+    assert "cohort.round_seconds, max_failed_rounds had no effect" in notice.text
     assert "timing_not_simulated" not in list_codes(foedus.simulate(make_tasks(), plan, fleet=INSTANT_FLEET))
 
 

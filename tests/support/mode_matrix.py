@@ -143,7 +143,7 @@ async def run_cell(folder, cell, train, test, seed=0, **keys):
     write_shares(folder, *train, seed)
     width, plan = train[0].shape[1], cell.plan | {"seed": seed} | keys
     if cell.loses_site:
-        plan["cohort"] = {"reconnect_seconds": 3, "deadline_seconds": 45}
+        plan["cohort"] = {"wait_for": "quorum", "reconnect_seconds": 3, "deadline_seconds": 45}
     async with Consortium(folder) as world:
         await enrol(world, cell, width)
         client = await asyncio.to_thread(foedus.connect, world.local.home.operator)

@@ -15,6 +15,7 @@ ESTIMATES = (
 # The ends of the keys that were removed since the release. The changelog lists them.
 REMOVED = (
     *(f".{table}.{key}" for table, keys in RETIRED_PLAN_KEYS.items() for key in keys.split()),
+    ".retry_seconds",
     "ledger verify $.data.splits",
     *(f"site plan $.data.{key}" for key in ("accumulated", "alone_bytes", "device_bytes", "guide", "half_speedup")),
     *(f"site plan $.data.{row}.{key}" for row in ("chosen", "considered[]") for key in ESTIMATES),

@@ -13,9 +13,9 @@ from ....privacy.secagg.server.state_machine import MaskingPhase
 from ....protos.messages import Phase, Work
 from ...federation import Federation
 from ...rounds.membership import are_dispensable
-from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import Shortfall, diagnose
+from ...rounds.site_states import list_required
 from ...secagg_state.sessions import SecAggSession
 from ...storage.records import Participation, Round, Run, Verdict
 

@@ -32,9 +32,9 @@ from ...rounds.evaluation_retries import is_awaited
 from ...rounds.pooling.counts import choose_layout
 from ...rounds.pooling.outcome import EvaluationOutcome, combine_sum
 from ...rounds.pooling.private import apply_choices, estimate_sum_errors, label_private, read_choices
-from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import diagnose
+from ...rounds.site_states import list_required
 from ...secagg_state.sessions import SecAggSession
 from ...storage.records import ALIVE, Notice, Participation, Round, Run, Verdict
 from .descriptor import build_integer_descriptor

@@ -98,7 +98,7 @@ async def test_run_waits_for_approval_and_again_after_an_extension(tmp_path):
 
 async def test_site_refuses_a_server_that_does_not_wait(tmp_path, monkeypatch):
     """The server assigns a plain round before the approval, and one with other settings after it."""
-    monkeypatch.setattr("foedus.server.coordinators.opening.describe_awaited_approvals", lambda *_: "")
+    monkeypatch.setattr("foedus.server.rounds.waiting.Situation.select", lambda *_: {})
     monkeypatch.setattr("foedus.server.federation.Federation.available_to", lambda *_: ["a"])
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a", policy=APPROVAL)
@@ -135,7 +135,7 @@ async def test_run_goes_on_without_a_declining_site_only_when_told(tmp_path):
             await approve(homes[1], run)
             await wait_for_state(homes[0], run, "waiting")
             decline_study(homes[0], run, "no ethics vote")
-            reason = await wait_for_reason(local, run, "waiting for a (study declined: no ethics vote);")
+            reason = await wait_for_reason(local, run, "on hold because of a (study declined: no ethics vote);")
             assert f"foedus run amend {run} --remove-site a" in reason
             await amend(local.operator(), run, remove_sites=["a"])
             (round,) = (await local.ended(run)).rounds

@@ -1,4 +1,4 @@
-"""For which reviews a run waits before its first round. The sites' messages are scripted."""
+"""What a run says and does while it waits for reviews. ``test_waiting`` has the table of whom it waits for."""
 
 import asyncio
 
@@ -12,9 +12,7 @@ from foedus.protos.messages import STUDY_APPROVAL, StudyDecision, StudyProposal,
 from foedus.protos.objections import hash_review
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.collection import Collector
-from foedus.server.rounds.required_sites import list_required
-from loopback import TASK, loopback, plan, until
-from plain_runs import plain_plan
+from loopback import loopback, plan, until
 
 
 class Sites:
@@ -24,25 +22,25 @@ class Sites:
         self.local, self.tasks, self.objections = local, [], ()
         self.gates = {}  # by site, an event that its review waits for
 
-    async def answer(self, site, has_budget):
+    async def answer(self, site):
         while asked := await site.hear("study_proposal"):
             site.say(site_message_to_pb(StudyDecision(asked.run, StudyProposal.hash(asked.request_json), "approved")))
             if site.name in self.gates:
                 await self.gates[site.name].wait()
             objections = self.objections if site.name == "cleo" else ()
             sha256 = hash_review(asked.request_json, asked.num_sites)
-            site.say(site_message_to_pb(StudyReview(asked.run, sha256, objections, "private", has_budget)))
+            site.say(site_message_to_pb(StudyReview(asked.run, sha256, objections, "private", True)))
 
-    async def connect(self, lacks="", has_budget=True):
+    async def connect(self, lacks=""):
         for site in map(self.local.site, ("anna", "bert", "cleo")):
             site.reviews = False
             await site.connect(features=frozenset({STUDY_APPROVAL} - {lacks}))
-            self.tasks.append(asyncio.create_task(self.answer(site, has_budget)))
+            self.tasks.append(asyncio.create_task(self.answer(site)))
 
-    async def submit(self, rule, *, lacks="", has_budget=True, aggregator="mean", **cohort):
+    async def submit(self, rule, *, lacks="", aggregator="mean", **cohort):
         """Return a run once it has started, has failed or waits for cleo."""
         self.objections = (Objection(rule, "ε is spent or reserved for a run of another federation"),)
-        await self.connect(lacks, has_budget)
+        await self.connect(lacks)
         fed, run = (
             self.local.fed,
             await self.local.submit(plan(cohort=Cohort(**cohort), aggregator={"name": aggregator})),
@@ -61,19 +59,8 @@ async def sites(tmp_path):
         await asyncio.gather(*found.tasks, return_exceptions=True)
 
 
-@pytest.mark.parametrize(
-    ("rule", "options"),
-    [
-        ("policy/protection", {"minimum": 2}),
-        ("budget/total", {"minimum": 2}),
-        ("review/failed", {"minimum": 1}),
-        ("review/failed", {"minimum": 2}),
-        ("budget/reserved", {"quorum": 2}),
-        ("review/failed", {"has_budget": False}),
-    ],
-)
-async def test_the_run_starts_without_the_site(sites, rule, options):
-    run = await sites.submit(rule, **options)
+async def test_a_stated_minimum_of_one_lets_the_run_start_without_the_site(sites):
+    run = await sites.submit("review/failed", minimum=1)
     assert sorted(sites.local.fed.rounds.last(run).available) == ["anna", "bert"]
 
 
@@ -112,14 +99,6 @@ async def test_the_run_waits_and_asks_again(sites, rule, lacks):
     assert sorted((await until(lambda: fed.rounds.last(run))).available) == ["anna", "bert", "cleo"]
 
 
-async def test_a_run_that_no_administrator_approves_gives_up(sites):
-    fed, run = sites.local.fed, await sites.submit("review/failed", lacks=STUDY_APPROVAL)
-    fed.clock.skipped += 601
-    fed.feed.publish("roster_published")
-    assert (await sites.local.ended(run)).state == "failed"
-    assert fed.rounds.last(run) is None
-
-
 async def test_no_command_is_offered_if_the_rule_needs_the_site(sites):
     run = await sites.submit("review/failed", aggregator="median")
     assert sites.local.fed.runs.find(run).reason.endswith("Only 2 of the 3 sites that the run needs can take part now")
@@ -146,27 +125,6 @@ async def test_a_run_with_a_quorum_waits_one_deadline_after_the_latest_review(si
         fed.clock.skipped += 1001
         fed.feed.publish("roster_published")
     assert ("cleo" in (await until(lambda: fed.rounds.last(run))).available) == cleo_answers
-
-
-@pytest.mark.parametrize(
-    ("cohort", "options", "waits"),
-    [
-        ({}, {}, True),
-        ({"deadline_seconds": 900}, {}, True),
-        ({"deadline_seconds": 60}, {}, False),
-        ({"reconnect_seconds": 600}, {}, False),
-        ({"quorum": 2}, {}, False),
-        ({"minimum": 2}, {}, False),
-        ({}, {"has_budget": False}, False),
-        ({}, {"lacks": STUDY_APPROVAL}, False),
-    ],
-)
-async def test_which_runs_wait_for_all_sites_after_the_start(sites, cohort, options, waits):
-    await sites.connect(**options)
-    defaults = plain_plan(name="toy", task=TASK, rounds=1, training={"steps": 1}, cohort=cohort)
-    fed, run = sites.local.fed, await sites.local.submit(defaults)
-    await until(lambda: fed.rounds.last(run))
-    assert list_required(fed, fed.runs.find(run)) == ({"anna", "bert", "cleo"} if waits else set())
 
 
 def test_a_wait_between_collections_counts_towards_the_straggler_alert():

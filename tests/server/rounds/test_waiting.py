@@ -3,7 +3,6 @@
 import asyncio
 import math
 from dataclasses import replace
-from functools import partialmethod
 
 import numpy as np
 import pytest
@@ -12,8 +11,8 @@ from foedus.errors import BudgetExhausted, Objection
 from foedus.plan import Buffer, Cohort, Gossip
 from foedus.protos.messages import STUDY_APPROVAL, Heartbeat, StudyDecision, StudyReview
 from foedus.server.rounds.suspension import disconnect_site
+from foedus.server.services.submission import Submission
 from foedus.server.storage.runs import RunRecords
-from foedus.server.studies.verdict import states_no_size
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.loop import run_virtually
@@ -34,6 +33,8 @@ STRICT, UNATTENDED, OPEN = (True, True), (False, True), (False, False)
 ASYNC = {"coordinator": "asynchronous", "buffer": Buffer(size=3)}
 GOSSIP = {"coordinator": "gossip", "gossip": Gossip(topology="full")}
 FITTED = {"fitted": {"quorum": 3}}  # a quorum that foedus has set, and not the plan's author
+ALL, QUORUM = {"wait_for": "all"}, {"wait_for": "quorum"}
+OTHER_LIMITS = ("deadline_seconds", "reconnect_seconds", "round_seconds", "straggler_factor", "max_failed_rounds")
 
 # Policy, plan keys, dora's fault, its seconds, the outcome, and the seconds by which the run is delayed.
 # "with" and "without" say whether dora is in the last round. After "waits", the run is still waiting at that time.
@@ -42,7 +43,9 @@ TABLE = [
     (STRICT, {}, "undecided", 30 * DAY, "with", 30 * DAY),
     (STRICT, {"quorum": 3, "patience_seconds": 5}, "undecided", 1000, "with", 1000),
     (STRICT, {}, "declines", math.inf, "waits", 30 * DAY),
+    (STRICT, ASYNC | FITTED, "declines", math.inf, "waits", 30 * DAY),
     (STRICT, {"quorum": 3}, "declines", math.inf, "without", 0),
+    (STRICT, QUORUM, "declines", math.inf, "without", 0),
     # Reviews
     (OPEN, {}, "reviews", 30 * DAY, "with", 30 * DAY),
     (STRICT, ASYNC | FITTED, "reviews", 1000, "with", 1000),
@@ -58,16 +61,18 @@ TABLE = [
     (OPEN, {}, "refuses", math.inf, "without", 0),
     (STRICT, {}, "needs repair", 25, "with", 30),
     (STRICT, {}, "needs repair", math.inf, "waits", 2000),
-    (STRICT, {"retry_seconds": 0}, "needs repair", 25, "with", 30),
+    (STRICT, {"max_failed_rounds": 0}, "needs repair", 25, "with", 30),
     (STRICT, {"patience_seconds": 100}, "needs repair", math.inf, "fails", 100),
     (STRICT, ASYNC, "needs repair", 25, "with", 30),
     (STRICT, GOSSIP, "needs repair", 25, "with", 30),
     (STRICT, {"quorum": 3}, "needs repair", math.inf, "without", 0),
     (UNATTENDED, {}, "needs repair", math.inf, "fails", 600),
     (OPEN, {}, "needs repair", math.inf, "without", 0),
+    (OPEN, ALL, "needs repair", 25, "with", 30),
+    (STRICT, FITTED, "closed", 1000, "with", 1000),
     (OPEN, {}, "closed", 1000, "with", 1000),
     (OPEN, {}, "closed", math.inf, "fails", 7 * DAY),
-    (OPEN, {"retry_seconds": 100}, "closed", math.inf, "fails", 100),
+    (OPEN, {"patience_seconds": 100}, "closed", math.inf, "fails", 100),
     (OPEN, {"max_failed_rounds": 3}, "closed", math.inf, "fails", 3.5),
     (OPEN, {"quorum": 3}, "closed", math.inf, "without", 0),
     # Offline before round 1
@@ -77,12 +82,19 @@ TABLE = [
     (OPEN, {"minimum": 4}, "never connects", math.inf, "waits", 30 * DAY),
     (OPEN, {"minimum": 4, "patience_seconds": 100}, "never connects", math.inf, "fails", 100),
     (STRICT, {}, "leaves after approving", 1000, "with", 1000),
-    (STRICT, {"reconnect_seconds": 45}, "leaves after approving", math.inf, "without", 46),
+    (STRICT, {"reconnect_seconds": 45}, "leaves after approving", 1000, "with", 1000),
+    (STRICT, QUORUM | {"reconnect_seconds": 45}, "leaves after approving", math.inf, "without", 46),
+    (OPEN, ALL, "never connects", 3000, "with", 2000),
+    (OPEN, ALL | {"patience_seconds": 1000}, "never connects", math.inf, "fails", 1000),
     # Offline between two rounds
     (STRICT, {}, "leaves", 1000, "with", 997),
     (STRICT, {}, "leaves", math.inf, "waits", 2000),
     (STRICT, {"deadline_seconds": 900}, "leaves", 5000, "with", 4997),
-    (STRICT, {"reconnect_seconds": 45}, "leaves", math.inf, "without", 45),
+    *((STRICT, {key: 45}, "leaves", 1000, "with", 997) for key in OTHER_LIMITS),
+    (STRICT, {"patience_seconds": 100}, "leaves", math.inf, "fails", 110),
+    (STRICT, QUORUM, "leaves", math.inf, "without", 120),
+    (STRICT, QUORUM | {"reconnect_seconds": 45}, "leaves", math.inf, "without", 45),
+    (OPEN, ALL | {"quorum": 3}, "leaves", 1000, "with", 997),
     (STRICT, {"minimum": 3}, "leaves", math.inf, "without", 600),
     (STRICT, {"quorum": 3}, "leaves", math.inf, "without", 120),
     (UNATTENDED, {}, "leaves", math.inf, "without", 600),
@@ -95,10 +107,12 @@ TABLE = [
     (STRICT, GOSSIP, "is killed", math.inf, "waits", 2000),
     (STRICT, ASYNC, "is killed", math.inf, "without", 0),
     (OPEN, {}, "is killed", math.inf, "without", 710.5),
+    (OPEN, ALL, "is killed", 1000, "with", 997),
+    (STRICT, {"round_seconds": 100}, "is slow", 150, "with", 280),
     (OPEN, {}, "is slow", 1000, "with", 1980),
     (STRICT, {"quorum": 3}, "is slow", 1000, "without", 720),
     (STRICT, {}, "crashes", 100, "with", 112.5),
-    (STRICT, {"retry_seconds": 100}, "crashes", math.inf, "fails", 105),
+    (STRICT, {"patience_seconds": 100}, "crashes", math.inf, "fails", 105),
     (STRICT, {"quorum": 3}, "crashes", math.inf, "without", 0),
     (STRICT, {}, "has no budget left", math.inf, "without", 10),
 ]
@@ -109,7 +123,7 @@ class Study:
 
     def __init__(self, policy, fault, seconds):
         (self.approves, self.has_budget), self.fault, self.seconds = policy, fault, seconds
-        self.send, self.welcome = VirtualSite._send, VirtualServer.welcome
+        self.send, self.welcome, self.create = VirtualSite._send, VirtualServer.welcome, RunRecords.create
 
     def install(self, monkeypatch, *, waits_for_all):
         def welcome(server, site, hello):
@@ -121,9 +135,12 @@ class Study:
             else:
                 self.send(site, message)
 
+        def create(*arguments, **options):
+            return self.create(*arguments, **options | {"waits_for_all": waits_for_all})
+
         monkeypatch.setattr(VirtualServer, "welcome", welcome)
         monkeypatch.setattr(VirtualSite, "_send", send)
-        monkeypatch.setattr(RunRecords, "create", partialmethod(RunRecords.create, waits_for_all=waits_for_all))
+        monkeypatch.setattr(RunRecords, "create", create)
 
     def has_fault(self, *faults):
         return self.fault in faults and asyncio.get_running_loop().time() < START + self.seconds
@@ -179,6 +196,8 @@ class Study:
                 if self.fault == "is revoked":
                     disconnect_site(fed, fed.registry.change("site", "dora", "revoke"))
                 federation.kill("dora")
+            await asyncio.sleep(1)
+            self.reason = fed.runs.find(id).reason.replace(id, "RUN")
             result = await federation.finished(id, seconds=limit_seconds)
             if result.run.state != "finished":
                 return {"failed": "fails", "stopped": "waits"}[result.run.state], result.seconds
@@ -198,6 +217,18 @@ def test_whom_a_run_waits_for(monkeypatch, policy, keys, fault, seconds, outcome
     others = {key: value for key, value in keys.items() if key not in (*cohort, "fitted")}
     plan = pulling(ROUNDS, steps=1, evaluated=0, cohort=cohort | keys.get("fitted", {}), **others)
     study = Study(policy, fault, seconds)
-    study.install(monkeypatch, waits_for_all=states_no_size(Cohort(**cohort)))
+    submitted = plan.model_copy(update={"cohort": Cohort(**cohort)})
+    study.install(monkeypatch, waits_for_all=Submission(submitted, frozenset(), len(SITES), plan).waits_for_all)
     found = run_virtually(study.run(plan, delay if outcome == "waits" else delay + 1000))
     assert found == (outcome, pytest.approx(delay, abs=10))
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [("undecided", "waiting for dora (approval pending)"), ("declines", "on hold because of dora (study declined)")],
+)
+def test_a_site_that_has_declined_is_not_said_to_be_waited_for(monkeypatch, fault, reason):
+    study = Study(STRICT, fault, math.inf)
+    study.install(monkeypatch, waits_for_all=True)
+    run_virtually(study.run(pulling(ROUNDS), 10))
+    assert study.reason == f"{reason}; to go on without dora, use 'foedus run amend RUN --remove-site dora'"

@@ -58,7 +58,7 @@ def test_round_goes_on_without_a_site_that_stays_queued(run, limits, seconds):
 
 @pytest.mark.parametrize("habit", ["counts_seconds", "flickers"])
 def test_run_that_needs_a_site_that_stays_queued_fails(run, habit):
-    result = run(ENDLESS, {"patience_seconds": 1000}, retry_seconds=3000, **{habit: True})
+    result = run(ENDLESS, {"patience_seconds": 1000}, **{habit: True})
     assert result.run.state is RunState.FAILED
 
 

@@ -113,12 +113,12 @@ def test_reconnection_and_resume_end_the_backoff():
     assert run(Outage(1000), plan, resume).seconds == 1010
 
 
-def test_retry_seconds_is_not_reset_by_a_restart():
+def test_patience_is_not_reset_by_a_restart():
     async def restart(federation, _):
         await asyncio.sleep(400)
         await federation.crash()
 
-    result = run(Outage(math.inf), pulling(3, cohort=ALL, retry_seconds=600), restart)
+    result = run(Outage(math.inf), pulling(3, cohort=Cohort(minimum=3, quorum=3, patience_seconds=600)), restart)
     assert (result.run.state, result.seconds) == (RunState.FAILED, 600)
     assert "anna refused (TaskFailed: OSError" in result.run.reason
 

@@ -112,14 +112,9 @@ def test_first_site_to_return_from_a_long_outage_waits_for_the_others():
     assert (study.value, result.run.reason) == (3 * 4.0, "")
 
 
-@pytest.mark.parametrize(
-    ("cohort", "seconds"),
-    [(Cohort(), 0), (Cohort(sites=tuple(STEPS)), 600), (Cohort(reconnect_seconds=45), 45), (Cohort(count=3), 0)],
-)
-def test_site_that_is_offline_at_the_start_is_named(cohort, seconds):
+def test_site_that_is_offline_at_the_start_is_named():
     study = Study()
-    result = study.run(2, offline=["dora"], cohort=cohort)
-    assert result.seconds == pytest.approx(seconds + 20)
+    result = study.run(2, offline=["dora"])
     assert result.run.reason == "went on without dora (2 of 2 rounds: not connected)"
     assert study.warning == "Some rounds lack dora (missed 2 rounds: not connected)."
 
@@ -156,7 +151,7 @@ def test_capable_latecomer_takes_part_even_if_it_is_slow():
 @every_coordinator
 def test_latecomer_that_fails_holds_up_nobody(settings):
     study = Study(away=15, fails=lambda _: OSError("no data"))
-    result = study.run(5, offline=["dora"], cohort=THREE, retry_seconds=0, **settings)
+    result = study.run(5, offline=["dora"], cohort=THREE, max_failed_rounds=0, **settings)
     assert result.seconds <= 5 * 10 + 1
     assert study.value == pytest.approx(5 * 2.0)
     assert "dora (" in result.run.reason

@@ -126,7 +126,7 @@ async def test_four_candidates_wait_and_name_the_suspect(world, faults):
 async def test_run_that_failed_for_its_committee_can_be_resumed(world, faults, stage):
     faults["s2", stage] = "alters"
     await world.set_up(4)
-    run = await world.submit(make_plan(retry_seconds=0))
+    run = await world.submit(make_plan(max_failed_rounds=0))
     await world.until(lambda: world.fed.runs.find(run).state == "failed")
     assert "s2" in world.fed.runs.find(run).reason
     faults.clear()
