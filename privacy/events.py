@@ -12,10 +12,13 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import asdict, dataclass, replace
-from typing import Any, ClassVar, Literal, assert_never, get_args
+from dataclasses import asdict, dataclass, field, replace
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, assert_never, get_args
 
 from ..errors import ConfigError, Corrupt
+
+if TYPE_CHECKING:
+    from .accounting.curves import CurveStore
 
 Adjacency = Literal["add or remove", "replace"]
 
@@ -198,7 +201,32 @@ class MatrixGaussian:
             raise ConfigError(f"sensitivity is {self.sensitivity}, expected a positive number")
 
 
-Event = (
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Total:
+    """The composition of many events, which the accountant handles as fast as one. It is never stored or sent.
+
+    ``accounting.accountant.add_to_total`` creates it.
+
+    Attributes:
+        sha256: The digest of all its events, in their order.
+        earlier, events: The total that it continues, and the events that it adds.
+        samples: One of its events of each type, with and without subsampling.
+        shift_squared: The μ² of its Gaussian mechanisms without subsampling.
+        name, store: Where its privacy curves are kept.
+        per_example: The same total per example, if its privacy unit is a person.
+    """
+
+    sha256: str
+    earlier: Total | None = field(compare=False, repr=False)
+    events: tuple[Event, ...] = field(compare=False, repr=False)
+    samples: tuple[Event, ...] = field(compare=False, repr=False)
+    shift_squared: float = field(compare=False, repr=False)
+    name: str = field(compare=False, repr=False)
+    store: CurveStore = field(compare=False, repr=False)
+    per_example: Total | None = field(default=None, compare=False, repr=False)
+
+
+StoredEvent = (
     NoiselessRelease
     | SkellamSum
     | DiscreteGaussianSum
@@ -208,6 +236,7 @@ Event = (
     | FixedSizeGaussian
     | MatrixGaussian
 )
+Event = StoredEvent | Total
 
 
 def self_compose(event: Event, times: int) -> Event:
@@ -221,6 +250,8 @@ def self_compose(event: Event, times: int) -> Event:
             return replace(event, sensitivity=event.sensitivity * math.sqrt(times))
         case Gaussian() | SkellamSum() | DiscreteGaussianSum():
             return replace(event, releases=event.releases * times)
+        case Total():
+            raise TypeError("a total cannot be repeated")
         case _:
             assert_never(event)
 
@@ -240,7 +271,7 @@ def _require_count(name: str, value: int) -> None:
         raise ConfigError(f"{name} is {value}, expected an integer of at least 1")
 
 
-_KINDS: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}
+_KINDS: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(StoredEvent)}
 
 
 def event_to_dict(event: Event) -> dict[str, Any]:

@@ -36,12 +36,11 @@ def show(home: Path, as_json: bool) -> None:
     from ...core.configuration import load
     from ..policy import Policy
     from ..policy.ledger.balance import compute_spent, summarise_dataset
-    from ..policy.ledger.entries import Charge
     from ..storage.home import SiteHome
 
     opened, policy = _open_ledger(home), load(Policy, SiteHome(home).policy)
     entries = opened.chain.entries()
-    used = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
+    used = set(entries.datasets)
     used.update(name for name in policy.list_datasets() if policy.limits_of(name).limited)
     statements = [summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used)]
     data, lines = [asdict(row) for row in statements], []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import closing
 from dataclasses import replace
 
@@ -15,7 +15,8 @@ from ..storage.home import SiteHome
 from ..storage.secagg_store import SecAggStore
 from .ledger.balance import list_events
 from .ledger.chain import Chain
-from .ledger.entries import Charge, Entry, Use
+from .ledger.entries import Use
+from .ledger.index import Entries
 from .ledger.split_change import list_secret_runs
 from .ledger.units import convert_uses, find_unit
 from .site_ledger import open_ledger
@@ -39,10 +40,9 @@ def read_model_uses(home: SiteHome, model_sha256: str, run: str) -> tuple[ModelU
     )
 
 
-def list_training_uses(entries: Iterable[Entry], runs: Collection[str]) -> list[Use]:
+def list_training_uses(entries: Entries, runs: Collection[str]) -> list[Use]:
     """Return what the training of some runs has cost. A run without any event counts as a release without noise."""
-    uses = [entry.use for entry in entries if isinstance(entry, Charge)]
-    uses = [use for use in uses if use.run in runs and use.purpose != "evaluation" and use.events]
+    uses = [use for use in entries.list_run_uses(runs) if use.purpose != "evaluation" and use.events]
     exact = Use(dataset="", purpose="training", federation="", run="", round=0, events=(NoiselessRelease(),))
     return uses + [replace(exact, run=run) for run in set(runs) - {use.run for use in uses}]
 

@@ -39,9 +39,8 @@ from ..policy.ledger.balance import (
     forecast_use,
     group_private_runs,
     list_events,
-    list_uses,
 )
-from ..policy.ledger.entries import Charge, Purpose, Use
+from ..policy.ledger.entries import Purpose, Use
 from ..policy.ledger.forecast import choose_metrics_epsilon
 from ..policy.ledger.ledger import Ledger
 from ..policy.ledger.new_budgets import require_unshared
@@ -153,7 +152,7 @@ class PrivacyBudgets:
         try:
             return _plan_training(task, job, protection, control)
         except ConfigError as error:
-            uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
+            uses = self.ledger.chain.entries().list_run_uses([job.run])
             trained = {(use.run, use.code_sha256) for use in uses if use.purpose == "training"}
             if (job.run, task.code_sha256) not in trained:
                 raise
@@ -210,7 +209,7 @@ class PrivacyBudgets:
             self._require_one_budget(use, get_name(task), records, pays=pays)
 
     def _has_other_datasets(self, dataset: str) -> bool:
-        charged = {entry.use.dataset for entry in self.ledger.chain.entries() if isinstance(entry, Charge)}
+        charged = self.ledger.chain.entries().datasets
         return bool({*charged, *self.policy.list_datasets()} - {dataset}) or self.ledger.new_budgets.exist()
 
     def _require_one_budget(self, use: Use, task: str, records: Records | None, *, pays: bool) -> None:
@@ -243,9 +242,8 @@ class PrivacyBudgets:
             is_invalid = use.unit == "person" and isinstance(error, ConfigError)
             if is_invalid and use.purpose == "evaluation":
                 raise
-            compared = self._list_compared(use, task)
-            if isinstance(error, ConfigError):  # a new plan's parameters may be at fault
-                compared &= {use.run}
+            # After a ConfigError, a new plan's parameters may be at fault.
+            compared = self._has_compared(use, task, in_this_run=isinstance(error, ConfigError))
             if compared and not is_invalid:  # "" would void the split for good
                 log_event(log, "split_not_checked", logging.WARNING, error, dataset=use.dataset)
                 raise report_fault(task, "the site's data cannot be read", RESTORE) from error
@@ -255,7 +253,7 @@ class PrivacyBudgets:
                 return "", None
             split, records = "", None
         self._splits.pop(key, None)
-        if split == NO_RECORDS and use.run in self._list_compared(use, task):
+        if split == NO_RECORDS and self._has_compared(use, task, in_this_run=True):
             raise report_fault(task, "the site's held-out set cannot be read", RESTORE)
         self._splits[key] = sample, split, records
         for oldest in list(self._splits)[:-_MAX_CACHED_SPLITS]:
@@ -268,39 +266,41 @@ class PrivacyBudgets:
         folder, entries = self.ledger.chain.path.parent, self.ledger.chain.entries()
         if entries:
             self.ledger.keep_members()
-        charged = tuple(sorted({one.split for one in list_uses(entries, use.dataset)}))
+        charged = tuple(sorted(entries.list_splits(use.dataset)))
         with self.home.open_scratch_file() as output:
             split = call_task(task, FingerprintSplit(training, folder, use.dataset, charged, output), control)
             return split, read_records(output)
 
-    def _list_compared(self, use: Use, task: SiteTask) -> set[str]:
-        """Return the runs for which this code has found held-out records that are not trained on."""
+    def _has_compared(self, use: Use, task: SiteTask, *, in_this_run: bool) -> bool:
+        """Return whether this code has found held-out records that are not trained on."""
         if not self.policy.limits_of(use.dataset).limited:
-            return set()
-        uses = list_uses(self.ledger.chain.entries(), use.dataset)
-        splits = {(one.run, one.split) for one in uses if one.code_sha256 == task.code_sha256}
+            return False
+        entries = self.ledger.chain.entries()
+        uses = entries.list_run_uses([use.run] if in_this_run else entries.list_runs(), use.dataset)
+        splits = {one.split for one in uses if one.code_sha256 == task.code_sha256}
         reservation = self.ledger.find_reservation(use.federation, use.run)
         if reservation is not None:  # "+" tells a split with known members from a forecast
-            splits |= {(use.run, one.use.split) for one in reservation.planned if "+" in one.use.split}
-        return {run for run, split in splits if split not in ("", NO_RECORDS)}
+            splits |= {one.use.split for one in reservation.planned if "+" in one.use.split}
+        return bool(splits - {"", NO_RECORDS})
 
     def summarise_runs(self, run: str | None, limit: int) -> list[RunStatement]:
         """Return what the server may know of one of its runs, or of its last ``limit`` runs that used noise."""
         policy = self.policy
-        uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
-        groups = group_private_runs(use for use in uses if use.federation == self.federation)
-        runs = [group for group in groups if run in (None, group[-1].run)]
-        statements = []
-        for one in runs[-limit:]:
+        entries, statements = self.ledger.chain.entries(), []
+        runs = entries.list_runs() if run is None else [run]
+        queries = [query for use in entries.list_run_uses(runs) for query in use.statistics]
+        groups = group_private_runs(
+            use for use in entries.list_run_uses([*runs, *queries]) if use.federation == self.federation
+        )
+        for one in [group for group in groups if run in (None, group[-1].run)][-limit:]:
             limits, terms = policy.limits_of(one[-1].dataset), self.studies.find_public_terms(one[-1].run)
             statements.append(state_run(one, limits, terms))
         return statements
 
     def list_evaluations(self, run: str, round: int | None = None) -> tuple[Event, ...]:
         """Return the events of the charged evaluations of a run, or of one of its rounds."""
-        uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
-        uses = (use for use in uses if round in (None, use.round))
-        return list_events(use for use in uses if (use.purpose, *use.work[:2]) == ("evaluation", self.federation, run))
+        uses = (use for use in self.ledger.chain.entries().list_run_uses([run]) if round in (None, use.round))
+        return list_events(use for use in uses if (use.purpose, use.federation) == ("evaluation", self.federation))
 
     def can_repeat_evaluation(self, work: Work) -> bool:
         """Return whether an open charge covers an evaluation. Call this before each one.
@@ -347,9 +347,9 @@ class PrivacyBudgets:
         The charged training of ``other_runs`` is composed with it.
         """
         policy = self.policy
-        dataset, this_run = policy.dataset_of(task), ("training", self.federation, run)
+        dataset, this_run = policy.dataset_of(task), ("training", self.federation)
         entries = self.ledger.chain.entries()
-        uses = [use for use in list_uses(entries, dataset) if (use.purpose, use.federation, use.run) == this_run]
+        uses = [use for use in entries.list_run_uses([run], dataset) if (use.purpose, use.federation) == this_run]
         if planned is not None and self.ledger.find_open_charge(entries, planned) is None:
             uses.append(planned)
         if not uses or not all(use.events for use in uses):
@@ -402,7 +402,7 @@ class PrivacyBudgets:
 
     def find_unit(self, use: Use) -> Unit:
         """Return the privacy unit of the result of ``require``."""
-        uses = [*list_uses(self.ledger.chain.entries(), use.dataset), use]
+        uses = [*self.ledger.chain.entries().list_totals(use.dataset), use]
         return find_budget_unit(uses, self.policy.limits_of(use.dataset))
 
     def charge(self, use: Use, *, repeatable: bool = False) -> None:
@@ -454,9 +454,8 @@ class PrivacyBudgets:
         """Check an evaluation with local buffers. Without DP-SGD, one training record moves every example's metrics."""
         if not self.policy.limits_of(use.dataset).forbids_exact_metrics:
             return
-        training = ("training", use.federation, use.run)
-        for one in list_uses(self.ledger.chain.entries(), use.dataset):
-            if (one.purpose, one.federation, one.run) == training and not one.events:
+        for one in self.ledger.chain.entries().list_run_uses([use.run], use.dataset):
+            if (one.purpose, one.federation) == ("training", use.federation) and not one.events:
                 raise BudgetExhausted(EXACT_BUFFERS)
 
     def require_examples(self, use: Use, num_examples: int) -> None:
@@ -492,7 +491,7 @@ class PrivacyBudgets:
         The result is rounded up, because the server learns an approved ε, and an exact one shows the site's size.
         """
         entries, held = self.ledger.chain.entries(), self.ledger.find_reservation(use.federation, use.run)
-        uses = [*list_uses(entries, use.dataset), forecast_use(entries, use)]
+        uses = [*entries.list_run_uses(share.runs, use.dataset), forecast_use(entries, use)]
         uses += held.list_outstanding(entries, after=use) if held else []
         needed = min(round_up(compute_share_spent(uses, limits, share)), limits.max_epsilon or math.inf)
         return needed if math.isfinite(needed) else 0.0

@@ -100,7 +100,7 @@ def outline_work(policy: Policy, request: RunRequest, budget: BudgetState, trait
     use = replace(request.name_use(policy), split=split, unit=traits.unit or _guess_unit(budget))
     # The round that is under way may be charged already.
     current = (request.federation, request.run, request.rounds_done + 1)
-    charged = {one.purpose for one in budget.spent if one.work == current}
+    charged = {one.purpose for one in budget.own if one.work == current}
     return RunWork(
         plan=plan,
         use=use,

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...errors import ConfigError
-from ..events import Adjacency, Event, NoiselessRelease
+from ..events import Adjacency, Event, NoiselessRelease, Total
+
+
+def list_samples(events: Iterable[Event]) -> list[Event]:
+    """Return the events, with each total replaced by one of its events of each type."""
+    return [one for event in events for one in (event.samples if isinstance(event, Total) else (event,))]
 
 
 def require_one_adjacency(events: Iterable[Event]) -> Adjacency:
@@ -14,7 +19,7 @@ def require_one_adjacency(events: Iterable[Event]) -> Adjacency:
     Raises:
         ConfigError: The events use different relations, so their guarantees do not compose.
     """
-    kinds = sorted({event.adjacency for event in events if not isinstance(event, NoiselessRelease)})
+    kinds = sorted({one.adjacency for one in list_samples(events) if not isinstance(one, NoiselessRelease | Total)})
     if len(kinds) > 1:
         raise ConfigError(
             f"cannot compose events with the neighbouring relations {' and '.join(map(repr, kinds))}",

@@ -44,13 +44,13 @@ def rounds_left(before: Sequence[Event], round_events: Sequence[Event], budget_e
             "cannot count the rounds left in the privacy budget: a round without privacy events costs nothing"
         )
 
-    def fits(accountant: Accountant, rounds: int) -> bool:
-        after = (*before, *(self_compose(event, rounds) for event in round_events))
-        return epsilon(after, delta, accountant) <= budget_epsilon
+    @cache
+    def spend(rounds: int, accountant: Accountant) -> float:
+        return epsilon((*before, *(self_compose(event, rounds) for event in round_events if rounds)), delta, accountant)
 
     # RDP is a fast upper bound on ε, so the PLD search can start from its result.
-    lower_bound = _find_largest(lambda rounds: fits("rdp", rounds), 0)
-    return _find_largest(lambda rounds: fits("pld", rounds), lower_bound)
+    lower_bound = _find_largest(lambda rounds: spend(rounds, "rdp"), budget_epsilon, 0)
+    return _find_largest(lambda rounds: spend(rounds, "pld"), budget_epsilon, lower_bound)
 
 
 @lru_cache(maxsize=64)
@@ -64,7 +64,7 @@ def _search_noise(
         )
         return epsilon((*before, training), delta, accountant)
 
-    if not spend(MAX_NOISE_MULTIPLIER, "pld") <= target:
+    if not spend(MAX_NOISE_MULTIPLIER, "rdp") <= target and not spend(MAX_NOISE_MULTIPLIER, "pld") <= target:
         spent = round_up(epsilon(before, delta))
         raise ConfigError(
             f"target_epsilon {target:g} at δ = {delta:g} is unreachable: up to {spent:g} is already spent",
@@ -103,13 +103,19 @@ def _bisect(low: float, high: float, spend: Callable[[float], float], target: fl
         failing, meeting = (failing, tried) if spend(tried) <= target else (tried, meeting)
 
 
-def _find_largest(holds: Callable[[int], bool], start: int) -> int:
-    """Return the largest count up to MAX_PROJECTED_ROUNDS that satisfies a predicate true up to ``start``."""
-    low, step = start, 1
-    while low + step <= MAX_PROJECTED_ROUNDS and holds(low + step):
+def _find_largest(spend: Callable[[int], float], budget: float, start: int) -> int:
+    """Return the largest count up to MAX_PROJECTED_ROUNDS at which an increasing function is within the budget.
+
+    It must be so at ``start``, unless that is 0.
+    """
+    low, step = start, 1 + start // 4
+    while low + step <= MAX_PROJECTED_ROUNDS and spend(low + step) <= budget:
         low, step = low + step, 2 * step
-    high = min(low + step, MAX_PROJECTED_ROUNDS + 1)
+    high, num_guesses = min(low + step, MAX_PROJECTED_ROUNDS + 1), 0
     while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (middle, high) if holds(middle) else (low, middle)
+        guess, num_guesses = (low + high) // 2, num_guesses + 1
+        if num_guesses <= MAX_GUESSES and spend(low) <= budget < spend(high) < math.inf:
+            fraction = (budget - spend(low)) / (spend(high) - spend(low))
+            guess = min(max(low + 1, low + int(fraction * (high - low))), high - 1)
+        low, high = (guess, high) if spend(guess) <= budget else (low, guess)
     return low

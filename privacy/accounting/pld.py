@@ -9,18 +9,21 @@ from __future__ import annotations
 import importlib.util
 import math
 from collections import Counter
-from collections.abc import Iterable
-from functools import lru_cache, reduce
-from typing import Any, TypeAlias
+from collections.abc import Iterable, Sequence
+from functools import lru_cache, partial
+from typing import TypeAlias, TypeGuard
 
-from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian
+import numpy as np
 
-Distribution: TypeAlias = Any  # dp_accounting is untyped
-_Steps: TypeAlias = tuple[tuple[tuple[float, float], int], ...]  # sorted items of ``count_steps``
+from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian, Total
+from .adjacency import list_samples
+from .curves import Curve, accumulate
+from .distribution import Distribution, compose, find_epsilon, make_distribution
+
+Directions: TypeAlias = tuple[Distribution, ...]  # of removing a unit's contribution, and of adding it
 
 FINE, COARSE = 3e-4, 1e-3  # discretisation intervals of the privacy loss
 BISECTION_STEPS = 60
-GROUP_SIZE = 4  # kinds of steps that are composed together, so that a round redoes few of those of earlier studies
 
 
 def gaussian_epsilon(shift: float, delta: float) -> float:
@@ -62,7 +65,7 @@ def _normal_cdf(x: float) -> float:
 
 def has_loss_distributions(events: Iterable[Event]) -> bool:
     """Return whether the PLD accountant supports all these events."""
-    return all(isinstance(event, (Gaussian, PoissonSampledGaussian, MatrixGaussian)) for event in events)
+    return all(isinstance(event, (Gaussian, PoissonSampledGaussian, MatrixGaussian)) for event in list_samples(events))
 
 
 def has_dp_accounting() -> bool:
@@ -70,32 +73,20 @@ def has_dp_accounting() -> bool:
     return importlib.util.find_spec("dp_accounting") is not None
 
 
-def pld_epsilon(events: Iterable[Event], delta: float, interval: float) -> float:
-    """Return the ε of events that satisfy ``has_loss_distributions``, or 0 if there are none.
-
-    Equal steps are grouped and their distributions cached, so another round needs only one new composition.
-    """
-    # Sort, so that rounding does not depend on the order of the events.
-    steps = sorted(count_steps(events).items())
-    if not steps:
-        return 0.0
-    if len(steps) == 1 and steps[0][0][1] == 1:
-        return gaussian_epsilon(1 / steps[0][0][0], delta)
-    return _compute_epsilon(tuple(steps), delta, interval)
+def pld_epsilon(events: Sequence[Event], delta: float, interval: float) -> float:
+    """Return the ε of events that satisfy ``has_loss_distributions``, or 0 if there are none."""
+    parts, shift_squared = _list_sampled(events, interval), sum_shifts(events)
+    multiplier = 1 / math.sqrt(shift_squared) if shift_squared else math.inf
+    if not parts:
+        return gaussian_epsilon(1 / multiplier, delta) if shift_squared else 0.0
+    if shift_squared:
+        parts.append((discretise_step(multiplier, 1.0, interval), 1))
+    return max(find_epsilon(one, delta, interval) for one in _compose_both(parts, interval))
 
 
-@lru_cache(maxsize=4096)  # a site asks for one history several times per round: to check, charge and report it
-def _compute_epsilon(steps: _Steps, delta: float, interval: float) -> float:
-    groups = [_compose_group(steps[at : at + GROUP_SIZE], interval) for at in range(0, len(steps), GROUP_SIZE)]
-    return float(reduce(lambda left, right: left.compose(right), groups).get_epsilon_for_delta(delta))
-
-
-def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
-    """Count the steps for each (noise multiplier, sampling probability).
-
-    Events without subsampling compose exactly into a single Gaussian step.
-    """
-    shift_squared, steps = 0.0, Counter[tuple[float, float]]()
+def sum_shifts(events: Iterable[Event]) -> float:
+    """Return the μ² of the single Gaussian mechanism into which the events without subsampling compose exactly."""
+    shift_squared = 0.0
     for event in events:
         match event:
             case Gaussian():
@@ -104,29 +95,54 @@ def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
                 shift_squared += (event.sensitivity / event.noise_multiplier) ** 2
             case PoissonSampledGaussian(sampling_probability=1):
                 shift_squared += event.steps / event.noise_multiplier**2
-            case PoissonSampledGaussian():
-                steps[event.noise_multiplier, event.sampling_probability] += event.steps
-    if shift_squared:
-        steps[1 / math.sqrt(shift_squared), 1.0] = 1
-    return steps
+            case Total():
+                shift_squared += event.shift_squared
+    return shift_squared
 
 
-@lru_cache(maxsize=16)
-def _compose_group(steps: _Steps, interval: float) -> Distribution:
-    parts = [_step_pld(z, q, interval) if count == 1 else _compose(z, q, count, interval) for (z, q), count in steps]
-    return reduce(lambda left, right: left.compose(right), parts)
+def _list_sampled(events: Sequence[Event], interval: float) -> list[tuple[Directions, int]]:
+    """Return the distributions of the steps with subsampling, each with its number of repetitions."""
+    steps, totals = Counter[tuple[float, float]](), []
+    for event in events:
+        if _is_sampled(event):
+            steps[event.noise_multiplier, event.sampling_probability] += event.steps
+        elif isinstance(event, Total) and any(map(_is_sampled, event.samples)):
+            totals.append(_unpack(accumulate(event, f"pld-{interval:g}", partial(_add_sampled, interval=interval))))
+    # Sort, so that rounding does not depend on the order of the events.
+    parts = [(discretise_step(z, q, interval), count) for (z, q), count in sorted(steps.items())]
+    return [*((total, 1) for total in totals), *parts]
 
 
-@lru_cache(maxsize=16)
-def _compose(noise_multiplier: float, sampling_probability: float, steps: int, interval: float) -> Distribution:
-    return _step_pld(noise_multiplier, sampling_probability, interval).self_compose(steps)
+def _is_sampled(event: Event) -> TypeGuard[PoissonSampledGaussian]:
+    return isinstance(event, PoissonSampledGaussian) and event.sampling_probability < 1
 
 
-@lru_cache(maxsize=16)
-def _step_pld(noise_multiplier: float, sampling_probability: float, interval: float) -> Distribution:
+def _add_sampled(earlier: Curve, events: tuple[Event, ...], interval: float) -> Curve:
+    parts = _list_sampled(events, interval)
+    if not parts:
+        return earlier
+    if earlier:
+        parts.append((_unpack(earlier), 1))
+    return tuple(np.asarray(value, np.float64) for one in _compose_both(parts, interval) for value in one)
+
+
+def _unpack(curve: Curve) -> Directions:
+    return tuple(Distribution(int(one[0]), float(one[1]), one[2], one[3]) for one in (curve[:4], curve[4:]))
+
+
+def _compose_both(parts: Sequence[tuple[Directions, int]], interval: float) -> Directions:
+    return tuple(compose([(both[side], count) for both, count in parts], interval) for side in range(2))
+
+
+@lru_cache(maxsize=16)  # each round of a run needs the same few
+def discretise_step(noise_multiplier: float, sampling_probability: float, interval: float) -> Directions:
+    """Return dp-accounting's distributions of one step."""
     from dp_accounting.pld import privacy_loss_distribution
 
     # The default relation has the same distribution as zero-out, which dp-accounting calls REPLACE_SPECIAL.
-    return privacy_loss_distribution.from_gaussian_mechanism(
+    step = privacy_loss_distribution.from_gaussian_mechanism(
         noise_multiplier, value_discretization_interval=interval, sampling_prob=sampling_probability
     )
+    # The library has no public access to the probabilities. pyproject.toml therefore allows one minor version of it.
+    dense = [one.to_dense_pmf() for one in (step._pmf_remove, step._pmf_add)]
+    return tuple(make_distribution(one._lower_loss, one._infinity_mass, one._probs, interval) for one in dense)

@@ -28,8 +28,10 @@ from ..events import (
     PoissonSampledGaussian,
     PoissonSampledReplacement,
     SkellamSum,
+    Total,
 )
-from .adjacency import require_one_adjacency
+from .adjacency import list_samples, require_one_adjacency
+from .curves import Curve, accumulate
 
 # Closely spaced small orders serve large ε, and very large orders serve small ε.
 ORDERS: Final = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 257), *(2**power for power in range(9, 17)))
@@ -54,10 +56,17 @@ def epsilon(events: Iterable[Event], delta: float) -> float:
     """
     events = tuple(events)
     require_one_adjacency(events)
-    total_A = np.zeros(len(ORDERS))
-    for event in events:
-        total_A += divergence(event)
+    if NoiselessRelease() in list_samples(events):  # the other events cannot change an infinite ε
+        events = (NoiselessRelease(),)
+    (total_A,) = _add_divergences((), events)
     return to_epsilon(total_A, delta) if total_A.any() else 0.0
+
+
+def _add_divergences(earlier: Curve, events: tuple[Event, ...]) -> Curve:
+    total_A = earlier[0] if earlier else np.zeros(len(ORDERS))
+    for event in events:
+        total_A = total_A + divergence(event)
+    return (total_A,)
 
 
 def divergence(event: Event) -> RdpCurve:
@@ -83,6 +92,8 @@ def divergence(event: Event) -> RdpCurve:
             rate = event.batch_size / event.population
             at = partial(fixed_size_divergence, event.noise_multiplier, rate)
             return event.steps * _interpolate_orders(at)
+        case Total():
+            return accumulate(event, "rdp", _add_divergences)[0]
         case _:
             assert_never(event)
 

@@ -6,6 +6,7 @@ import foedus
 import pytest
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.policy.ledger.balance import compute_spent
+from foedus.client_sdk.policy.ledger.index import index_entries
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.researcher.commands.run_format import format_run
@@ -48,7 +49,7 @@ def test_page_reservation_and_ledger_agree(tmp_path, rule, metrics):
     assert 7.98 < run.privacy_by_site["site-0"].held_out_epsilon <= 8
     spent = find_study(home, run.id).spent_epsilon
     assert 7.98 < spent <= 8
-    assert compute_spent(held.list_outstanding([]), DatasetSettings(**LIMITS)) == pytest.approx(spent)
+    assert compute_spent(held.list_outstanding(index_entries()), DatasetSettings(**LIMITS)) == pytest.approx(spent)
 
     assert [int(number) for number in re.findall(r"round +(\d+)/31", "\n".join(lines))] == EVALUATED
     rows = re.findall(r"^([\d-]+) +(?:committed|evaluated)", format_run(run), re.MULTILINE)

@@ -1366,13 +1366,52 @@ MUTATIONS = {
         "Ledger.limit_repeats", "test_a_restored_site_does_not_reuse_a_charge_that_is_used_up"
     ),
     "second-update-after-restore": Mutation(
-        "Ledger.release", "test_a_restored_site_sends_no_second_update_under_a_charge", "entries[start:]", "entries"
+        "ledger._find_work", "test_a_restored_site_sends_no_second_update_under_a_charge", "entries.start", "0"
     ),
     "budget-checked-before-recovery": Mutation(
         "Ledger.charge",
         "test_a_charge_that_waits_is_checked_again_after_a_recovery",
-        "_find_start(self.chain.entries()) == start",
+        "self.chain.entries().start == start",
         "True",
+    ),
+    "damaged-total-used": Mutation(
+        "CurveFiles._load",
+        "test_no_state_of_the_totals_changes_an_epsilon",
+        "checksum == _checksum(name, content)",
+        "True",
+    ),
+    "stale-total-used": Mutation(
+        "curves.accumulate",
+        "test_no_state_of_the_totals_changes_an_epsilon",
+        "reversed(pending)",
+        "reversed(pending[:0] if curve else pending)",
+    ),
+    "total-of-another-ledger-used": Mutation(
+        "add_to_total", "test_no_state_of_the_totals_changes_an_epsilon", "{events!r}", "{len(events)}"
+    ),
+    "total-forgets-earlier-runs": Mutation(
+        "RunningTotals._merge",
+        "test_totals_cost_what_the_single_charges_do_under_any_limits",
+        "self._merged.get(category)",
+        "None",
+    ),
+    "total-merges-splits": Mutation(
+        "totals._categorise", "test_totals_cost_what_the_single_charges_do_under_any_limits", "find_origin(use)", "''"
+    ),
+    "total-merges-units": Mutation(
+        "totals._categorise", "test_totals_cost_what_the_single_charges_do_under_any_limits", "use.unit", "'person'"
+    ),
+    "total-hides-an-exact-release": Mutation(
+        "totals._categorise", "test_totals_cost_what_the_single_charges_do_under_any_limits", "any(is_noiseless)", "0"
+    ),
+    "share-forgets-merged-charges": Mutation(
+        "list_study_uses",
+        "test_a_study_keeps_its_share_and_its_open_charge_once_it_is_merged",
+        "entries.find_charges(runs)",
+        "()",
+    ),
+    "tails-cut-off": Mutation(
+        "distribution.compose", "test_no_epsilon_is_below_that_of_dp_accounting", "2 / TAIL_MASS", "2 / 0.001"
     ),
     "state-of-ended-session": Mutation(
         "LedgerKeeper._send_in", "test_a_state_of_an_ended_session_is_not_sent", "session is self._session", "True"

@@ -31,8 +31,9 @@ from ...data.people.repeats import refuse_repeats
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
 from ...policy.history import read_model_uses
-from ...policy.ledger.entries import Charge, Entry, Use
+from ...policy.ledger.entries import Use
 from ...policy.ledger.forecast import BudgetState, read_budget
+from ...policy.ledger.index import Entries
 from ...policy.ledger.reservations import Reservation
 from ...policy.ledger.settings import DatasetSettings
 from ...policy.review import review_plan
@@ -258,10 +259,12 @@ class Assessor:
             return review_run(policy, objections, work, budget, traits)
         reviews: list[Review] = []
 
-        def decide(entries: Sequence[Entry]) -> Reservation | None:
+        def decide(entries: Entries) -> Reservation | None:
             # A run that is under way may have been charged meanwhile, for a round that ``work`` still includes.
-            others = [*earlier, *(entry for entry in entries[len(earlier) :] if not _is_charge_of(entry, request))]
-            reviews.append(review_run(policy, objections, work, self._read_budget(policy, request, others), traits))
+            charges = entries.find_charges([request.run])
+            later = [at for at, use in charges if at >= len(earlier) and use.federation == request.federation]
+            current = self._read_budget(policy, request, entries, later)
+            reviews.append(review_run(policy, objections, work, current, traits))
             cost = reviews[0].cost
             if not reviews[0].accepts:
                 return held  # an amendment that is refused leaves the accepted rounds their budget
@@ -328,7 +331,7 @@ class Assessor:
         privacy = work.plan.example_privacy
         if not policy.approve_studies or privacy is None or not work.training:
             return work
-        own = (use for use in budget.spent if (use.federation, use.run) == (approved.federation, approved.run))
+        own = (use for use in budget.own if (use.federation, use.run) == (approved.federation, approved.run))
         trained = max((use.round for use in own if use.purpose == "training"), default=0)
         rounds = approved.calibrated_rounds or approved.plan.rounds
         if (work.plan.rounds, work.trained, work.calibrated_rounds) == (approved.plan.rounds, trained, rounds):
@@ -457,10 +460,12 @@ class Assessor:
             earlier_uses=() if rounds_done else read_model_uses(self.budgets.home, model_sha256, run),
         )
 
-    def _read_budget(self, policy: Policy, request: RunRequest, entries: Sequence[Entry]) -> BudgetState:
+    def _read_budget(
+        self, policy: Policy, request: RunRequest, entries: Entries, without: Sequence[int] = ()
+    ) -> BudgetState:
         use = request.name_use(policy)
         share, reservations = self.budgets.studies.find_share(use), self.budgets.ledger.list_reservations()
-        return read_budget(entries, reservations, use, policy.limits_of(use.dataset), share)
+        return read_budget(entries, reservations, use, policy.limits_of(use.dataset), share, without)
 
 
 def _read_changes(task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TrainingChanges:
@@ -478,10 +483,6 @@ def _read_changes(task: SiteTask, policy: Policy, plan: Plan, control: Control) 
 
 def _has_private_metrics(plan: Plan, limits: DatasetSettings) -> bool:
     return plan.evaluation.privacy is not None or limits.needs_noisy_metrics(dp_sgd=plan.example_privacy is not None)
-
-
-def _is_charge_of(entry: Entry, request: RunRequest) -> bool:
-    return isinstance(entry, Charge) and (entry.use.federation, entry.use.run) == (request.federation, request.run)
 
 
 def _list_policy_objections(policy: Policy, request: RunRequest) -> list[Objection]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
 
@@ -19,18 +19,18 @@ from ....privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ....privacy.accounting.calibration import rounds_left
 from ....privacy.events import Event, NoiselessRelease
 from ....privacy.guarantee import Guarantee, Unit
-from .entries import Charge, Entry, Use
+from .entries import OTHER_SPLIT, Charge, Entry, Use, find_origin
+from .index import Entries
 from .settings import DatasetSettings
 from .shared_noise import find_tolerated_colluders, keep_own_shares
 from .units import convert_uses, find_unit
 
 MAX_SPLITS = 3  # each one doubles the accountant's work, so the uses of older splits count for every record
 NEXT_SPLIT = "next"  # in a forecast, a split that may differ from all earlier ones
-OTHER_SPLIT = ":"  # in the name of a split of another stored dataset; see ``composition``
 
 
 def list_uses(entries: Iterable[Entry], dataset: str) -> list[Use]:
-    """Return every charged use of a dataset, oldest first."""
+    """Return every charged use of a dataset, oldest first. ``Entries.list_totals`` is faster to account for."""
     return [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
 
 
@@ -59,22 +59,17 @@ def partition_uses(uses: Sequence[Use], limits: DatasetSettings) -> list[list[Us
     return [[use for use in uses if (find_origin(use), use.purpose) not in unread] for unread in choices]
 
 
-def find_origin(use: Use) -> str:
-    """Return the part of a split's name that stays the same when records join it."""
-    return use.split.partition("+")[0]
-
-
 def list_events(uses: Iterable[Use]) -> tuple[Event, ...]:
     """Return the events of all uses."""
     return tuple(event for use in uses for event in use.events)
 
 
-def forecast_use(entries: Iterable[Entry], use: Use) -> Use:
+def forecast_use(entries: Entries, use: Use) -> Use:
     """Complete a use before it is charged, assuming that the split and the run's secure aggregation stay the same."""
-    uses = list_uses(entries, use.dataset)
-    sums = [one for one in uses if one.purpose == "sum" and (one.federation, one.run) == (use.federation, use.run)]
-    split = use.split or next((one.split for one in reversed(uses) if one.split), "")
-    if sums and not use.events:
+    own = [] if use.events else entries.list_run_uses([use.run], use.dataset)
+    sums = [one for one in own if (one.purpose, one.federation) == ("sum", use.federation)]
+    split = use.split or next((one.split for one in reversed(entries.list_totals(use.dataset)) if one.split), "")
+    if sums:
         use = replace(use, events=sums[-1].events, unit="both")
     return replace(use, split=split)
 
@@ -84,15 +79,14 @@ def find_budget_unit(uses: Iterable[Use], limits: DatasetSettings) -> Unit:
     return find_unit(filter(limits.counts, uses), limits.unit)
 
 
-def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) -> PrivacyLoss:
-    """Return the privacy loss of the records that ``use`` reads, including all earlier uses of them.
+def require_budget(earlier: Sequence[Use], use: Use, limits: DatasetSettings) -> PrivacyLoss:
+    """Return the privacy loss of the records that ``use`` reads, including the dataset's ``earlier`` uses.
 
     Raises:
         BudgetExhausted: the loss exceeds the limits.
         SiteVeto: the use does not protect the unit that the limits require.
         ConfigError: the events cannot be composed with the earlier ones.
     """
-    earlier = list_uses(entries, use.dataset)
     unit = find_budget_unit([*earlier, use], limits)
     limits.require_unit(use, unit)
     before, events, after = compose_use(earlier, use, limits)
@@ -127,11 +121,11 @@ def name_holders(reserved: Iterable[Use], use: Use) -> list[str]:
     return sorted({one.run if one.federation == use.federation else "a run of another federation" for one in reserved})
 
 
-def require_unreserved(entries: Iterable[Entry], use: Use, limits: DatasetSettings, reserved: Sequence[Use]) -> None:
+def require_unreserved(earlier: Sequence[Use], use: Use, limits: DatasetSettings, reserved: Sequence[Use]) -> None:
     """Raise ``BudgetExhausted`` if a use fits the budget only by taking what other runs have ``reserved``."""
     if not reserved or limits.max_epsilon is None:
         return
-    _, events, after = compose_use([*list_uses(entries, use.dataset), *reserved], use, limits)
+    _, events, after = compose_use([*earlier, *reserved], use, limits)
     if events and not after.epsilon <= limits.max_epsilon:
         runs = ", ".join(name_holders(reserved, use))
         raise BudgetExhausted(
@@ -158,8 +152,10 @@ class Share:
             )
 
 
-def require_share(entries: Iterable[Entry], use: Use, limits: DatasetSettings, share: Share | None) -> None:
-    """Check a use against its study's share. Raises like ``require_budget``."""
+def require_share(
+    entries: Entries, use: Use, limits: DatasetSettings, share: Share | None, without: Collection[int] = ()
+) -> None:
+    """Check a use against its study's share, apart from the charges ``without``. Raises like ``require_budget``."""
     if share is None:
         return
     if not use.events:
@@ -168,7 +164,13 @@ def require_share(entries: Iterable[Entry], use: Use, limits: DatasetSettings, s
         return
     if _is_exact_metrics(use):  # no ε covers them; require_budget decides whether they may leave
         return
-    share.require(compute_share_spent([*list_uses(entries, use.dataset), use], limits, share))
+    earlier = list_study_uses(entries, share.runs, use.dataset, without)
+    share.require(compute_share_spent([*earlier, use], limits, share))
+
+
+def list_study_uses(entries: Entries, runs: Iterable[str], dataset: str, without: Collection[int] = ()) -> list[Use]:
+    """Return the uses of a dataset by some runs, apart from the charges at the positions ``without``."""
+    return [use for position, use in entries.find_charges(runs) if use.dataset == dataset and position not in without]
 
 
 def compute_share_spent(uses: Sequence[Use], limits: DatasetSettings, share: Share) -> float:
@@ -259,20 +261,20 @@ def describe_exact_queries(count: int) -> str:
     return f"exact analyses of {queries} have left the site outside the budget, and no ε covers them"
 
 
-def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> DatasetStatement:
+def summarise_dataset(entries: Entries, dataset: str, limits: DatasetSettings) -> DatasetStatement:
     """Return a dataset's statement under the current limits. This can take seconds."""
     charges = [entry for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
-    uses = list_uses(entries, dataset)
-    unit = find_budget_unit(uses, limits)
-    groups = set(map(tuple, _group_counted(uses, limits)))
-    left = [count for group in groups if (count := _count_rounds_left(group, limits)) is not None]
+    uses, totals = list_uses(entries, dataset), entries.list_totals(dataset)
+    unit = find_budget_unit(totals, limits)
+    groups = zip(_group_counted(totals, limits), _group_counted(uses, limits), strict=True)
+    left = [count for merged, group in groups if (count := _count_rounds_left(merged, group, limits)) is not None]
     if left and (limits.unit, unit) == ("person", "example"):
         left = [0]
     return DatasetStatement(
         dataset=dataset,
-        guarantee=compute_guarantee(uses, limits),
+        guarantee=compute_guarantee(uses, limits, totals),
         runs=tuple(summarise_run(run, limits) for run in group_private_runs(uses)),
-        price=compute_loss(uses, limits),
+        price=compute_loss(totals, limits),
         unit=unit,
         max_epsilon=limits.max_epsilon,
         rounds_left=min(left, default=None),
@@ -284,11 +286,15 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
     )
 
 
-def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings) -> Guarantee:
-    """Compose the uses of one dataset, whether or not they count against its budget, in the strongest valid unit."""
+def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings, totals: Sequence[Use] | None = None) -> Guarantee:
+    """Compose the uses of one dataset, whether or not they count against its budget, in the strongest valid unit.
+
+    Their running ``totals`` make this faster.
+    """
     unit = find_unit(uses, limits.unit)
     uses = convert_uses(uses, unit)
-    groups, disjoint = partition_uses(uses, limits), is_disjoint(uses, limits)
+    groups = partition_uses(uses if totals is None else convert_uses(totals, unit), limits)
+    disjoint = is_disjoint(uses, limits)
     epsilons = [compute_privacy_loss(list_events(group), limits.delta).epsilon for group in groups]
     training, held_out = epsilons if disjoint else (max(epsilons), max(epsilons))
     evaluated = any(use.purpose in ("evaluation", "answer") for use in uses)
@@ -327,9 +333,9 @@ def summarise_run(uses: Sequence[Use], limits: DatasetSettings) -> RunStatement:
     return RunStatement(last.federation, last.run, last.round, compute_guarantee(uses, limits))
 
 
-def _count_rounds_left(uses: Sequence[Use], limits: DatasetSettings) -> int | None:
+def _count_rounds_left(totals: Sequence[Use], uses: Sequence[Use], limits: DatasetSettings) -> int | None:
     charged = [use for use in uses if use.events]
     if limits.max_epsilon is None or not charged:
         return None
     last_round = {use.purpose: use for use in charged if use.work == charged[-1].work}
-    return rounds_left(list_events(charged), list_events(last_round.values()), limits.max_epsilon, limits.delta)
+    return rounds_left(list_events(totals), list_events(last_round.values()), limits.max_epsilon, limits.delta)

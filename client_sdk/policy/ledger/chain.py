@@ -17,7 +17,9 @@ from ....core.files import is_fsync_enabled, storage_errors, sync_descriptor, wr
 from ....errors import Corrupt
 from ...storage.hash_chain import ChainedFile
 from .composition import Composition
+from .curve_files import CurveFiles
 from .entries import Entry, format_entry, parse_entry
+from .index import Entries, index_entries
 
 HINT = (
     "the privacy ledger may understate the ε spent: restore the newer ledger, or move a damaged one away; then restart "
@@ -80,34 +82,36 @@ class Chain:
     counter: Path
     composition: Composition = field(default_factory=Composition)
     _file: ChainedFile[Entry] = field(init=False)
+    _curves: CurveFiles = field(init=False)
     _counter_inode: int | None = field(default=None, init=False)  # of the counter, once its folder entry is durable
 
     def __post_init__(self) -> None:
         self._file = ChainedFile(self.path, parse_entry, HINT)
+        self._curves = CurveFiles(self.path.with_name("totals"))
 
-    def entries(self) -> tuple[Entry, ...]:
+    def entries(self) -> Entries:
         """Return all entries, oldest first, without creating a missing ledger. Raises the same errors as ``held``."""
         if not self.path.exists():
             require_not_older(self.counter, [])
-            return ()
+            return index_entries()
         with self.held() as entries:
             return entries
 
     def read_stored(self) -> tuple[Entry, ...]:
         """Like ``entries``, but return them as they were written, whatever the policy says."""
         if not self.path.exists():
-            return self.entries()
+            return tuple(self.entries())
         with self._file.lock():
             require_not_older(self.counter, self._file.hashes)
-            return self.stored
+            return tuple(self.stored)
 
     @property
-    def stored(self) -> tuple[Entry, ...]:
-        """The entries that ``held`` has yielded, as they were written."""
-        return tuple(self._file.entries)
+    def stored(self) -> Sequence[Entry]:
+        """The entries that have been read, as they were written. The sequence grows with each further one."""
+        return self._file.entries
 
     @contextmanager
-    def held(self, *, check_counter: bool = True) -> Iterator[tuple[Entry, ...]]:
+    def held(self, *, check_counter: bool = True) -> Iterator[Entries]:
         """Lock the ledger and yield all entries, oldest first.
 
         Raises:
@@ -118,7 +122,7 @@ class Chain:
         with self._file.lock():
             if check_counter:
                 require_not_older(self.counter, self._file.hashes)
-            yield self.composition.compose(self._file.entries)
+            yield self.composition.compose(self._file.entries, self._curves)
 
     def append(self, new: Entry) -> None:
         """Durably append an entry. Call this inside ``held``.
@@ -157,3 +161,7 @@ class Chain:
     def hashes(self) -> tuple[str, ...]:
         """The hex hash of each entry read. An auditor who records one can later verify all entries up to it."""
         return tuple(digest.hex() for digest in self._file.hashes)
+
+    def list_last_hashes(self, count: int) -> list[str]:
+        """Return the end of ``hashes``."""
+        return [digest.hex() for digest in self._file.hashes[-count:]]

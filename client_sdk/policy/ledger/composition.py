@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+from ....privacy.accounting.curves import CurveStore
 from ...data.people.disjoint import NO_RECORDS
-from .balance import OTHER_SPLIT, find_origin
-from .entries import Charge, Entry, Use
+from .entries import OTHER_SPLIT, Charge, Entry, Use, find_origin
+from .index import Entries, Index
 from .settings import SITE_DATASET
 
 
@@ -31,16 +32,19 @@ class Composition:
     split_owners: dict[str, str] = field(default_factory=dict, init=False)
     _names: dict[str, tuple[str, bool]] = field(default_factory=dict, init=False)
     _answers: dict[str, str] = field(default_factory=dict, init=False)
-    _entries: list[Entry] = field(default_factory=list, init=False)
+    _index: Index | None = field(default=None, init=False)
 
-    def compose(self, stored: Sequence[Entry]) -> tuple[Entry, ...]:
+    def compose(self, stored: Sequence[Entry], store: CurveStore) -> Entries:
         """Return the composed entries. ``stored`` may only grow between calls, which must not overlap."""
-        if any(self._look_up(name) != known for name, known in self._names.items()):  # the policy has changed
-            self.split_owners, self._names, self._answers, self._entries = {}, {}, {}, []
-        for entry in stored[len(self._entries) :]:
+        has_policy_changed = any(self._look_up(name) != known for name, known in self._names.items())
+        index, self._index = self._index, None  # an error must not leave an entry half added
+        if index is None or has_policy_changed:
+            self.split_owners, self._names, self._answers, index = {}, {}, {}, Index(store)
+        for entry in stored[len(index.entries) :]:
             use = self._compose_use(entry.use) if isinstance(entry, Charge) else None
-            self._entries.append(replace(entry, use=use) if isinstance(entry, Charge) and use else entry)
-        return tuple(self._entries)
+            index.add(replace(entry, use=use) if isinstance(entry, Charge) and use else entry)
+        self._index = index
+        return index.take_snapshot()
 
     def rename(self, use: Use) -> Use:
         """Return a planned use with the dataset that it would be charged to."""

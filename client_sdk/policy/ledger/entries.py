@@ -12,6 +12,8 @@ from ....privacy.guarantee import Coverage, Unit
 
 Purpose: TypeAlias = Literal["training", "evaluation", "sum", "answer"]
 
+OTHER_SPLIT = ":"  # in the name of a split of another stored dataset; see ``composition``
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Use:
@@ -114,6 +116,11 @@ class Recovered:
 
 
 Entry: TypeAlias = Charge | Released | Recovered
+
+
+def find_origin(use: Use) -> str:
+    """Return the part of a split's name that stays the same when records join it."""
+    return use.split.partition("+")[0]
 
 
 def format_entry(entry: Entry) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from ....core.rounding import round_up
@@ -13,8 +13,9 @@ from ....privacy.accounting.accountant import epsilon
 from ....privacy.accounting.remainder import MIN_EPSILON as MIN_EPSILON
 from ....privacy.accounting.remainder import find_remainder
 from ....privacy.events import NoiselessRelease
-from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_uses, name_holders
-from .entries import Entry, Use
+from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_study_uses, name_holders
+from .entries import Use
+from .index import Entries
 from .reservations import PlannedUse, Reservation, list_reserved, merge_planned
 from .settings import LIFT_BUDGET, NEW_BUDGET, SITE_DATASET, UNBOUNDED, DatasetSettings
 
@@ -26,13 +27,15 @@ class BudgetState:
     """A dataset's budget as one study finds it.
 
     Attributes:
-        spent: All charged uses of the dataset.
+        spent: The running totals of the dataset's charged uses.
+        own: Those of its charged uses that belong to the study.
         reserved: The uses that other runs have reserved.
         share: The limit on the study as a whole, if there is one.
     """
 
     limits: DatasetSettings
     spent: Sequence[Use] = ()
+    own: Sequence[Use] = ()
     reserved: Sequence[Use] = ()
     share: Share | None = None
 
@@ -43,18 +46,22 @@ class BudgetState:
 
     def add(self, planned: Sequence[PlannedUse]) -> BudgetState:
         """Return the state after these uses."""
-        return replace(self, spent=[*self.spent, *merge_planned(planned)])
+        uses = merge_planned(planned)
+        return replace(self, spent=[*self.spent, *uses], own=[*self.own, *uses])
 
 
 def read_budget(
-    entries: Sequence[Entry],
+    entries: Entries,
     reservations: Sequence[Reservation],
     use: Use,
     limits: DatasetSettings,
     share: Share | None,
+    without: Collection[int] = (),
 ) -> BudgetState:
-    """Return the budget of a use's dataset as the use's run finds it."""
-    return BudgetState(limits, list_uses(entries, use.dataset), list_reserved(reservations, entries, use), share)
+    """Return the budget of a use's dataset as its run finds it, apart from the charges at the positions ``without``."""
+    own = list_study_uses(entries, {use.run, *(share.runs if share else ())}, use.dataset, without)
+    spent, reserved = entries.list_totals(use.dataset, without), list_reserved(reservations, entries, use)
+    return BudgetState(limits, spent, own, reserved, share)
 
 
 def choose_metrics_epsilon(privacy: ExamplePrivacy | None, limits: DatasetSettings) -> float:
@@ -96,7 +103,7 @@ def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: st
     *earlier, use = uses
     if budget.share is not None:
         try:
-            budget.share.require(compute_share_spent([*budget.spent, *uses], limits, budget.share))
+            budget.share.require(compute_share_spent([*budget.own, *uses], limits, budget.share))
         except BudgetExhausted as error:
             return object_to_share(error, budget.share, use.dataset)
     if limits.max_epsilon is None:

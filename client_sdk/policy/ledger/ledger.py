@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from ....core.clock import Clock
@@ -16,9 +15,11 @@ from ....core.files import storage_errors, write_private
 from ....errors import SiteVeto
 from ....privacy.accounting.accountant import PrivacyLoss
 from ....privacy.events import NoiselessRelease
-from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
+from .balance import Share, find_budget_unit, forecast_use, require_budget, require_share, require_unreserved
 from .chain import Chain
-from .entries import Charge, Entry, Recovered, Released, Use
+from .curve_files import describe_software
+from .entries import Charge, Entry, Released, Use
+from .index import Entries
 from .members import move_members
 from .new_budgets import NewBudgets
 from .paid_records import Records, keep_paid, list_paid
@@ -26,7 +27,7 @@ from .record_key import read_record_key
 from .reservations import Reservation, list_reserved, read_reservations, write_reservations
 from .settings import SITE_DATASET, DatasetSettings
 from .split_change import assume_split, read_settled_key, reads_split, require_valid_split, resolve_key, store_key
-from .summary import LedgerSummary, summarise
+from .summary import NUM_RECENT, LedgerSummary, RunningSummary
 from .witness import Witness
 
 # Timing is outside ε, and a server that cancels at will could choose among the samples by their timing.
@@ -45,6 +46,7 @@ class Ledger:
     chain: Chain
     clock: Clock
     witness: Witness = field(default_factory=Witness, compare=False)
+    _summary: RunningSummary = field(default_factory=RunningSummary, init=False, compare=False)
 
     def require(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> PrivacyLoss:
         """Return the dataset's privacy loss including ``use``, without charging it.
@@ -62,7 +64,7 @@ class Ledger:
         if (index := self.find_open_charge(entries, use)) is not None:
             return _require_again(entries, index, limits, share)
         use = forecast_use(entries, use)
-        after = require_budget(entries, use, limits)
+        after = require_budget(entries.list_totals(use.dataset), use, limits)
         require_share(entries, use, limits, share)
         self._require_unreserved(entries, use, limits)
         return after
@@ -86,9 +88,9 @@ class Ledger:
             BudgetExhausted, ConfigError, SiteVeto, Corrupt, StoreError: see ``require``; the data must not be read.
         """
         use = self.chain.composition.rename(use)
-        uses = [use, *list_uses(self.chain.entries(), use.dataset)]
+        uses = [use, *self.chain.entries().list_run_uses([use.run], use.dataset)]
         repeat = None
-        if not any(_has_noise(one) for one in uses if one.run == use.run):
+        if not any(map(_has_noise, uses)):
             repeat = replace(use, round=0, session="")
         self.witness.admit(repeat)
         if _needs_history(use, limits):
@@ -96,15 +98,15 @@ class Ledger:
         while True:
             start = self._append_charge(use, limits, share, repeatable=repeatable)
             self.witness.confirm(repeat, tolerates_gap=not _needs_history(use, limits))
-            if _find_start(self.chain.entries()) == start:  # otherwise the budget was checked without recovered charges
+            if self.chain.entries().start == start:  # otherwise the budget was checked without recovered charges
                 return
 
     def _append_charge(self, use: Use, limits: DatasetSettings, share: Share | None, *, repeatable: bool) -> int:
-        """Charge a use unless an earlier charge covers it. Return the result of ``_find_start``."""
+        """Charge a use unless an earlier charge covers it. Return ``Entries.start``."""
         with self.chain.held() as entries:
             use = self.chain.composition.rename(use)  # the policy may have changed while the site waited
-            start, is_unique = _find_start(entries), use.session or use.exact_method
-            if is_unique and any(_get_use(entry) == use for entry in entries[start:]):
+            start, is_unique = entries.start, use.session or use.exact_method
+            if is_unique and any(_get_use(entries[at]) == use for at in _find_work(entries, use.work)):
                 return start
             key = read_settled_key(self.chain.path.parent, entries)
             require_valid_split(key, entries, use, limits)
@@ -114,11 +116,11 @@ class Ledger:
                 repeats = self._read_repeats()
                 self._write_repeats(repeats | {index: repeats[index] + 1})
                 return start
-            index = len(entries)
-            after = require_budget(entries, use, limits)
+            index, earlier = len(entries), entries.list_totals(use.dataset)
+            after = require_budget(earlier, use, limits)
             require_share(entries, use, limits, share)
             self._require_unreserved(entries, use, limits)
-            unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
+            unit = find_budget_unit([*earlier, use], limits)
             if reads_split(use):
                 store_key(self.chain.path.parent, key)
             self._mark_next_charge(index, repeatable=repeatable)
@@ -135,7 +137,7 @@ class Ledger:
             )
             return start
 
-    def find_open_charge(self, entries: Sequence[Entry], use: Use) -> int | None:
+    def find_open_charge(self, entries: Entries, use: Use) -> int | None:
         """Return the position of the charge that covers another start of this job, if there is one.
 
         The split is not compared, because a planned use has none yet.
@@ -203,9 +205,9 @@ class Ledger:
     def summarise(self) -> LedgerSummary:
         """Return what the server is to keep."""
         with self.chain.held() as entries:
-            stored, hashes, repeats = self.chain.stored, self.chain.hashes, self._read_repeats()
-            key = resolve_key(read_record_key(self.chain.path.parent), entries)
-        return replace(summarise(stored, hashes, repeats), record_key=key)
+            hashes = self.chain.list_last_hashes(NUM_RECENT)
+            summary = self._summary.update(self.chain.stored).summarise(hashes, self._read_repeats())
+            return replace(summary, record_key=resolve_key(read_record_key(self.chain.path.parent), entries))
 
     def release(self, federation: str, run: str, round: int, sha256: str) -> None:
         """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.
@@ -220,8 +222,8 @@ class Ledger:
             "so it is not sent"
         )
         with self.chain.held() as entries:
-            start = _find_start(entries)
-            round_entries = [entry for entry in entries[start:] if _is_training_entry(entry, work)]
+            start = entries.start
+            round_entries = [entries[at] for at in _find_work(entries, work) if _is_training_entry(entries[at])]
             if not any(isinstance(entry, Released) and entry.sha256 == sha256 for entry in round_entries):
                 if not round_entries or isinstance(round_entries[-1], Released):
                     raise unaccounted
@@ -231,7 +233,7 @@ class Ledger:
         # Once the server knows that the charge is used, no snapshot or copy of the site can use it for another update.
         if any(isinstance(entry, Charge) and _has_noise(entry.use) for entry in round_entries):
             self.witness.confirm()
-            if _find_start(self.chain.entries()) != start:
+            if self.chain.entries().start != start:
                 raise unaccounted
 
     @property
@@ -242,13 +244,13 @@ class Ledger:
     def list_paid(self) -> list[Records]:
         """Return the records that each run has paid for. Call this while holding the ledger, or after reading it."""
         resolve = cache(self.chain.composition.resolve)
-        paid = list_paid(self.chain.path.parent, self.chain.stored)
+        paid = list_paid(self.chain.path.parent, filter(None, map(_get_use, self.chain.stored)))
         return [replace(one, dataset=resolve(one.dataset)) for one in paid]
 
     def keep_members(self) -> None:
         """Keep who has been paid for before a split changes, and let the site's dataset continue composed splits."""
         with self.chain.held():
-            keep_paid(self.chain.path.parent, self.chain.stored)
+            keep_paid(self.chain.path.parent, self._summary.update(self.chain.stored).rounds)
             for origin, dataset in self.chain.composition.split_owners.items():
                 move_members(self.chain.path.parent, origin, dataset, SITE_DATASET)
 
@@ -264,7 +266,7 @@ class Ledger:
         """Return a run's reservation, if it has one."""
         return next((one for one in self.list_reservations() if (one.federation, one.run) == (federation, run)), None)
 
-    def reserve(self, federation: str, run: str, decide: Callable[[Sequence[Entry]], Reservation | None]) -> None:
+    def reserve(self, federation: str, run: str, decide: Callable[[Entries], Reservation | None]) -> None:
         """Replace a run's reservation with the result of ``decide``, during which nothing is charged or reserved."""
         with self.chain.held() as entries:
             before = self.list_reservations()
@@ -276,9 +278,8 @@ class Ledger:
     def unreserve(self, federation: str, run: str, *, unless_charged: bool = False) -> None:
         """Free what is left of a run's reservation."""
 
-        def decide(entries: Sequence[Entry]) -> Reservation | None:
-            charged = ((use.federation, use.run) for use in filter(None, map(_get_use, entries)))
-            if unless_charged and (federation, run) in charged:
+        def decide(entries: Entries) -> Reservation | None:
+            if unless_charged and any(use.federation == federation for use in entries.list_run_uses([run])):
                 return self.find_reservation(federation, run)
             return None
 
@@ -317,21 +318,21 @@ class Ledger:
             del repeats[index]
             self._write_repeats(repeats)
 
-    def _require_unreserved(self, entries: Sequence[Entry], use: Use, limits: DatasetSettings) -> None:
+    def _require_unreserved(self, entries: Entries, use: Use, limits: DatasetSettings) -> None:
         if limits.max_epsilon is None:
             return
         reservations = self.list_reservations()
         own = (one for one in reservations if (one.federation, one.run) == (use.federation, use.run))
         if not any(one.covers(entries, use) for one in own):
-            require_unreserved(entries, use, limits, list_reserved(reservations, entries, use))
+            reserved = list_reserved(reservations, entries, use)
+            require_unreserved(entries.list_totals(use.dataset), use, limits, reserved)
 
 
-def _require_again(entries: Sequence[Entry], index: int, limits: DatasetSettings, share: Share | None) -> PrivacyLoss:
+def _require_again(entries: Entries, index: int, limits: DatasetSettings, share: Share | None) -> PrivacyLoss:
     """Check a charge as if it were new, so that a limit that was lowered since also stops a repeated training."""
-    use, others = _get_use(entries[index]), [*entries[:index], *entries[index + 1 :]]
-    assert use is not None  # noqa: S101  (the position of a charge)
-    after = require_budget(others, use, limits)
-    require_share(others, use, limits, share)
+    use = entries.get_use(index)
+    after = require_budget(entries.list_totals(use.dataset, without=[index]), use, limits)
+    require_share(entries, use, limits, share, without=[index])
     return after
 
 
@@ -348,35 +349,19 @@ def _needs_history(use: Use, limits: DatasetSettings) -> bool:
     return limits.limited or _has_noise(use)
 
 
-def _find_start(entries: Sequence[Entry]) -> int:
-    """Return the position after the last recovery. A result may have left under any earlier charge."""
-    return max((number for number, entry in enumerate(entries, 1) if isinstance(entry, Recovered)), default=0)
+def _find_work(entries: Entries, work: tuple[str, str, int]) -> list[int]:
+    """Return the positions of a round's entries since the last recovery. A result may have left under an older one."""
+    return [position for position in entries.find_work(work) if position >= entries.start]
 
 
-def _find_last_entry(entries: Sequence[Entry], use: Use) -> int | None:
+def _find_last_entry(entries: Entries, use: Use) -> int | None:
     """Return the position of the latest entry about the same training or evaluation."""
-    for index in reversed(range(_find_start(entries), len(entries))):
+    for index in reversed(_find_work(entries, use.work)):
         entry = entries[index]
-        if isinstance(entry, Charge) and (entry.use.purpose, entry.use.work) == (use.purpose, use.work):
-            return index
-        if use.purpose == "training" and _is_training_entry(entry, use.work):
+        if (entry.use.purpose if isinstance(entry, Charge) else "training") == use.purpose:
             return index
     return None
 
 
-def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:
-    if isinstance(entry, Charge):
-        return entry.use.purpose == "training" and entry.use.work == work
-    return isinstance(entry, Released) and entry.work == work
-
-
-@cache
-def describe_software() -> str:
-    """Name the packages and versions that compute ε."""
-    versions = []
-    for package in ("foedus", "dp-accounting"):
-        try:
-            versions.append(f"{package} {version(package)}")
-        except PackageNotFoundError:
-            continue
-    return ", ".join(versions)
+def _is_training_entry(entry: Entry) -> bool:
+    return isinstance(entry, Released) or (isinstance(entry, Charge) and entry.use.purpose == "training")

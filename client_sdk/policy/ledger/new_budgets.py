@@ -11,7 +11,7 @@ from pathlib import Path
 from ....core.extensions import TABULAR_TASK
 from ....core.files import private_folder, storage_errors, write_private
 from ....errors import BudgetExhausted, Corrupt
-from .entries import Charge, Entry
+from .index import Entries
 from .members import locate_members
 from .paid_records import Records
 from .record_key import open_record_key
@@ -108,11 +108,11 @@ class NewBudgets:
                 f"'foedus ledger new-dataset {task} {dataset}'"
             )
 
-    def require_confirmed_queries(self, entries: Iterable[Entry], dataset: str) -> None:
+    def require_confirmed_queries(self, entries: Entries, dataset: str) -> None:
         """Raise ``BudgetExhausted`` if queries have changed their dataset without the command. They give no keys."""
         if dataset == SITE_DATASET and not self.exist():
             return
-        answered = {one.use.dataset for one in entries if isinstance(one, Charge) and one.use.purpose == "answer"}
+        answered = {name for name in entries.datasets for use in entries.list_totals(name) if use.purpose == "answer"}
         if answered - {dataset} and self._find_compared(dataset, TABULAR_TASK) is None:
             raise BudgetExhausted(
                 f"earlier queries were charged to another dataset than {dataset}: the site must return to that one, "

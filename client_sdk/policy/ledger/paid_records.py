@@ -18,7 +18,7 @@ import numpy.typing as npt
 from ....core.files import atomic_write, private_folder, storage_errors
 from ....errors import Corrupt
 from ...data.held_out.keys import Keys
-from .entries import Charge, Entry, Use
+from .entries import Use
 from .members import hash_keys, read_members
 from .record_key import open_record_key
 
@@ -101,10 +101,10 @@ def read_records(path: Path) -> Records | None:
     return Records(keys, counts, names_people, has_twins, dataset, federation, run, tuple(splits))
 
 
-def list_paid(ledger_folder: Path, entries: Iterable[Entry]) -> list[Records]:
+def list_paid(ledger_folder: Path, charged: Iterable[Use]) -> list[Records]:
     """Return the records of every run with known keys, including a run that is about to be charged."""
     stored = filter(None, map(read_records, sorted(ledger_folder.glob("members/paid/*.keys"))))
-    return [*stored, *_recall_paid(ledger_folder, entries)]
+    return [*stored, *_recall_paid(ledger_folder, charged)]
 
 
 def add_paid(ledger_folder: Path, use: Use, records: Records) -> None:
@@ -121,21 +121,23 @@ def add_paid(ledger_folder: Path, use: Use, records: Records) -> None:
     _store(ledger_folder, added)
 
 
-def keep_paid(ledger_folder: Path, entries: Iterable[Entry]) -> None:
+def keep_paid(ledger_folder: Path, charged: Iterable[Use]) -> None:
     """Store the keys of runs without a file, before their splits change. Call this while holding the ledger."""
-    for records in _recall_paid(ledger_folder, entries):
+    for records in _recall_paid(ledger_folder, charged):
         _store(ledger_folder, records)
 
 
-def _recall_paid(ledger_folder: Path, entries: Iterable[Entry]) -> list[Records]:
+def _recall_paid(ledger_folder: Path, charged: Iterable[Use]) -> list[Records]:
     """Return the members of the splits of each run that has no file of its own."""
     runs: dict[tuple[str, str, str], list[Use]] = {}
-    for entry in entries:
-        if isinstance(entry, Charge) and "+" in entry.use.split:
-            runs.setdefault((entry.use.dataset, entry.use.federation, entry.use.run), []).append(entry.use)
-    recalled = []
+    for use in charged:
+        if "+" in use.split:
+            runs.setdefault((use.dataset, use.federation, use.run), []).append(use)
+    folder, recalled = _locate(ledger_folder).parent, []
+    with storage_errors(f"reading {folder}"):
+        stored = {path.name for path in folder.iterdir()} if folder.exists() else set()
     for (dataset, federation, run), uses in runs.items():
-        if _locate(ledger_folder, dataset, federation, run).exists():
+        if _name_file(dataset, federation, run) in stored:
             continue
         keys, splits = read_members(ledger_folder, dataset, {use.split for use in uses})
         if len(keys):
@@ -151,4 +153,8 @@ def _store(ledger_folder: Path, records: Records) -> None:
 
 
 def _locate(ledger_folder: Path, *names: str) -> Path:
-    return ledger_folder / "members" / "paid" / f"{hashlib.sha256(repr(names).encode()).hexdigest()}.keys"
+    return ledger_folder / "members" / "paid" / _name_file(*names)
+
+
+def _name_file(*names: str) -> str:
+    return f"{hashlib.sha256(repr(names).encode()).hexdigest()}.keys"

@@ -11,10 +11,12 @@ from typing import Literal
 from ....errors import Corrupt
 from ....privacy.events import Event, NoiselessRelease
 from ....privacy.guarantee import Coverage
-from .balance import compute_spent, find_budget_unit, list_uses
+from .balance import compute_spent, find_budget_unit
 from .chain import read_counter
-from .entries import Charge, Entry, Recovered, Use
-from .ledger import Ledger, describe_software
+from .curve_files import describe_software
+from .entries import Charge, Recovered, Use
+from .index import Entries
+from .ledger import Ledger
 from .record_key import open_record_key
 from .reservations import write_reservations
 from .sealing import Sealer
@@ -126,11 +128,11 @@ class Recovery:
             rewound = [replace(one, num_entries=min(one.num_entries, num_entries)) for one in held]
             write_reservations(self.ledger.reservations, rewound)
 
-    def _build_charges(self, entries: Sequence[Entry], uses: Sequence[Use]) -> list[Charge]:
+    def _build_charges(self, entries: Entries, uses: Sequence[Use]) -> list[Charge]:
         totals, renamed = {}, list(map(self.ledger.chain.composition.rename, uses))
         for dataset in {use.dataset for use in renamed}:
             limits = self.limits_of(dataset)
-            charged = [*list_uses(entries, dataset), *(use for use in renamed if use.dataset == dataset)]
+            charged = [*entries.list_totals(dataset), *(use for use in renamed if use.dataset == dataset)]
             epsilon = compute_spent(charged, limits)
             totals[dataset] = Charge(
                 use=charged[-1],

@@ -7,7 +7,7 @@ the ledger, not in it.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,8 @@ from typing import Any
 from ....core.files import storage_errors, write_private
 from ....errors import ConfigError, Corrupt, Objection
 from ....privacy.events import event_from_dict, event_to_dict
-from .entries import Charge, Entry, Use
+from .entries import Use
+from .index import Entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +55,7 @@ class Reservation:
     metrics_epsilon: float | None = None
     objections: tuple[Objection, ...] = ()
 
-    def list_outstanding(self, entries: Sequence[Entry], after: Use | None = None) -> list[Use]:
+    def list_outstanding(self, entries: Entries, after: Use | None = None) -> list[Use]:
         """Return what is still to be charged, as one use per purpose. Rounds that the site has missed lapse.
 
         ``after`` is a use that is about to be charged.
@@ -63,15 +64,15 @@ class Reservation:
             self.planned, self._map_last_rounds(entries) | ({after.purpose: after.round} if after else {})
         )
 
-    def covers(self, entries: Sequence[Entry], use: Use) -> bool:
+    def covers(self, entries: Entries, use: Use) -> bool:
         """Return whether a use was planned, at this cost, and has not been charged."""
         after = self._map_last_rounds(entries).get(use.purpose, 0)
         alike = (one for one in self.planned if _get_cost(one.use) == _get_cost(use))
         return any(use.round in one.list_rounds(after) for one in alike)
 
-    def _map_last_rounds(self, entries: Sequence[Entry]) -> dict[str, int]:
-        uses = (entry.use for entry in entries[self.num_entries :] if isinstance(entry, Charge))
-        return {use.purpose: use.round for use in uses if (use.federation, use.run) == (self.federation, self.run)}
+    def _map_last_rounds(self, entries: Entries) -> dict[str, int]:
+        uses = (use for position, use in entries.find_charges([self.run]) if position >= self.num_entries)
+        return {use.purpose: use.round for use in uses if use.federation == self.federation}
 
 
 def merge_planned(planned: Iterable[PlannedUse], after: dict[str, int] | None = None) -> list[Use]:
@@ -86,7 +87,7 @@ def merge_planned(planned: Iterable[PlannedUse], after: dict[str, int] | None = 
     return list(merged.values())
 
 
-def list_reserved(reservations: Iterable[Reservation], entries: Sequence[Entry], use: Use) -> list[Use]:
+def list_reserved(reservations: Iterable[Reservation], entries: Entries, use: Use) -> list[Use]:
     """Return what other runs than that of ``use`` have reserved of its dataset."""
     others = (one for one in reservations if (one.federation, one.run) != (use.federation, use.run))
     return [each for one in others for each in one.list_outstanding(entries) if each.dataset == use.dataset]

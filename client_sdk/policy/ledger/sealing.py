@@ -15,13 +15,13 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ....core.files import private_folder, storage_errors, write_private
 from ....protos.bounds import LEDGER_STATE_BYTES
-from .summary import LedgerSummary, decode_summary, encode_summary
+from .summary import MAX_ROWS, LedgerSummary, decode_summary, encode_summary
 
 LABEL = b"foedus/ledger-state/v1"
 KEY_BYTES, NONCE_BYTES, TAG_BYTES = 64, 16, 16
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Sealer:
     """The keys of a site's ledger states.
 
@@ -35,6 +35,7 @@ class Sealer:
 
     tls_key: Path
     folder: Path
+    _max_rows: int = MAX_ROWS
 
     def seal(self, summary: LedgerSummary) -> bytes:
         """Return the state to send, whose length is always the same."""
@@ -45,7 +46,7 @@ class Sealer:
             write_private(copy, key)
         # A restored virtual machine may repeat a nonce, which SIV tolerates.
         nonce = secrets.token_bytes(NONCE_BYTES)
-        content = encode_summary(summary, LEDGER_STATE_BYTES - NONCE_BYTES - TAG_BYTES)
+        content, self._max_rows = encode_summary(summary, LEDGER_STATE_BYTES - NONCE_BYTES - TAG_BYTES, self._max_rows)
         return nonce + AESSIV(key).encrypt(content, [nonce])
 
     def unseal(self, sealed: bytes) -> LedgerSummary | None:

@@ -14,9 +14,10 @@ from pathlib import Path
 from ....core.logs import log_event
 from ....errors import Corrupt, SiteVeto
 from ....privacy.events import NoiselessRelease
-from .balance import find_origin, forecast_use, list_uses
+from .balance import forecast_use, list_uses
 from .chain import Chain
-from .entries import Charge, Entry, Use
+from .entries import Charge, Entry, Use, find_origin
+from .index import Entries
 from .record_key import LOST, OPEN, SETTLED, RecordKey, derive_secret, read_record_key, write_record_key
 from .settings import DatasetSettings
 from .summary import LedgerSummary
@@ -29,11 +30,13 @@ _ADVICE = "do not evaluate the models of earlier runs on this site's held-out re
 
 def resolve_key(key: RecordKey, entries: Sequence[Entry]) -> RecordKey:
     """Return the key with public splits. If it had others, or is lost, it lists the runs of ``entries``."""
+    if key.splits == "public" and key.revision != OPEN:
+        return key
     runs = _list_runs(entry.use for entry in entries if isinstance(entry, Charge))
     if key.revision == OPEN and not runs and not key.secret_runs:
         return replace(key, splits="public")
     if key.splits == "public":
-        return replace(key, revision=key.revision or SETTLED)
+        return replace(key, revision=SETTLED)
     revision = LOST if key.is_lost else max(key.revision, SETTLED) + 1
     return RecordKey(key.secret, "public", revision, _join(key.secret_runs, runs))
 
@@ -94,14 +97,12 @@ def recover_key(key: RecordKey, entries: Sequence[Entry], summary: LedgerSummary
     return key if resolved.revision == OPEN else resolved
 
 
-def require_valid_split(key: RecordKey, entries: Sequence[Entry], use: Use, limits: DatasetSettings) -> None:
+def require_valid_split(key: RecordKey, entries: Entries, use: Use, limits: DatasetSettings) -> None:
     """Raise ``SiteVeto`` if a use relies on records that have stayed in their sets since the secret splits."""
     if not key.secret_runs:
         return
-    uses = [*list_uses(entries, use.dataset), use]
-    earlier = [one for one in uses[:-1] if reads_split(one) and one.run in key.secret_runs]
-    is_later = any(reads_split(one) and one.run not in key.secret_runs for one in uses)
-    if limits.split == "disjoint" and earlier and (is_later or reads_split(use)):
+    earlier = list(filter(reads_split, entries.list_run_uses(key.secret_runs, use.dataset)))
+    if limits.split == "disjoint" and earlier and (reads_split(use) or _has_later_runs(key, entries, use.dataset)):
         raise SiteVeto(
             f'dataset {use.dataset} has split = "disjoint", but {MOVED}',
             hint='the site sets split = "check" for it in policy.toml, which counts the earlier runs for both sets',
@@ -116,6 +117,7 @@ def require_valid_split(key: RecordKey, entries: Sequence[Entry], use: Use, limi
             hint="submit a new run from an untrained model, or remove the site with 'foedus run amend --remove-site'",
         )
     is_exact = use.purpose == "evaluation" and NoiselessRelease() in use.events
+    uses = [*entries.list_totals(use.dataset), use]
     is_private = not any(one.purpose != "evaluation" and NoiselessRelease() in one.events for one in uses)
     if is_exact and is_private and limits.split == "check" and any(one.purpose == "training" for one in moved):
         raise SiteVeto(
@@ -124,9 +126,13 @@ def require_valid_split(key: RecordKey, entries: Sequence[Entry], use: Use, limi
         )
 
 
-def assume_split(entries: Sequence[Entry], use: Use) -> Use:
+def _has_later_runs(key: RecordKey, entries: Entries, dataset: str) -> bool:
+    return any(reads_split(one) and one.run not in key.secret_runs for one in list_uses(entries, dataset))
+
+
+def assume_split(entries: Entries, use: Use) -> Use:
     """Return a planned use with the latest split of its run, or else of its dataset. Its charge has the real one."""
-    own = (one.split for one in reversed(list_uses(entries, use.dataset)) if one.run == use.run and one.split)
+    own = (one.split for one in reversed(entries.list_run_uses([use.run], use.dataset)) if one.split)
     return forecast_use(entries, replace(use, split=use.split or next(own, "")))
 
 

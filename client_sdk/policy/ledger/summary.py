@@ -6,7 +6,8 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from itertools import accumulate, pairwise
 
 from ....errors import Corrupt
@@ -17,6 +18,7 @@ FORMAT = 1
 NUM_RECENT = 128  # entries whose hashes are listed, to tell where a ledger has forked
 NUM_MERGED = 256
 SHORT_HASH = 12  # hex digits
+FILL = 0.95  # of a summary that has no room for all uses
 MAX_ROWS = 2048  # more than can fit, so that the time to encode is bounded too
 
 
@@ -52,19 +54,40 @@ class Gap:
     is_complete: bool
 
 
-def summarise(entries: Sequence[Entry], hashes: Sequence[str], open_charges: Mapping[int, int]) -> LedgerSummary:
-    """Return the summary of a ledger."""
-    rounds = _group_rounds(entry.use for entry in entries if isinstance(entry, Charge))
-    merged = [digest for entry in entries if isinstance(entry, Recovered) for digest in entry.merged.split()]
-    return LedgerSummary(
-        num_entries=len(entries),
-        num_charges=sum(map(len, rounds.values())),
-        head="".join(hashes[-1:]),
-        recent=tuple(digest[:SHORT_HASH] for digest in hashes[-NUM_RECENT:]),
-        merged=tuple(dict.fromkeys(merged))[-NUM_MERGED:],
-        open_charges=open_charges,
-        rounds=rounds,
-    )
+@dataclass(slots=True)
+class RunningSummary:
+    """What a summary says about a ledger's entries so far.
+
+    Attributes:
+        rounds: As in ``LedgerSummary``.
+    """
+
+    rounds: dict[Use, tuple[int, ...]] = field(default_factory=dict)
+    _merged: dict[str, None] = field(default_factory=dict)
+    _num_entries: int = 0
+    _num_charges: int = 0
+
+    def update(self, entries: Sequence[Entry]) -> RunningSummary:
+        """Add the entries that are new. They may only grow between calls, which must not overlap."""
+        new = entries[self._num_entries :]
+        for use, rounds in _group_rounds(entry.use for entry in new if isinstance(entry, Charge)).items():
+            self.rounds[use] = (*self.rounds.pop(use, ()), *rounds)
+            self._num_charges += len(rounds)
+        self._merged |= {digest: None for one in new if isinstance(one, Recovered) for digest in one.merged.split()}
+        self._num_entries += len(new)
+        return self
+
+    def summarise(self, last_hashes: Sequence[str], open_charges: Mapping[int, int]) -> LedgerSummary:
+        """Return the summary, given at least the ledger's last ``NUM_RECENT`` hashes."""
+        return LedgerSummary(
+            num_entries=self._num_entries,
+            num_charges=self._num_charges,
+            head="".join(last_hashes[-1:]),
+            recent=tuple(digest[:SHORT_HASH] for digest in last_hashes[-NUM_RECENT:]),
+            merged=tuple(self._merged)[-NUM_MERGED:],
+            open_charges=open_charges,
+            rounds=self.rounds.copy(),
+        )
 
 
 def find_gap(summary: LedgerSummary, entries: Sequence[Entry], hashes: Sequence[str]) -> Gap:
@@ -98,12 +121,13 @@ def list_foreign_hashes(summary: LedgerSummary, hashes: Sequence[str]) -> list[s
     return [digest for digest in (*summary.merged, *summary.recent) if digest not in own]
 
 
-def encode_summary(summary: LedgerSummary, num_bytes: int) -> bytes:
-    """Encode a summary in exactly ``num_bytes``, without the oldest uses and runs if there is no room for them."""
-    rows = [
-        [format_entry(_wrap(use)), [after - before for before, after in pairwise([0, *rounds])]]
-        for use, rounds in list(summary.rounds.items())[-MAX_ROWS:]
-    ]
+def encode_summary(summary: LedgerSummary, num_bytes: int, max_rows: int = MAX_ROWS) -> tuple[bytes, int]:
+    """Encode a summary in exactly ``num_bytes``, without the oldest uses and runs if there is no room for them.
+
+    Also return about how many uses fit. As ``max_rows``, that spares the next call its search.
+    """
+    latest = list(summary.rounds.items())[-max_rows:]
+    rows = [_format_row(use, tuple(rounds)) for use, rounds in latest]
     fields = {
         "format": FORMAT,
         "num_entries": summary.num_entries,
@@ -113,16 +137,29 @@ def encode_summary(summary: LedgerSummary, num_bytes: int) -> bytes:
         "merged": summary.merged,
         "open_charges": list(summary.open_charges.items()),
     }
-    all_runs = [use.run for use in summary.rounds]
     while True:
         if summary.record_key is not None:
-            omitted = set(all_runs) - set(all_runs[len(all_runs) - len(rows) :])
-            runs = tuple(run for run in summary.record_key.secret_runs if run not in omitted)
-            fields["record_key"] = format_key(replace(summary.record_key, secret_runs=runs))
-        content = zlib.compress(json.dumps(fields | {"rows": rows}).encode())
+            fields["record_key"] = format_key(_omit_runs(summary.record_key, summary.rounds, len(rows)))
+        content = zlib.compress(f'{json.dumps(fields)[:-1]}, "rows": [{", ".join(rows)}]}}'.encode())
+        num_fitting = int(FILL * len(rows) * num_bytes / len(content))
         if len(content) <= num_bytes:
-            return content.ljust(num_bytes, b"\0")
-        del rows[: len(rows) - len(rows) * num_bytes * 9 // (len(content) * 10)]
+            is_whole = len(rows) == len(summary.rounds)
+            return content.ljust(num_bytes, b"\0"), MAX_ROWS if is_whole else min(max(1, num_fitting), MAX_ROWS)
+        del rows[: len(rows) - num_fitting]
+
+
+@lru_cache(maxsize=MAX_ROWS)  # a site sends several states in each round
+def _format_row(use: Use, rounds: tuple[int, ...]) -> str:
+    return json.dumps([format_entry(_wrap(use)), [after - before for before, after in pairwise([0, *rounds])]])
+
+
+def _omit_runs(key: RecordKey, uses: Iterable[Use], num_kept: int) -> RecordKey:
+    """Return the key without the secret runs that none of the last ``num_kept`` uses belongs to any more."""
+    if not key.secret_runs:
+        return key
+    runs = [use.run for use in uses]
+    omitted = set(runs) - set(runs[len(runs) - num_kept :])
+    return replace(key, secret_runs=tuple(run for run in key.secret_runs if run not in omitted))
 
 
 def decode_summary(content: bytes) -> LedgerSummary:
@@ -134,7 +171,7 @@ def decode_summary(content: bytes) -> LedgerSummary:
     for text, steps in fields["rows"]:
         charge = parse_entry(text)
         assert isinstance(charge, Charge)  # noqa: S101  (see ``_wrap``)
-        rounds[charge.use] = list(accumulate(steps))
+        rounds[charge.use] = tuple(accumulate(steps))
     return LedgerSummary(
         num_entries=fields["num_entries"],
         num_charges=fields["num_charges"],

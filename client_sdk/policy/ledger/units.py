@@ -10,7 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from ....privacy.events import Event, Gaussian, NoiselessRelease, PoissonSampledGaussian, PoissonSampledReplacement
+from ....privacy.events import (
+    Event,
+    Gaussian,
+    NoiselessRelease,
+    PoissonSampledGaussian,
+    PoissonSampledReplacement,
+    Total,
+)
 from ....privacy.guarantee import Unit
 from .entries import Use
 
@@ -29,15 +36,18 @@ def find_unit(uses: Iterable[Use], default: Unit) -> Unit:
 def convert_uses(uses: Sequence[Use], unit: Unit) -> list[Use]:
     """Return the uses with their events in ``unit``, which is "example" or the result of ``find_unit``."""
     return [
-        replace(use, unit=unit, events=tuple(map(_to_example, use.events)))
+        replace(use, unit=unit, events=tuple(map(to_example, use.events)))
         if (use.unit, unit) == ("person", "example")
         else use
         for use in uses
     ]
 
 
-def _to_example(event: Event) -> Event:
+def to_example(event: Event) -> Event:
+    """Return the loss per example of an event that protects a person."""
     match event:
+        case Total(per_example=Total() as converted):
+            return converted
         case Gaussian() | PoissonSampledGaussian(sampling_probability=1):
             return replace(event, noise_multiplier=event.noise_multiplier / 2)
         case PoissonSampledGaussian():

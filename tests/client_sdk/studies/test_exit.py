@@ -9,6 +9,7 @@ from foedus.client_sdk.diagnostics.pages.rendering import render_report
 from foedus.client_sdk.diagnostics.pages.snapshot import read_snapshot
 from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.forecast import find_overrun, read_budget
+from foedus.client_sdk.policy.ledger.index import index_entries
 from foedus.client_sdk.policy.ledger.reservations import PlannedUse
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
@@ -84,7 +85,7 @@ def test_sites_of_similar_sizes_send_the_same_objection():
     objections = set()
     for size in (430, 437):
         use = make_use(size)
-        budget = replace(read_budget([], [], use, limits, None), spent=(use,))
+        budget = replace(read_budget(index_entries(), [], use, limits, None), spent=(use,))
         objections.add(find_overrun(budget, [PlannedUse(use, 1, 1)]))
     (objection,) = objections
     assert objection.rule == "budget/total"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import random
 import sys
 from itertools import pairwise
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 from foedus.errors import ConfigError
 from foedus.privacy.accounting.accountant import compute_privacy_loss, epsilon
+from foedus.privacy.accounting.pld import FINE, pld_epsilon
 from foedus.privacy.accounting.renyi import ORDERS, divergence, sampled_divergence
 from foedus.privacy.events import (
     Event,
@@ -128,11 +130,11 @@ EVENTS = st.one_of(
 
 @settings(max_examples=12, deadline=None)
 @given(st.lists(EVENTS, min_size=1, max_size=4), st.randoms())
-def test_a_price_never_falls_and_knows_no_order(events: list[Event], random: Any) -> None:
+def test_a_price_never_falls_and_knows_no_order(events: list[Event], draw: Any) -> None:
     costs = [epsilon(events[:number], DELTA) for number in range(len(events) + 1)]
     assert costs[0] == 0
     assert all(after >= before - 1e-9 for before, after in pairwise(costs))
-    random.shuffle(events)
+    draw.shuffle(events)
     assert epsilon(events, DELTA) == pytest.approx(costs[-1], rel=1e-9)
 
 
@@ -203,17 +205,17 @@ def test_hardly_any_noise_costs_much_and_no_memory() -> None:
 
 
 @pytest.mark.middle
-def test_a_round_of_a_tenth_study_recomputes_no_earlier_step(monkeypatch):
-    from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
-    from dp_accounting.pld import PLDAccountant, privacy_loss_distribution
+@pytest.mark.parametrize("seed", range(6))
+def test_no_epsilon_is_below_that_of_dp_accounting(seed):
+    from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
 
-    earlier = [dp_sgd(5.0 + number, 0.05, 20) for number in range(22)]
-    for steps in (4, 8):
-        epsilon([*earlier, dp_sgd(9.5, 0.05, steps)], DELTA)
-    with monkeypatch.context() as patch:
-        patch.delattr(privacy_loss_distribution, "from_gaussian_mechanism")
-        found = epsilon(events := [*earlier, dp_sgd(9.5, 0.05, 12)], DELTA)
-    reference = PLDAccountant(value_discretization_interval=3e-4)
-    for event in events:
-        reference.compose(PoissonSampledDpEvent(0.05, GaussianDpEvent(event.noise_multiplier)), event.steps)
-    assert found == pytest.approx(reference.get_epsilon(DELTA), rel=1e-7)
+    draw, events, reference = random.Random(seed), [], None
+    for _ in range(1 + seed % 3):
+        q, steps = 10 ** draw.uniform(-3, -0.3), round(10 ** draw.uniform(0, 4))
+        events.append(dp_sgd(0.9 + draw.uniform(1.2, 4) * q * math.sqrt(steps), q, steps))
+        step = from_gaussian_mechanism(events[-1].noise_multiplier, value_discretization_interval=FINE, sampling_prob=q)
+        run = step.self_compose(steps)
+        reference = run if reference is None else reference.compose(run)
+    for delta in (0.5, 1e-3, 1e-5, 1e-8):
+        expected = reference.get_epsilon_for_delta(delta)
+        assert expected <= pld_epsilon(events, delta, FINE) <= expected * (1 + 1e-10 / delta + 1e-7)

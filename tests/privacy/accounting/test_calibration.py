@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from foedus.errors import ConfigError
+from foedus.privacy.accounting import accountant
 from foedus.privacy.accounting.accountant import compute_privacy_loss, epsilon
 from foedus.privacy.accounting.calibration import find_noise_multiplier, rounds_left
 from foedus.privacy.events import Event, Gaussian, NoiselessRelease, PoissonSampledGaussian
@@ -86,3 +87,13 @@ def test_a_run_meets_its_target_where_renyi_is_the_smaller_bound(
     assert loss.accountant == "rdp"
     assert 0.99 * target < loss.epsilon == epsilon([round] * 10, delta, "rdp") <= target
     assert rounds_left((), (round,), target, delta) == 10
+
+
+@pytest.mark.middle
+def test_a_large_budget_needs_few_compositions(monkeypatch):
+    compute, calls = accountant.pld_epsilon, []
+    monkeypatch.setattr(accountant, "pld_epsilon", lambda *arguments: calls.append(1) or compute(*arguments))
+    round = PoissonSampledGaussian(noise_multiplier=3.1, sampling_probability=0.05, steps=20)
+    left = rounds_left((round,), (round,), 100.0, 1e-5)
+    assert len(calls) <= 8
+    assert epsilon([round] * (left + 1), 1e-5) <= 100 < epsilon([round] * (left + 2), 1e-5)

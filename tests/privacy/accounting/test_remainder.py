@@ -25,6 +25,7 @@ def test_the_remainder_fits_and_a_tenth_more_does_not(count):
 
 @pytest.mark.parametrize(("before", "expected"), [([NoiselessRelease()], 0), (train(2.596), 1), (train(4.5), 2)])
 def test_the_accountant_is_not_searched(monkeypatch, before, expected):
+    monkeypatch.setattr(accountant, "_remembered", {})
     compute, calls = accountant.pld_epsilon, []
     monkeypatch.setattr(accountant, "pld_epsilon", lambda *arguments: calls.append(1) or compute(*arguments))
     find_remainder(before, 8, 1e-5)

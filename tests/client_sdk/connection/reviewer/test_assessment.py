@@ -24,6 +24,7 @@ from foedus.client_sdk.dpsgd.passes import planning
 from foedus.client_sdk.policy.consent import declare_equal_rows
 from foedus.client_sdk.policy.ledger.balance import compute_spent
 from foedus.client_sdk.policy.ledger.entries import Use
+from foedus.client_sdk.policy.ledger.index import index_entries
 from foedus.client_sdk.policy.ledger.ledger import Ledger
 from foedus.client_sdk.policy.ledger.paid_records import list_paid
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
@@ -462,7 +463,7 @@ def with_private_metrics(**keys):
 
 def compute_reserved(site):
     held = site.budgets.ledger.find_reservation("f", "r1")
-    return compute_spent(held.list_outstanding([]), DatasetSettings())
+    return compute_spent(held.list_outstanding(index_entries()), DatasetSettings())
 
 
 @pytest.mark.parametrize("approved", [None, 16.0], ids=["default", "sum-of-both"])

@@ -6,7 +6,7 @@ import itertools
 import math
 
 from foedus.client_sdk.policy.ledger.balance import require_budget
-from foedus.client_sdk.policy.ledger.entries import Charge, Use
+from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.privacy.events import Gaussian, SkellamSum
 from hypothesis import given
@@ -21,14 +21,8 @@ noised = st.builds(
 
 
 def spent_after_each(events):
-    entries = []
-    for round, event in enumerate(events):
-        use = Use(dataset="d", purpose="training", federation="f", run="r", round=round, events=(event,))
-        price = require_budget(entries, use, FREE)
-        entries.append(
-            Charge(use=use, delta=1e-5, epsilon=price.epsilon, accountant="rdp", software="", unix_seconds=0.0)
-        )
-    return [entry.epsilon for entry in entries]
+    uses = [Use(dataset="d", purpose="training", federation="f", run="r", round=1, events=(one,)) for one in events]
+    return [require_budget(uses[:number], use, FREE).epsilon for number, use in enumerate(uses)]
 
 
 @given(st.lists(noised, min_size=1, max_size=6), st.randoms(use_true_random=False))

@@ -16,7 +16,7 @@ from foedus.client_sdk.policy.ledger.entries import Recovered
 from foedus.client_sdk.policy.ledger.ledger import MAX_REPEATS
 from foedus.client_sdk.policy.ledger.reservations import PlannedUse, Reservation
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
-from foedus.client_sdk.policy.ledger.summary import summarise
+from foedus.client_sdk.policy.ledger.summary import RunningSummary
 from foedus.client_sdk.policy.ledger.witness import Link
 from foedus.errors import BudgetExhausted, Corrupt, ServerUnreachable, SiteVeto, StoreError
 from foedus.privacy.events import NoiselessRelease, PoissonSampledGaussian
@@ -178,7 +178,7 @@ def test_a_long_ledger_recovers_recent_runs_and_reports_older_ones(home):
 
 def test_a_state_holds_a_run_of_many_rounds(home):
     entries = [build_charge(use(round)) for round in range(1, 20_001)]
-    summary = summarise(entries, [f"{n:064x}" for n in range(20_000)], {})
+    summary = RunningSummary().update(entries).summarise([f"{n:064x}" for n in range(20_000)], {})
     assert home.sealer.unseal(home.sealer.seal(summary)) == summary
 
 
