@@ -38,8 +38,10 @@ async def serve_status(web: str) -> AsyncIterator[Status]:
     status, (host, _, port) = Status(), web.rpartition(":")
     if not is_loopback(web if not web.endswith(":0") else f"{host}:1"):
         log_event(log, "health_pages_exposed", logging.WARNING, address=web)
-    pages = HealthPages(metrics=lambda: status.metrics(), ready=lambda: status.ready)
-    status.port = pages.start(host, int(port))
+    pages = HealthPages(
+        host, int(port), metrics=lambda: status.metrics(), ready=lambda: status.ready, settings_file="server.toml"
+    )
+    status.port = pages.port
     try:
         yield status
     finally:

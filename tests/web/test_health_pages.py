@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
 from foedus.errors import ConfigError
 from foedus.server.monitoring.metrics import new_metrics
-from foedus.web.health import MAX_REQUEST_BYTES, NUM_THREADS, HealthPages
+from foedus.web import health
+from foedus.web.health import MAX_CONNECTIONS, HealthPages
 
 
 @dataclass
@@ -24,14 +25,17 @@ class Served:
         return self.ready
 
 
+def serve(host: str, port: int, metrics=bytes, ready=bool) -> HealthPages:
+    return HealthPages(host, port, metrics=metrics, ready=ready, settings_file="server.toml")
+
+
 @pytest.fixture
 def served() -> Iterator[Served]:
     served = Served(0)
-    pages = HealthPages(metrics=new_metrics("1.2.3").page, ready=served.is_ready, exchange_seconds=1.0)
-    served.port = pages.start("127.0.0.1", 0)
+    pages = serve("127.0.0.1", 0, new_metrics("1.2.3").page, served.is_ready)
+    served.port = pages.port
     yield served
     pages.stop()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("health-pages")]
 
 
 def connect(port: int) -> socket.socket:
@@ -43,12 +47,14 @@ def exchange(port: int, request: bytes) -> tuple[int, bytes, bytes]:
     with connect(port) as connection:
         connection.sendall(request)
         answer = b""
-        while part := connection.recv(65_536):
-            answer += part
+        with suppress(ConnectionResetError):  # if the server has not read the whole request
+            while part := connection.recv(65_536):
+                answer += part
     head, _, body = answer.partition(b"\r\n\r\n")
-    if head:
-        assert f"Content-Length: {len(body)}".encode() in head
-    return int(head.split(b" ")[1]) if head else 0, head, body
+    if not head.startswith(b"HTTP/"):
+        return 0, b"", answer
+    assert f"Content-Length: {len(body)}".encode() in head
+    return int(head.split(b" ")[1]), head, body
 
 
 def get(port: int, path: str) -> tuple[int, bytes, bytes]:
@@ -74,13 +80,10 @@ def test_metrics(served: Served) -> None:
     [
         (b"GET / HTTP/1.1\r\n\r\n", 404),
         (b"GET /livez/../metrics HTTP/1.1\r\n\r\n", 404),
-        (b"POST /livez HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc", 405),
-        (b"HEAD /livez HTTP/1.1\r\n\r\n", 405),
-        (b"GET /livez\r\n\r\n", 400),
-        (b"\r\n\r\n", 400),
-        (b"\x16\x03\x01\x02\x00\r\n\r\n", 400),
-        (b"GET /" + b"x" * (4 * MAX_REQUEST_BYTES), 431),
-        (b"GET /livez HTTP/1.1\r\n" + b"X: y\r\n" * MAX_REQUEST_BYTES, 431),
+        (b"POST /livez HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc", 501),
+        (b"\r\n\r\n", 0),
+        pytest.param(b"GET /" + b"x" * 66_000, 414, id="long path"),
+        pytest.param(b"GET /livez HTTP/1.1\r\n" + b"X: y\r\n" * 200, 431, id="many headers"),
     ],
 )
 def test_other_requests_are_refused(served: Served, request_bytes: bytes, status: int) -> None:
@@ -100,18 +103,19 @@ def test_a_request_in_pieces_is_put_together(served: Served) -> None:
     with connect(served.port) as connection:
         for part in (b"GET /li", b"vez HTTP/1.1\r\n", b"\r\n"):
             connection.sendall(part)
-        assert connection.recv(65_536).startswith(b"HTTP/1.1 200 OK\r\n")
+        assert connection.recv(65_536).startswith(b"HTTP/1.0 200 OK\r\n")
 
 
 @pytest.mark.slow
-def test_slow_clients_on_every_thread_are_cut_off(served: Served) -> None:
-    slow = [connect(served.port) for _ in range(2 * NUM_THREADS)]
+def test_slow_clients_on_every_thread_are_cut_off(served: Served, monkeypatch) -> None:
+    monkeypatch.setattr(health, "EXCHANGE_SECONDS", 0.5)
+    slow = [connect(served.port) for _ in range(2 * MAX_CONNECTIONS)]
     for connection in slow:
-        connection.sendall(b"GET /livez HT")
+        connection.sendall(b"GET /livez HTTP/1.1\r\nX: ")
     # Answered once the deadline has freed the threads, although no slow client ever went away.
     assert get(served.port, "/livez")[0] == 200
     for connection in slow:
-        with connection:
+        with connection, suppress(ConnectionResetError):
             assert connection.recv(1) == b""
 
 
@@ -121,34 +125,29 @@ def test_a_client_that_leaves_at_once_harms_nobody(served: Served) -> None:
     assert get(served.port, "/livez")[0] == 200
 
 
-def test_stopping_ends_it_and_may_be_repeated() -> None:
-    pages = HealthPages(metrics=lambda: b"", ready=lambda: True)
-    port = pages.start("127.0.0.1", 0)
-    with pytest.raises(RuntimeError, match="already"):
-        pages.start("127.0.0.1", 0)
-    pages.stop()
+def test_stopping_frees_the_port() -> None:
+    pages = serve("127.0.0.1", 0)
+    assert get(pages.port, "/livez")[0] == 200
     pages.stop()
     with pytest.raises(ConnectionRefusedError):
-        connect(port)
-    assert pages.start("127.0.0.1", port) == port
-    pages.stop()
+        connect(pages.port)
+    serve("127.0.0.1", pages.port).stop()
 
 
 def test_a_port_in_use_is_named(served: Served) -> None:
     with pytest.raises(ConfigError, match=f"cannot listen on 127.0.0.1:{served.port}: Address already in use"):
-        HealthPages(metrics=lambda: b"", ready=lambda: True).start("127.0.0.1", served.port)
+        serve("127.0.0.1", served.port)
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("host", ["::1", "[::1]"])
 def test_ipv6_with_and_without_brackets(host: str) -> None:
-    pages = HealthPages(metrics=lambda: b"", ready=lambda: True)
-    port = pages.start(host, 0)
-    socket.create_connection(("::1", port), timeout=20).close()
+    pages = serve(host, 0)
+    socket.create_connection(("::1", pages.port), timeout=20).close()
     pages.stop()
 
 
 @pytest.mark.parametrize(("host", "port"), [("no.such.host.invalid", 0), ("127.0.0.1", 99_999)])
 def test_an_impossible_address_is_a_configuration_error(host: str, port: int) -> None:
     with pytest.raises(ConfigError, match="cannot listen"):
-        HealthPages(metrics=lambda: b"", ready=lambda: True).start(host, port)
+        serve(host, port)

@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 from ....core.logs import log_event
 from ....errors import ConfigError
 from ....protos.address import is_loopback, split_address
-from ....web.health import HealthPages
 from ...config import SiteConfig
 
 log = logging.getLogger(__name__)
@@ -31,6 +30,7 @@ async def serve_metrics(
         yield
         return
     try:
+        from ....web.health import HealthPages
         from .gpus import GpuReader
         from .metrics import SiteState, render_metrics
     except ModuleNotFoundError as error:
@@ -49,8 +49,7 @@ async def serve_metrics(
 
     if not is_loopback(config.web):
         log_event(log, "health_pages_exposed", logging.WARNING, address=config.web)
-    pages = HealthPages(metrics=render, ready=is_connected, settings_file="site.toml")
-    pages.start(*split_address(config.web))
+    pages = HealthPages(*split_address(config.web), metrics=render, ready=is_connected, settings_file="site.toml")
     try:
         yield
     finally:
