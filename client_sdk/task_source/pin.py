@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
 import stat
 import tomllib
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
+from tomlkit.items import InlineTable
 
 from ...core.files import atomic_write
 from ...core.inputs import read_bytes, read_text
@@ -45,26 +44,15 @@ def rewrite_policy(path: Path, text: str) -> None:
 def set_pin(text: str, task: str, sha256: str, source: str) -> str:
     """Return the policy ``text`` with the new pin. The result is parsed to verify that nothing else has changed."""
     expected = parse_toml(text, source)
-    table = expected.setdefault("tasks", {}).setdefault(task, {})
-    old, table["code_sha256"] = table.get("code_sha256"), sha256
-    for edited in _propose_edits(text, task, old, sha256):
-        with suppress(tomllib.TOMLDecodeError):
-            if tomllib.loads(edited) == expected:
-                return edited
-    raise ConfigError(f"{source} cannot be edited safely", hint=f'set code_sha256 = "{sha256}" for {task} yourself')
-
-
-def _propose_edits(text: str, task: str, old: str | None, new: str) -> Iterator[str]:
-    """Yield candidate texts, the smallest edits first."""
-    if old:
-        for match in re.finditer(re.escape(old), text):  # the same digest may also be in a comment or another task
-            yield text[: match.start()] + new + text[match.end() :]
-    else:
-        yield f'{text.rstrip()}\n\n[tasks."{task}"]\ncode_sha256 = "{new}"\n'
-    with suppress(TOMLKitError):  # an inline table of tasks, or a value written with escapes
+    expected.setdefault("tasks", {}).setdefault(task, {})["code_sha256"] = sha256
+    with suppress(TOMLKitError, tomllib.TOMLDecodeError):
         document = tomlkit.parse(text)
-        tasks = document.setdefault("tasks", {})
-        if task not in tasks:
-            tasks[task] = tomlkit.inline_table()
-        tasks[task]["code_sha256"] = new
-        yield tomlkit.dumps(document)
+        tasks = document.get("tasks", {})
+        if task in tasks or isinstance(tasks, InlineTable):
+            tasks.setdefault(task, tomlkit.inline_table())["code_sha256"] = sha256
+            edited = tomlkit.dumps(document)
+        else:  # tomlkit may put a new table among dotted keys, where it would capture those that follow
+            edited = f'{text.rstrip()}\n\n[tasks."{task}"]\ncode_sha256 = "{sha256}"\n'
+        if tomllib.loads(edited) == expected:
+            return edited
+    raise ConfigError(f"{source} cannot be edited safely", hint=f'set code_sha256 = "{sha256}" for {task} yourself')

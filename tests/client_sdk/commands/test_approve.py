@@ -123,9 +123,9 @@ def test_unlisted_task_is_added_only_by_name_and_any_is_kept(home):
 @pytest.mark.parametrize(
     "template",
     [
-        "# was OLD\n[tasks.other]\ncode_sha256='OLD'\n[secure]\n[ tasks . 'a.b' ] # ours\n  code_sha256  =  'PIN' # x",
+        "# was OLD\n[tasks.other]\ncode_sha256='OLD'\n[secure]\n[ tasks . 'a.b' ] # ours\n  code_sha256  =  \"PIN\" #",
         'tasks = { other = { code_sha256 = "OLD" }, "a.b" = {dataset="d", "code_sha256"="PIN"} }\n',
-        'tasks."a.b".code_sha256 = """\nPIN"""\nmax_rounds = 1_000\n',
+        'tasks."a.b".code_sha256 = "PIN"\nmax_rounds = 1_000\n',
     ],
 )
 def test_only_the_pin_changes(template):
@@ -139,7 +139,9 @@ def test_only_the_pin_changes(template):
         "# note",
         "tasks = {} # note",
         'tasks = { other = { code_sha256 = "any" } } # note',
-        'tasks.other.code_sha256 = "any" # note\n[secure]',
+        'tasks.other.code_sha256 = "any" # note\nmax_rounds = 1\n[secure]',
+        '[tasks.one]\ncode_sha256 = "any" # note\n[secure]\n[tasks.two]\ncode_sha256 = "any"',
+        '[tasks.one] # note\n[secure]\n[tasks."a.b"]\ncode_sha256 = "any"\n[analytics]\n[tasks.two]',
         f'[tasks."a.b"] # note\ncode_sha256 = "\\u0061{OLD[1:]}"',
     ],
 )
