@@ -1,4 +1,8 @@
-"""File helpers: atomic and durable writes, owner-only permissions, locks and hashes."""
+"""File helpers: atomic and durable writes, owner-only permissions, locks and hashes.
+
+Locks are plain ``flock`` calls. filelock's ``FileLock`` polls every 50 ms instead of waiting in the kernel, and has no
+shared mode.
+"""
 
 from __future__ import annotations
 

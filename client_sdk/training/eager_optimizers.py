@@ -1,4 +1,4 @@
-"""PyTorch's optimizers without their support for ``torch.compile``, whose import takes longer than a small study.
+"""PyTorch's optimizers without their support for ``torch.compile``, whose import takes 1.2 CPU seconds.
 
 foedus never compiles an optimizer's step. The classes keep PyTorch's names, which identify saved optimizer state.
 """

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 class Backoff:
     """Exponential backoff with full jitter: uniform below a ceiling that doubles up to ``longest_seconds``.
 
-    Jitter keeps the sites of a federation from returning all at once after the server's restart.
+    Jitter keeps the sites of a federation from returning all at once after the server's restart. The callers
+    keep their own loops, which tenacity would not shorten: most also repeat without an error, or reset the delay.
     """
 
     first_seconds: float = 0.5
