@@ -17,6 +17,7 @@ EXTRAS: Final = {
     "dp_accounting": "server",
     "grpc_health": "server",
     "jinja2": "server",
+    "matplotlib": "server",
     "prometheus_client": "server",
     "torch": "torch",
     "peft": "huggingface",

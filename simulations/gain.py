@@ -23,10 +23,10 @@ from ..core.parameters import use_parameters
 from ..errors import ConfigError, FoedusError
 from ..models.modelfile import Model
 from ..server.api.inputs import PlanSource, load_plan
+from ..web.plots import plot_lines
 from .class_names import agree_on_labels
 from .gain_sites import divide_task, draw_sites, make_linear, pool_tasks
 from .progress import show_stage
-from .scenarios.chart import line_chart
 from .simulation import simulate
 
 MIXES = ("own case mix", "all cases")
@@ -85,13 +85,13 @@ class Gain:
         Raises:
             ConfigError: ``path`` is a file other than a report of foedus, and ``overwrite`` is not set.
         """
-        page = ['<!doctype html><meta charset="utf-8"><title>Gain</title><style>svg { max-width: 620px }</style>']
+        page = ['<!doctype html><meta charset="utf-8"><title>Gain</title><style>svg { max-width: 100% }</style>']
         for column, mix in enumerate(MIXES):
             lines: dict[str, list[tuple[float, float]]] = {}
             for epsilon, models in self.scores.items():
                 for name, sites in models.items():
                     lines.setdefault(name, []).append((epsilon, fmean(pair[column] for pair in sites.values())))
-            page.append(line_chart(mix.capitalize(), "ε", f"{self.metric} of the average site", lines))
+            page.append(plot_lines(mix.capitalize(), "ε", f"{self.metric} of the average site", lines))
         page.append(f"<pre>{escape(str(self))}</pre>")
         write_output(Path(path), add_checksum("\n".join(page)), overwrite=overwrite)
 

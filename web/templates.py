@@ -6,6 +6,7 @@ import math
 
 from ..core.extras import explain_imports
 from ..core.output import escape, format_bytes, format_share, format_time
+from .axes import fit_axis
 
 with explain_imports():
     import jinja2
@@ -29,6 +30,7 @@ def make_environment(package: str, folder: str = ".", *, also: str = "") -> jinj
         moment=format_time, bytes=format_bytes, duration=format_duration, number=format_number, sentence=capitalise
     )
     environment.filters["share"] = format_share
+    environment.globals["fit_axis"] = fit_axis
     return environment
 
 

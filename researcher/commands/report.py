@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ... import __version__
@@ -15,7 +14,6 @@ from ...server.api.defences import read_missing_defences
 from ...server.api.performance import tabulate_sites
 from ...server.api.verdict import decide_verdict
 from ...server.monitoring.refusals import group_sites
-from ...web.axes import fit_axis
 from ...web.templates import make_environment
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
@@ -26,24 +24,10 @@ from ..dashboard.pages.settings import hide_internals, list_settings
 
 __all__ = ["FAINTEST", "FULL_SHADE", "Cell", "Row", "render", "score_map"]
 
-PLOT = {"left": 76, "right": 464, "top": 12, "bottom": 204}  # a curve's area within its figure of 480 × 250
 MAX_CURVES = 12  # further metrics appear only in a table
 UNSELECTED = "not used"
 
 Points = Sequence[tuple[int, float]]
-
-
-@dataclass(frozen=True, slots=True)
-class _Curve:
-    """A learning curve in the coordinates of its figure. Ticks are (position, label)."""
-
-    name: str
-    points: list[str]
-    x_ticks: list[tuple[float, str]]
-    y_ticks: list[tuple[float, str]]
-    low: float
-    high: float
-    last: float
 
 
 class _SiteRow(NamedTuple):
@@ -87,7 +71,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         spending=spending,
         largest=find_largest(spending),
         parameters=format_parameters(plan["training"].get("parameters", {})),
-        curves=[_plot_curve(name, evaluation[name]) for name in plotted[:MAX_CURVES]],
+        curves={name: evaluation[name] for name in plotted[:MAX_CURVES]},
         series={phase: found for phase, found in series.items() if found},
         comparison=compare_latest(run),
         pooled=last.get("pooled"),
@@ -103,7 +87,6 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         scores=score_map(rounds),
         weights=plot_weights(rounds),
         version=__version__,
-        plot=PLOT,
     )
 
 
@@ -141,28 +124,6 @@ def _group_uncounted(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, dic
         (", ".join(found), dict(zip(keys, values, strict=True), site=sites))
         for (sites, values), found in numbers.items()
     ]
-
-
-def _plot_curve(name: str, points: Points) -> _Curve:
-    values = [value for _, value in points]
-    across = fit_axis(points[0][0], points[-1][0], whole=True, padded=False, num_steps=7)
-    up = fit_axis(min(values), max(values))
-
-    def to_x(number: float) -> float:
-        return round(PLOT["left"] + across.place(number) * (PLOT["right"] - PLOT["left"]), 1)
-
-    def to_y(value: float) -> float:
-        return round(PLOT["bottom"] - up.place(value) * (PLOT["bottom"] - PLOT["top"]), 1)
-
-    return _Curve(
-        name=name,
-        points=[f"{to_x(number)},{to_y(value)}" for number, value in points],
-        x_ticks=[(to_x(value), label) for value, label in across.ticks],
-        y_ticks=[(to_y(value), label) for value, label in up.ticks],
-        low=min(values),
-        high=max(values),
-        last=values[-1],
-    )
 
 
 def _summarise_sites(run: Mapping[str, Any]) -> list[_SiteRow]:

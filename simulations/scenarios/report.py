@@ -9,7 +9,7 @@ from typing import Literal
 import jinja2
 
 from ... import __version__
-from .chart import line_chart
+from ...web.plots import plot_lines
 from .figures import compute_figures
 from .outcome import CaseResult
 
@@ -53,7 +53,7 @@ def _plot_curves(outcomes: Sequence[CaseResult]) -> str:
     over: Literal["round", "seconds"] = "seconds" if outcomes[0].case.measure == "seconds" else "round"
     lines = {outcome.name or "run": outcome.histories[0].curve(metric, over) for outcome in outcomes}
     curves = {name: points for name, points in lines.items() if points}
-    return line_chart("", over, metric, curves) if curves else ""
+    return plot_lines("", over, metric, curves) if curves else ""
 
 
 def _plot_partitions(outcomes: Sequence[CaseResult]) -> dict[str, str]:

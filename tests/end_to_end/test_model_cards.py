@@ -86,8 +86,8 @@ def test_fetching_keeps_the_users_file(study):
 def test_the_report_has_the_curves_and_the_card(study):
     page = render(study.run.to_json())
     assert "<script" not in page
-    assert "<title>ROC curve of &lt;script&gt;malignant</title>" in page
-    assert "<title>Calibration</title>" in page
+    assert 'aria-label="ROC curve of &lt;script&gt;malignant"' in page
+    assert 'aria-label="Calibration"' in page
     assert "Latest calibration" not in page
     embedded = html.unescape(re.search('<pre id="model-card">(.*?)</pre>', page, re.DOTALL)[1])
     assert read_metrics(embedded) == read_metrics((study.folder / "last.md").read_text())

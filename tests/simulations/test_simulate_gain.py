@@ -108,7 +108,7 @@ def test_baselines_match_scikit_learn_and_each_epsilon_is_simulated(tmp_path, ca
             assert gain.scores[8][kind][name] == pytest.approx(expected, abs=0.04)
     printed = capsys.readouterr().out
     assert "adapted, ε = 8" in printed
-    assert (tmp_path / "gain.html").read_text().count("<polyline") == 8
+    assert (tmp_path / "gain.html").read_text().count(">adapted</text>") == 2
 
 
 @pytest.mark.slow

@@ -2,58 +2,59 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from ....web.axes import Axis, fit_axis
-from ....web.canvas import GREY, LINE_HEIGHT, MARGIN, Canvas, Frame, measure, wrap
+import numpy as np
+
+from ....metrics.ranks import Floats
+from ....web.axes import fit_axis
+from ....web.plots import LINE_HEIGHT, REFERENCE_LINE, measure, open_plot, render_svg, wrap
 from ..analyses.results import Figure, Table
 from .cells import GAP, choose_decimals, format_cell
 from .series import read_labels, read_numbers
 
-LABEL_WIDTH = 260
-PLOT_WIDTH = 320
-GUTTER = 24
-MAX_RATIO = 100.0  # the axis ends here, so that one extreme interval does not squeeze the others
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
-Estimate = tuple[float | None, float | None, float | None]  # value, low, high
+WIDTH, GUTTER = 240, 14
+MAX_RATIO = 100.0  # the axis ends here, so that one extreme interval does not squeeze the others
 
 
 def draw_forest(figure: Figure, table: Table) -> str:
     """Return the plot as SVG. An arrow marks an interval that runs past the axis."""
-    labels = [wrap(label, LABEL_WIDTH) for label in read_labels(figure, table, "label")]
-    estimates: list[Estimate] = read_numbers(figure, table, "value", "low", "high")  # type: ignore[assignment]
-    texts = [_describe(*estimate) for estimate in estimates]
-    if figure.is_ratio:
-        estimates = [(_log(value), _log(low), _log(high)) for value, low, high in estimates]
-    numbers = [0.0, *(number for estimate in estimates for number in estimate if number is not None)]
-    axis = _fit_log_axis(numbers) if figure.is_ratio else fit_axis(min(numbers), max(numbers), num_steps=4)
+    labels = [wrap(label, 42) for label in read_labels(figure, table, "label")]
+    estimates = read_numbers(figure, table, "value", "low", "high")
+    columns = {wrap(f"{figure.x_label or 'Estimate'} (95% CI)", 42): [_describe(one) for one in estimates]}
+    for heading in [one for one in table.headings if one.format == "p-value"][:1]:
+        columns["p"] = [format_cell(cell, "p-value") for cell in table.column(heading.key)]
+    heights = np.array([LINE_HEIGHT * (label.count("\n") + 1) + 5 for label in labels])
+    y, height = heights.cumsum() - heights / 2, heights.sum() + 3
 
-    heading = wrap(f"{figure.x_label or 'Estimate'} (95% CI)", LABEL_WIDTH)
-    heights = [LINE_HEIGHT * len(lines) + 7 for lines in labels]
-    left = MARGIN + max((measure(line) for lines in labels for line in lines), default=0) + GUTTER
-    frame = Frame(left, MARGIN + LINE_HEIGHT * len(heading) + 4, PLOT_WIDTH, sum(heights) + 4, axis, axis)
-    right = left + PLOT_WIDTH + GUTTER
+    with open_plot(WIDTH, height) as axes:
+        _draw_estimates(axes, estimates, y, is_ratio=figure.is_ratio)
+        x_label = wrap(figure.x_label + (" (log scale)" if figure.is_ratio else ""))
+        axes.set(ylim=(height, 0), yticks=[], xlabel=x_label)
+        axes.spines["left"].set_visible(False)
 
-    canvas = Canvas(figure.title)
-    canvas.write(right, MARGIN + LINE_HEIGHT / 2, *heading, font_weight="bold")
-    canvas.draw_line((frame.to_x(0), frame.top), (frame.to_x(0), frame.bottom), stroke=GREY, stroke_dasharray="4 3")
-    top, middles = frame.top, []
-    for lines, estimate, text, height in zip(labels, estimates, texts, heights, strict=True):
-        canvas.write(MARGIN, top + 11, *lines)
-        canvas.write(right, top + height / 2, text)
-        _draw_estimate(canvas, frame, top + height / 2, estimate)
-        middles.append(top + height / 2)
-        top += height
-    bottom = canvas.draw_x_axis(frame, figure.x_label + (" (log scale)" if figure.is_ratio else ""))
-    edge = _draw_p_values(canvas, table, right + 1.06 * max(map(measure, [*heading, *texts])), middles)
-    # The notes name the reference levels and the units, without which the exported plot cannot be read.
-    notes = [line for note in table.notes for line in wrap(note, edge - MARGIN)]
-    canvas.write(MARGIN, bottom + LINE_HEIGHT, *notes)
-    return canvas.finish(edge, bottom + LINE_HEIGHT * (len(notes) + 0.5 * bool(notes)))
+        def write(text: str, x: float, y: float, va: str = "center", weight: str = "normal") -> None:
+            axes.text(x / WIDTH, y, text, va=va, weight=weight, transform=axes.get_yaxis_transform())
+
+        left, right = -measure(labels) - GUTTER, float(WIDTH + GUTTER)
+        for label, middle in zip(labels, y, strict=True):
+            write(label, left, middle)
+        for title, texts in columns.items():
+            write(title, right, -2, "bottom", "bold")
+            for text, middle in zip(texts, y, strict=True):
+                write(text, right, middle)
+            right += measure([title, *texts]) + GUTTER
+        # The notes name the reference levels and the units, without which the exported plot cannot be read.
+        notes = "\n".join(wrap(note, int(right - left) // 5) for note in table.notes)
+        write(notes, left, height + LINE_HEIGHT * (x_label.count("\n") + 3.2), "top")
+        return render_svg(axes, figure.title)
 
 
-def _describe(value: float | None, low: float | None, high: float | None) -> str:
+def _describe(estimate: Floats) -> str:
+    value, low, high = (None if np.isnan(number) else float(number) for number in estimate)
     if value is None:
         return GAP
     if low is None and high is None:
@@ -62,49 +63,29 @@ def _describe(value: float | None, low: float | None, high: float | None) -> str
     return "{} ({} to {})".format(*texts)
 
 
-def _draw_p_values(canvas: Canvas, table: Table, left: float, middles: Sequence[float]) -> float:
-    """Write the table's p-values, if it has any, and return the right edge of the figure."""
-    key = next((heading.key for heading in table.headings if heading.format == "p-value"), None)
-    if key is None:
-        return left
-    right = left + GUTTER + measure("<0.001")
-    canvas.write(right, MARGIN + LINE_HEIGHT / 2, "p", anchor="end", font_weight="bold")
-    for cell, y in zip(table.column(key), middles, strict=True):
-        canvas.write(right, y, format_cell(cell, "p-value"), anchor="end")
-    return right
-
-
-def _draw_estimate(canvas: Canvas, frame: Frame, y: float, estimate: Estimate) -> None:
-    value, low, high = estimate
-    if value is None:
-        return
-    if low is not None and high is not None:
-        canvas.draw_line((frame.to_x(low), y), (frame.to_x(high), y), stroke_width=1.3)
-    ends = [number for number in estimate if number is not None]
-    for end in min(ends), max(ends):
-        if not frame.across.low <= end <= frame.across.high:
-            x, inward = frame.to_x(end), 7 if end < 0 else -7
-            canvas.draw_area((x, y), (x + inward, y - 4), (x + inward, y + 4))
-    if frame.across.low <= value <= frame.across.high:
-        fill = "white" if low is None and high is None else "black"
-        canvas.add("rect", x=frame.to_x(value) - 3, y=y - 3, width=6, height=6, fill=fill, stroke="black")
-
-
-def _log(ratio: float | None) -> float | None:
-    return None if ratio is None else math.log(max(ratio, 1e-300))
-
-
-def _fit_log_axis(logs: Sequence[float]) -> Axis:
-    """Return an axis of natural logarithms, whose ticks are round ratios."""
-    limit = math.log(MAX_RATIO)
-    low, high = math.exp(min(0, max(min(logs), -limit))), math.exp(max(0, min(max(logs), limit)))
-    if high / low < 3:
-        ticks = [value for value, _ in fit_axis(low, high).ticks]
-    else:
-        digits = (1, 2, 5) if high / low < 150 else (1,)
-        rounded = [float(f"{digit}e{power}") for power in range(-3, 4) for digit in digits]
-        first = max(value for value in rounded if value <= low * (1 + 1e-9))
-        last = min(value for value in rounded if value >= high * (1 - 1e-9))
-        ticks = [value for value in rounded if first <= value <= last]
-    marks = tuple((math.log(value), f"{value:.10g}") for value in ticks)
-    return Axis(marks[0][0], marks[-1][0], marks)
+def _draw_estimates(axes: Axes, estimates: Floats, y: Floats, *, is_ratio: bool) -> None:
+    null = float(is_ratio)
+    estimates = np.where(np.isnan(estimates[:, :1]), np.nan, estimates)
+    first, last = np.nanmin(estimates, initial=null), np.nanmax(estimates, initial=null)
+    if is_ratio:
+        first, last = max(first, 1 / MAX_RATIO), min(last, MAX_RATIO)
+        axes.set_xscale("log")
+        axes.minorticks_off()
+    ticks = [value for value, _ in fit_axis(first, last, num_steps=5 if is_ratio else 4).ticks]
+    if is_ratio and last / first >= 3:
+        digits = (1, 2, 5) if last / first < 150 else (1,)
+        ticks = [float(f"{digit}e{power}") for power in range(-2, 3) for digit in digits]
+        ticks = ticks[np.searchsorted(ticks, first, "right") - 1 : np.searchsorted(ticks, last) + 1]
+    axes.set_xticks(ticks, [f"{tick:.10g}" for tick in ticks])
+    axes.set_xlim(first := ticks[0], last := ticks[-1])
+    axes.axvline(null, **REFERENCE_LINE)
+    value, low, high = estimates.clip(first, last).T
+    is_inside, is_reference = value == estimates[:, 0], np.isnan(low) & np.isnan(high)
+    axes.hlines(y, low, high, color="black", linewidth=1)
+    for x, shown, marker, fill in (
+        (np.full_like(y, first), (estimates < first).any(axis=1), "<", "black"),
+        (np.full_like(y, last), (estimates > last).any(axis=1), ">", "black"),
+        (value, is_inside & ~is_reference, "s", "black"),
+        (value, is_inside & is_reference, "s", "white"),
+    ):
+        axes.scatter(x[shown], y[shown], 20, fill, marker=marker, edgecolors="black", clip_on=False, zorder=3)

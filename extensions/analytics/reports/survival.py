@@ -3,94 +3,66 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from itertools import groupby
-from typing import NamedTuple
 
-from ....web.axes import Axis, fit_axis
-from ....web.canvas import LINE_HEIGHT, MARGIN, Canvas, Frame, Point, measure, wrap
+import numpy as np
+
+from ....web.axes import fit_axis
+from ....web.plots import LINE_HEIGHT, choose_style, measure, open_plot, render_svg, wrap
 from ..analyses.results import Figure, Table
 from .cells import format_cell
 from .series import read_labels, read_numbers
 
-WIDTH, HEIGHT = 500, 300
-LABEL_WIDTH = 190
-SWATCH_WIDTH = 28
-# Okabe and Ito's colours suit colour-blind readers, and the dashes suit greyscale print.
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000")
-DASHES = ("none", "7 3", "2 2", "9 3 2 3")
-
-
-class _Step(NamedTuple):
-    time: float
-    value: float | None
-    low: float | None
-    high: float | None
-    at_risk: float | None
+WIDTH, HEIGHT = 375, 225
+SWATCH_WIDTH = 22
 
 
 def draw_survival(figure: Figure, table: Table) -> str:
     """Return the plot as SVG. A curve has a gap where its values are suppressed."""
-    groups: dict[str, list[_Step]] = {}
-    rows = read_numbers(figure, table, *_Step._fields)
-    for group, (time, *others) in zip(read_labels(figure, table, "group"), rows, strict=True):
-        if time is not None:
-            groups.setdefault(group, []).append(_Step(time, *others))
-    steps = [step for curve in groups.values() for step in curve]
-    count_width = max((measure(format_cell(step.at_risk, "count")) for step in steps), default=0)
-    across = _fit_time_axis(sorted({step.time for step in steps}), count_width)
-    labels = [wrap(group, LABEL_WIDTH) for group in groups]
-    label_width = max((measure(line) for lines in labels for line in lines), default=0)
-    left = MARGIN + max(SWATCH_WIDTH + 6 + label_width, 100) + count_width / 2 + 12
-    frame = Frame(left, MARGIN, WIDTH, HEIGHT, across, fit_axis(0, 1))
+    rows = read_numbers(figure, table, "time", "value", "low", "high", "at_risk")
+    has_time = ~np.isnan(rows[:, 0])
+    rows, groups = rows[has_time], np.array(read_labels(figure, table, "group"), object)[has_time]
+    labels = {group: wrap(group, 30) for group in groups}
+    counts = {
+        (group, time): format_cell(None if np.isnan(count) else float(count), "count")
+        for group, (time, *_, count) in zip(groups, rows, strict=True)
+    }
+    with open_plot(WIDTH, HEIGHT) as axes:
+        axes.set(ylim=(0, 1), xlabel=wrap(figure.x_label or "Time", 75), ylabel="Survival probability (95% CI)")
+        axes.text(0.03, 0.03, wrap(figure.annotation, 70), va="bottom", transform=axes.transAxes)
+        count_width = measure(set(counts.values()))
+        limits, ticks = _choose_ticks(sorted({0.0, *rows[:, 0]}), count_width)
+        axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
+        axes.set_xlim(limits)
 
-    canvas = Canvas(figure.title)
-    for index, curve in enumerate(groups.values()):
-        _draw_band(canvas, frame, curve, COLOURS[index % len(COLOURS)])
-    canvas.draw_y_axis(frame, "Survival probability (95% CI)")
-    canvas.annotate(frame, figure.annotation, is_left=True)
-    y = canvas.draw_x_axis(frame, figure.x_label or "Time") + 8
-    canvas.write(MARGIN, y, "Number at risk", font_weight="bold")
-    y += LINE_HEIGHT + 4
-    for index, (lines, curve) in enumerate(zip(labels, groups.values(), strict=True)):
-        colour, dashes = COLOURS[index % len(COLOURS)], DASHES[index % len(DASHES)]
-        start = [_Step(0, 1, 1, 1, None)] if curve[0].time > 0 else []
-        swatch: list[Point] = [(MARGIN, y), (MARGIN + SWATCH_WIDTH, y)]
-        for points in [swatch, *map(frame.place, _trace([(step.time, step.value) for step in start + curve]))]:
-            canvas.draw_line(*points, stroke=colour, stroke_width=1.8, stroke_dasharray=dashes)
-        canvas.write(MARGIN + SWATCH_WIDTH + 6, y, *lines)
-        at_risk = {step.time: format_cell(step.at_risk, "count") for step in curve}
-        for time, _ in across.ticks:
-            canvas.write(frame.to_x(time), y, at_risk.get(time, ""), anchor="middle")
-        y += LINE_HEIGHT * len(lines) + 4
-    return canvas.finish(left + WIDTH + max(count_width / 2, 14), y - LINE_HEIGHT / 2)
-
-
-def _fit_time_axis(times: Sequence[float], count_width: float) -> Axis:
-    """Put ticks only at times of the grid, since the numbers at risk are known only there."""
-    axis = fit_axis(min([0, *times]), max([0, *times]), padded=False, num_steps=7)
-    if {value for value, _ in axis.ticks} <= {0, *times} and count_width < WIDTH / 8:
-        return axis
-    spacing = max([44, count_width, *(measure(f"{time:g}") for time in times)]) + 12
-    chosen = [0.0]
-    for time in times:
-        if (axis.place(time) - axis.place(chosen[-1])) * WIDTH >= spacing:
-            chosen.append(time)
-    return replace(axis, ticks=tuple((time, f"{time:g}") for time in chosen))
+        # The table's positions are shares of the width and the height of the axes.
+        left = -(max(SWATCH_WIDTH + 5 + measure(labels.values()), 75) + count_width / 2 + 8) / WIDTH
+        line = LINE_HEIGHT / HEIGHT
+        y = -line * (axes.get_xlabel().count("\n") + 3.5)
+        axes.text(left, y, "Number at risk", weight="bold", va="center", transform=axes.transAxes)
+        for index, (group, label) in enumerate(labels.items()):
+            style, curve = choose_style(index), rows[groups == group, :4]
+            curve = np.vstack([(0, 1, 1, 1), curve]) if curve[0, 0] > 0 else curve
+            # Each row's values hold until the next time, also if that row's are suppressed.
+            times, (value, low, high) = curve[:, 0].repeat(2)[1:], curve[:, 1:].clip(0, 1).repeat(2, 0)[:-1].T
+            axes.fill_between(times, low, high, color=style["color"], alpha=0.15, linewidth=0)
+            axes.plot(times, value, **style, clip_on=False)
+            height = line * (label.count("\n") + 1.3)
+            y -= height / 2 + (0 if index else 0.65 * line)
+            axes.plot((left, left + SWATCH_WIDTH / WIDTH), (y, y), **style, clip_on=False, transform=axes.transAxes)
+            axes.text(left + (SWATCH_WIDTH + 5) / WIDTH, y, label, va="center", transform=axes.transAxes)
+            for tick in ticks:
+                axes.text(tick, y, counts.get((group, tick), ""), ha="center", va="center")
+            y -= height / 2
+        return render_svg(axes, figure.title)
 
 
-def _draw_band(canvas: Canvas, frame: Frame, curve: Sequence[_Step], colour: str) -> None:
-    lows = _trace([(step.time, None if step.high is None else step.low) for step in curve])
-    highs = _trace([(step.time, None if step.low is None else step.high) for step in curve])
-    for low, high in zip(lows, highs, strict=True):
-        canvas.draw_area(*frame.place([*low, *reversed(high)]), fill=colour, fill_opacity=0.15)
-
-
-def _trace(values: Sequence[tuple[float, float | None]]) -> list[list[Point]]:
-    """Return the corners of a step function, whose values hold until the next time. Each gap starts a new line."""
-    ends = [time for time, _ in values[1:]] + [values[-1][0]]
-    lines = []
-    for _, run in groupby(zip(values, ends, strict=True), key=lambda step: step[0][1] is None):
-        if corners := [(time, value) for (start, value), end in run if value is not None for time in (start, end)]:
-            lines.append(corners)
-    return lines
+def _choose_ticks(times: Sequence[float], count_width: float) -> tuple[tuple[float, float], list[float]]:
+    """Return the limits of the time axis and its ticks. The numbers at risk are known only at ``times``."""
+    axis = fit_axis(times[0], times[-1], padded=False, num_steps=7)
+    ticks = [value for value, _ in axis.ticks]
+    if not set(ticks) <= set(times) or count_width >= WIDTH / 8:
+        spacing, ticks = max(33, count_width, measure(f"{time:g}" for time in times)) + 9, [0.0]
+        for time in times:
+            if (axis.place(time) - axis.place(ticks[-1])) * WIDTH >= spacing:
+                ticks.append(time)
+    return (axis.low, axis.high), ticks

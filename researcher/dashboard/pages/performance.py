@@ -7,11 +7,11 @@ from typing import Any
 
 from ....core.metric_direction import POOLED_PREFIX
 from ....server.api import performance as tables
-from ....web.performance import plot_calibration, plot_roc
+from ....web.axes import fit_axis
 
 
 def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the values of the macro ``performance_cards`` for ``Round.pooled``. Plots are SVG with escaped text."""
+    """Return the values of the macro ``performance_cards`` for ``Round.pooled``."""
     performance, labels = pooled["performance"], pooled.get("labels", run_labels)
     curves = []
     for row in performance.get("classes", ()):
@@ -19,15 +19,8 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
         points = [(1 - one["specificity"]["value"], one["sensitivity"]["value"]) for one in tables.list_roc_points(row)]
         if points:
             auc = f"AUC {tables.format_estimate(row['auc'])}" if row.get("auc") else ""
-            curves.append(
-                (
-                    name,
-                    plot_roc(points[::-1], f"ROC curve of {name}", auc),
-                    tables.tabulate_thresholds(row),
-                )
-            )
+            curves.append((name, [(0, 0), *points[::-1], (1, 1)], auc, tables.tabulate_thresholds(row)))
     bins = [one for one in performance.get("calibration", ()) if one.get("observed")]
-    rates = [(one["predicted"], *(one["observed"][key] for key in ("value", "low", "high"))) for one in bins]
     return {
         "note": f"{tables.describe_intervals(performance)} {tables.SELF_REPORTED}",
         "metrics": tables.tabulate_metrics(tables.list_estimates(performance)),
@@ -35,8 +28,17 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
         "risks": tables.tabulate_risks(performance),
         "is_noisy": performance.get("noisy", False),
         "curves": curves,
-        "calibration": rates and plot_calibration(rates, "Calibration", "", "Predicted probability", "Observed rate"),
+        "calibration": bins and _lay_out_calibration(bins),
     }
+
+
+def _lay_out_calibration(bins: Sequence[tables.Json]) -> dict[str, Any]:
+    """Return arguments of the macro ``chart``. The axes cover only the values that occur."""
+    rows = [(one["predicted"], *(one["observed"][key] for key in ("value", "low", "high"))) for one in bins]
+    rows = [row for row in rows if None not in row[:2]]
+    axis = fit_axis(0, min(max((number for row in rows for number in row if number), default=1), 1))
+    intervals = [(x, low, high) for x, _, low, high in rows if None not in (low, high)]
+    return {"across": axis, "up": axis, "dots": [row[:2] for row in rows], "intervals": intervals}
 
 
 def select_curves(num_points: dict[str, int], pooled: tables.Json | None) -> list[str]:

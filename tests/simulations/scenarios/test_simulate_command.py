@@ -60,7 +60,7 @@ def test_measured_beside_published(tmp_path: Path) -> None:
     assert "Rounds until &lt;half&gt; are known" in text
     assert "<td>3</td>" in text
     assert "<td>not reached</td>" in text
-    assert text.count("<polyline") == 2
+    assert all(f">{name}</text>" in text for name in ("easy", "hopeless"))
     assert text.count("<details>") == 1
 
 

@@ -13,8 +13,9 @@ from foedus.extensions.analytics.analyses.regression.tables import tabulate_fit
 from foedus.extensions.analytics.analyses.results import Heading, Result, Table
 from foedus.extensions.analytics.reports import check_report_folder, format_results, write_report
 from foedus.extensions.analytics.reports.cells import format_cell, format_rows
+from foedus.web.plots import COLOURS
 
-HOSTILE = '=1+1</text></title><script>alert("x")</script>\x1b[2J\u202e\n/../../up'
+HOSTILE = '=1+1</text></title><script>alert("x")</script>\x1b[2J\u202e\n$\\x$/../../up'
 
 
 class Page(HTMLParser):
@@ -37,12 +38,19 @@ def draw(folder, *args, **settings):
     return ElementTree.parse(path).getroot()  # noqa: S314
 
 
-def read_points(element):
-    return [tuple(map(float, point.split(","))) for point in element.get("points").split()]
+def read_points(path):
+    numbers = [float(number) for number in re.findall(r"[-\d.]+", path.get("d", ""))]
+    return list(zip(numbers[::2], numbers[1::2], strict=True))
 
 
 def find_texts(svg):
-    return {text.text: (float(text.get("x")), float(text.get("y")) - 4) for text in svg.findall("{*}text")}
+    texts = [text for text in svg.findall(".//{*}text") if text.get("x")]
+    return {text.text: (float(text.get("x")), float(text.get("y"))) for text in texts}
+
+
+def find_paths(svg, **attributes):
+    paths = [path for path in svg.findall(".//{*}g/{*}path") if attributes.items() <= path.attrib.items()]
+    return [read_points(path) for path in paths if path.get("d")]
 
 
 def read_csv(path):
@@ -129,40 +137,53 @@ def test_an_unusable_folder_is_found_beforehand(tmp_path):
 
 def test_forest_plot_places_ratios_on_a_logarithmic_axis(tmp_path):
     svg = draw(tmp_path, "forest", [("a", 2.0, 0.5, 5.0), ("b", 3.0, 0.2, 4.0)])
-    texts, marker = find_texts(svg), svg.findall("{*}rect")[1]
+    texts, marker = find_texts(svg), svg.findall(".//{*}use")[-2]
     one, two = texts["1"][0], texts["2"][0]
-    assert float(marker.get("x")) + 3 == pytest.approx(two, abs=0.02)
+    assert float(marker.get("x")) == pytest.approx(two)
     interval = [one + (two - one) * math.log2(ratio) for ratio in (0.5, 5)]
-    assert [x for x, _ in read_points(svg.findall("{*}polyline")[1])] == pytest.approx(interval, abs=0.05)
+    assert [x for x, _ in find_paths(svg, stroke="#000000")[0]] == pytest.approx(interval)
     assert "2.00 (0.50 to 5.00)" in texts
+
+
+@pytest.mark.parametrize(("low", "high"), [(0.45, 1.3), (0.34, 1.0), (1.0, 2.99), (1e-9, 1e9)])
+def test_a_forest_plot_of_ratios_has_positive_ticks_within_the_limit(tmp_path, low, high):
+    texts = find_texts(draw(tmp_path, "forest", [("a", 1.0, low, high)]))
+    ticks = [float(text) for text in texts if re.fullmatch(r"[\d.]+", text)]
+    assert 0.01 <= min(ticks) <= max(low, 0.01)
+    assert min(high, 100) <= max(ticks) <= 100
 
 
 def test_survival_curves_are_steps_that_end_where_values_are_suppressed(tmp_path):
     svg = draw(tmp_path, "survival", CURVES)
     texts = find_texts(svg)
-    curves = [read_points(line) for line in svg.findall("{*}polyline") if line.get("stroke") != "black"]
-    (start, _), (_, top) = curves[1][0], texts["1"]
-    year, end, lower = texts["12"][0], texts["24"][0], texts["0.8"][1]
-    assert curves[1][:4] == [(start, top), (year, top), (year, lower), (end, lower)]
-    assert (len(curves[1]), len(curves[3])) == (6, 4)
-    assert (texts["1,200"][0], texts["900"], texts["–"]) == (
-        start,
-        (year, texts["placebo"][1]),
-        (end, texts["drug"][1]),
-    )
-    assert len(svg.findall("{*}polygon")) == 2
+    (placebo, _), (drug, _) = (find_paths(svg, stroke=colour, fill="none") for colour in COLOURS[:2])
+    (start, top), year, end = placebo[0], texts["12"][0], texts["24"][0]
+    height = texts["0.0"][1] - texts["1.0"][1]
+
+    def measure(points):
+        return [(round(24 * (x - start) / (end - start)), round(1 - (y - top) / height, 3)) for x, y in points]
+
+    assert measure(placebo) == [(0, 1), (12, 1), (12, 0.8), (24, 0.8), (24, 0.5)]
+    assert measure(drug) == [(0, 1), (12, 1), (12, 0.9), (24, 0.9)]
+    assert [texts[count][0] for count in ("1,200", "900", "–")] == pytest.approx([start, year, end])
+    assert [texts["900"][1], texts["–"][1]] == pytest.approx([texts["placebo"][1], texts["drug"][1]], abs=1)
+    (band,) = (use for use in svg.findall(".//{*}use") if use.get("fill") == COLOURS[1])
+    outline = svg.find(f".//*[@id='{band.get('{http://www.w3.org/1999/xlink}href')[1:]}']")
+    corners = [(x + float(band.get("x")), y + float(band.get("y"))) for x, y in read_points(outline)]
+    assert {(24, 0.75), (24, 0.95)} <= set(measure(corners))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value", [None, "text", 0, -1.0, 5e-324, 1e-30, 1e30, 1.7e308, 10**400], ids=lambda v: str(v)[:9]
 )
 def test_any_value_is_drawn_inside_its_figure(tmp_path, value):
-    for kind, width in ("forest", 4), ("survival", 6), ("roc", 4), ("calibration", 4):
-        for rows, is_ratio in ([], True), ([[value] * width], True), ([[value] * width, [1] * width], False):
+    for kind, size in ("forest", 4), ("survival", 6), ("roc", 4), ("calibration", 4):
+        for rows, is_ratio in ([], True), ([[value] * size], True), ([[value] * size, [1] * size], False):
             svg = draw(tmp_path, kind, rows, is_ratio=is_ratio)
-            for x, y in (point for shape in svg if shape.get("points") for point in read_points(shape)):
-                assert 0 <= x <= int(svg.get("width"))
-                assert 0 <= y <= int(svg.get("height"))
+            width, height = (math.ceil(float(one)) for one in svg.get("viewBox").split()[2:])
+            assert all(0 <= x <= width and 0 <= y <= height for path in find_paths(svg) for x, y in path)
+            assert height < 500
 
 
 @pytest.mark.parametrize(
