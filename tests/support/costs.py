@@ -20,7 +20,7 @@ SERVICES = {"postgres", "seaweedfs"}  # fixtures
 # ``make test`` does not install these, so a module that imports one has no quick test.
 OTHER_LIBRARIES = re.compile(
     r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|expecttest|grimp|huggingface\w*|'
-    r"lifelines|lightning|matplotlib|mlflow|monai|nbclient|nbformat|nibabel|obstore|onnx\w*|openpyxl|peft|PIL|playwright|"
+    r"lifelines|lightning|mlflow|monai|nbclient|nbformat|nibabel|obstore|onnx\w*|openpyxl|peft|PIL|playwright|"
     r"ray|statsmodels|tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
     re.MULTILINE,
 )
