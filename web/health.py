@@ -62,20 +62,21 @@ class HealthPages(ThreadingTCPServer):
             self._slots.acquire(timeout=EXCHANGE_SECONDS)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if self._slots.acquire(timeout=EXCHANGE_SECONDS):
+        if self._slots.acquire(timeout=2 * EXCHANGE_SECONDS):  # it fails only if the pages themselves hang
             super().process_request(request, client_address)
         else:
-            self.shutdown_request(request)
+            self.close_request(request)
+
+    def shutdown_request(self, request: Any) -> None:
+        super().shutdown_request(request)
+        self._slots.release()
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         deadline = threading.Timer(EXCHANGE_SECONDS, _disconnect, [request])
-        try:
-            deadline.start()
-            with suppress(OSError):  # the client has gone
-                super().finish_request(request, client_address)
-        finally:
-            deadline.cancel()
-            self._slots.release()
+        deadline.start()
+        with suppress(OSError):  # the client has gone
+            super().finish_request(request, client_address)
+        deadline.cancel()
 
 
 class _Handler(BaseHTTPRequestHandler):
