@@ -32,6 +32,7 @@ from .storage.committee import CommitteeRecords
 from .storage.database import Store
 from .storage.deletion import finish_deletions
 from .storage.gossip import GossipRecords
+from .storage.needed_blobs import BlobCollector
 from .storage.objects.files import StateFiles
 from .storage.participations import ParticipationRecords
 from .storage.queries import QueryRecords
@@ -61,7 +62,7 @@ def build_federation(
     clock, inbox = files.adapt_clock(clock), Inbox(private_folder(home.inbox), files)
     registry = Registry(store, clock)
     rosters = Rosters(store, clock, registry, config.federation)
-    runs = RunRecords(store, clock)
+    runs, blobs = RunRecords(store, clock), Blobs(private_folder(home.blobs), files)
     metrics = new_metrics(__version__)
     fed = Federation(
         config=config,
@@ -79,7 +80,8 @@ def build_federation(
         registry=registry,
         rosters=rosters,
         identity=ServerIdentity(home, config.federation, clock, files),
-        blobs=Blobs(private_folder(home.blobs), files),
+        blobs=blobs,
+        blob_collector=BlobCollector(store, blobs),
         inbox=inbox,
         sessions=Sessions(),
         secagg=SecAggSessions(SecAggRecords(store), rosters, registry),

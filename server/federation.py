@@ -36,6 +36,7 @@ from .sessions import LiveSession, Sessions
 from .storage.blobs import Blobs, Inbox
 from .storage.committee import CommitteeRecords
 from .storage.gossip import GossipRecords
+from .storage.needed_blobs import BlobCollector
 from .storage.participations import ParticipationRecords
 from .storage.queries import QueryRecords
 from .storage.records import Run, RunState
@@ -91,6 +92,7 @@ class Federation:
     signatures: SignatureRecords
     identity: ServerIdentity
     blobs: Blobs
+    blob_collector: BlobCollector
     inbox: Inbox
     sessions: Sessions
     collector: Collector

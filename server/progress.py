@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+from typing import Any
+
+from sqlalchemy import Select, and_, func, select
 
 from ..protos.assignments import PHASES
 from ..protos.messages import Phase, Work
@@ -13,7 +16,9 @@ from .monitoring.activity.queries import parse_activities
 from .rounds.assignments import list_open_work
 from .rounds.buffer import list_training, make_training_work
 from .rounds.queued_sites import select_queued
-from .storage.database import Row
+from .storage.audit_log import read_head
+from .storage.database import Row, matching
+from .storage.database.schema import PARTICIPATIONS, TIMELINES
 from .storage.records import EXCLUDED, Round, RoundState, Run, RunState, Verdict
 
 MAX_SITES = 10_000
@@ -25,10 +30,8 @@ def describe_progress(fed: Federation, run: Run) -> pb.RunProgress:
     """Return a run's progress, without the field ``run``. See ``RunProgress`` in ``operations.proto``."""
     fed.activity.flush()
     store, round = fed.runs.store, fed.rounds.last(run.id)
-    ((timed, entries),) = store.query(
-        "SELECT (SELECT max(round) FROM timelines WHERE run = ?), (SELECT max(seq) FROM events)", run.id
-    )
-    revision = f"{fed.started}/{entries}/{fed.activity.num_batches}"
+    ((timed,),) = store.query(lambda: select(func.max(TIMELINES.c.round)).where(matching(TIMELINES, "run")), run=run.id)
+    revision = f"{fed.started}/{read_head(store)[0]}/{fed.activity.num_batches}"
     progress = pb.RunProgress(unix_seconds=fed.clock.now(), timed_round=timed, revision=revision)
     if round is None:
         return progress
@@ -78,16 +81,25 @@ def _find_collection(fed: Federation, run: Run, work: Work) -> object:
 
 def _list_latest_work(fed: Federation, run: Run, round: Round) -> dict[str, Row]:
     """Return each site's latest participation in a round. An asynchronous run also has open ones of earlier rounds."""
-    sql = (
-        "SELECT site, phase, verdict, code, activities FROM participations LEFT JOIN timelines "
-        "USING (run, round, phase, site) WHERE run = ? AND round = ?"
-    )
-    rows = fed.runs.store.query(f"{sql} ORDER BY site", run.id, round.number)
+    rows = fed.runs.store.query(_select_work, run=run.id, round=round.number)
     rows.sort(key=lambda row: _ORDER.index(row["phase"]))
     if run.plan.buffer is not None and not run.state.terminal:
         for number, part in list_training(fed, run):
-            rows += fed.runs.store.query(f"{sql} AND phase = ? AND site = ?", run.id, number, part.phase, part.site)
+            rows += fed.runs.store.query(
+                lambda: _select_work("phase", "site"), run=run.id, round=number, phase=part.phase, site=part.site
+            )
     return {row["site"]: row for row in rows}
+
+
+def _select_work(*filters: str) -> Select[*tuple[Any, ...]]:
+    part = PARTICIPATIONS.c
+    is_same = and_(*(key == part[key.name] for key in TIMELINES.primary_key))
+    found = select(part.site, part.phase, part.verdict, part.code, TIMELINES.c.activities)
+    return (
+        found.outerjoin_from(PARTICIPATIONS, TIMELINES, is_same)
+        .where(matching(PARTICIPATIONS, "run", "round", *filters))
+        .order_by(part.site)
+    )
 
 
 def _describe_site(fed: Federation, run: Run, row: Row, awaited: bool) -> pb.SiteProgress:

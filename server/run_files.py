@@ -15,6 +15,7 @@ from ..protos.messages import Work
 from .federation import Federation
 from .storage.bases import fetch_model
 from .storage.blobs import BlobPins
+from .storage.database.schema import BASE_BLOBS
 from .storage.records import ALIVE, Run
 
 
@@ -34,7 +35,7 @@ async def fetch_models(fed: Federation, pins: BlobPins, run: Run) -> None:
     """Fetch a run's models, states and patches, or raise Corrupt if one that training needs is lost."""
     if not fed.blobs.files.is_cache:
         return
-    base = {row[0] for row in fed.runs.store.query("SELECT sha256 FROM base_blobs WHERE run = ?", run.id)}
+    base = {row[0] for row in fed.runs.store.select(BASE_BLOBS, "sha256", run=run.id)}
     errors = await pins.try_fetch(fed.runs.blobs_in_use(run.id) - base)
     last = fed.rounds.last(run.id)
     if run.best_sha256 not in (run.initial_sha256, *(last.latest if last else ())):

@@ -6,9 +6,13 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from sqlalchemy import select
+
 from ..errors import ConfigError, Corrupt, NotFound, StorageUnavailable
 from .federation import Federation
 from .storage.bases import fetch_model, hash_whole, holds_base
+from .storage.database import matching
+from .storage.database.schema import BASE_BLOBS
 
 DIGESTS_KEPT = 256
 
@@ -16,7 +20,7 @@ DIGESTS_KEPT = 256
 async def map_to_whole_digests(fed: Federation, run: str, stored: Iterable[str]) -> dict[str, str]:
     """Return the digest of the whole file of each of a run's round files whose base is at hand and intact."""
     whole: dict[str, str] = {}
-    if not fed.runs.store.query("SELECT 1 FROM base_blobs WHERE run = ? LIMIT 1", run):
+    if not fed.runs.store.query(lambda: select(1).where(matching(BASE_BLOBS, "run")).limit(1), run=run):
         return whole
     for sha256 in set(filter(None, stored)):
         # A run must stay visible if its models are damaged or out of reach.

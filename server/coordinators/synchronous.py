@@ -78,7 +78,7 @@ async def store_model(
         outcome = Outcome.REJECTED if part.site in excluded else Outcome.COUNTED
         fed.sessions.send(part.site, Release(Work(run.id, number, Phase.TRAIN), outcome, scores[part.site].reason))
     fed.metrics.count_excluded(run.plan.aggregator.name, len(excluded))
-    fed.blobs.keep_only(fed.runs.blobs_in_use())
+    fed.blob_collector.collect()
     get_protection(fed, round.protection).forget(run, round.number)
     if run.plan.buffer is not None and not run.plan.mode.hides_updates:
         delete_aggregated(fed, run, round, run.plan.buffer)

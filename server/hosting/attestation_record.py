@@ -8,15 +8,19 @@ from __future__ import annotations
 import hashlib
 import json
 
+from sqlalchemy import select
+
 from ...errors import ConfigError
 from ..config import AttestationSettings
 from ..storage.audit_log import append_event
 from ..storage.database import Store
+from ..storage.database.schema import EVENTS
 
 
 def record_attestation_settings(store: Store, settings: AttestationSettings | None, now: float) -> None:
     """Log a change of the settings. Raise ConfigError if they are missing although attestation was required."""
-    rows = store.query("SELECT fields FROM events WHERE name = 'attestation_configured' ORDER BY seq DESC LIMIT 1")
+    entries = select(EVENTS.c.fields).where(EVENTS.c.name == "attestation_configured")
+    rows = store.query(entries.order_by(EVENTS.c.seq.desc()).limit(1))
     recorded = json.loads(rows[0]["fields"]) if rows else {}
     if settings is None:
         if recorded.get("required"):

@@ -19,6 +19,7 @@ from ...errors import ConfigError, NotFound
 from ...privacy.pki.certificates import fingerprint
 from ..config import URL_VARIABLES, ServerConfig, ServerHome
 from ..storage.database import Store, open_store
+from ..storage.database.schema import BINDING
 from ..storage.objects.client import ObjectClient
 from ..storage.objects.location import parse_location
 
@@ -61,17 +62,17 @@ def new_binding(home: ServerHome, config: ServerConfig) -> Binding:
 
 def read_binding(store: Store) -> Binding | None:
     """Return a database's binding, if it has one. The database may be empty or have an old schema."""
-    if "binding" not in store.list_tables():
+    if BINDING.name not in store.list_tables():
         return None
-    rows = store.query("SELECT id, federation, authority_sha256, database_name, storage_name FROM binding")
+    rows = store.select(BINDING)
     return Binding(*rows[0]) if rows else None
 
 
 def write_binding(store: Store, binding: Binding) -> None:
     """Set a database's binding."""
     with store.transaction("recording the location of the state") as db:
-        db.execute("DELETE FROM binding")
-        db.execute("INSERT INTO binding VALUES (?, ?, ?, ?, ?)", astuple(binding))
+        db.delete(BINDING)
+        db.insert(BINDING, **dict(zip(BINDING.c.keys(), astuple(binding), strict=True)))
 
 
 def read_marker(client: ObjectClient) -> Marker | None:

@@ -26,7 +26,8 @@ from ...protos.address import split_address
 from ..config import URL_VARIABLES, ServerConfig, ServerHome
 from ..storage.audit_log import verify_audit_log
 from ..storage.database import Store, open_store
-from ..storage.database.tables import copy_tables, list_schema, read_rows
+from ..storage.database.schema import METADATA
+from ..storage.database.transfer import copy_tables, read_rows
 from ..storage.objects.bulk import BLOBS, list_state_files, upload_state
 from ..storage.objects.catalog import Catalog
 from ..storage.objects.client import ObjectClient
@@ -119,7 +120,7 @@ def migrate_home(
 
 def verify_copy(source: Store, target: Store) -> None:
     """Compare the type and value of every field of every row, or raise Corrupt. Values are secret, and not shown."""
-    for table in list_schema():
+    for table in METADATA.sorted_tables:
         for number, (old, new) in enumerate(zip_longest(read_rows(source, table), read_rows(target, table)), 1):
             if old is None or new is None or [(type(v), v) for v in old] != [(type(v), v) for v in new]:
                 raise Corrupt(

@@ -5,10 +5,13 @@ from __future__ import annotations
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
+from sqlalchemy import select
+
 from ...errors import ConfigError, FoedusError
 from ..config import ServerConfig, ServerHome
 from ..storage.database import Store, open_store
-from ..storage.database.tables import drop_tables, list_schema
+from ..storage.database.schema import METADATA
+from ..storage.database.transfer import drop_tables
 from ..storage.objects.client import ObjectClient
 from .binding import (
     MARKER,
@@ -93,9 +96,9 @@ def _require_unused(store: Store, owner: Binding | None) -> Binding | None:
         if owner is None or binding.id != owner.id or binding.database:
             raise ConfigError(f"{name} is not empty: it holds the federation {binding.federation}", hint=hint)
         return binding
-    ours = {table.name for table in list_schema()} if store.read_version() else set()
+    ours = dict(METADATA.tables) if store.read_version() else {}
     for table in store.list_tables():
-        if table not in ours or store.query(f"SELECT 1 FROM {table} LIMIT 1"):  # noqa: S608  (our own tables)
+        if table not in ours or store.query(select(1).select_from(ours[table]).limit(1)):
             raise ConfigError(f"{name} is not empty: it has the table {table!r}", hint=hint)
     return None
 

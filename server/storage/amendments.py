@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from sqlalchemy import bindparam, case, update
+
 from ...core.notice import Notice
 from ...errors import RunStateError
 from ...plan import Cohort, Plan
 from ...protos.messages import Work
 from .audit_log import append_event
-from .database import Connection
+from .database import Connection, matching
+from .database.schema import PARTICIPATIONS, ROUNDS, RUNS
+from .participations import locate
 from .records import REMOVED, Run
 from .run_sites import add_site, remove_site
 from .runs import RunRecords, insert_notice
@@ -69,24 +73,33 @@ def save_amendment(runs: RunRecords, id: str, record: AmendmentRecord) -> Run:
     """Store and audit an amendment, and return the run. Raise RunStateError if the run has finished or was stopped."""
     with runs.store.transaction(f"amending run {id}") as db:
         changed = db.execute(
-            "UPDATE runs SET plan_json = ?, reason = CASE WHEN state = 'running' THEN '' ELSE reason END "
-            "WHERE id = ? AND state NOT IN ('finished', 'stopped') AND deletion = ''",
-            (record.plan.model_dump_json(), id),
+            lambda: (
+                update(RUNS)
+                .where(matching(RUNS, "id", deletion=""), RUNS.c.state.not_in(("finished", "stopped")))
+                .values(plan_json=bindparam("plan"), reason=case((RUNS.c.state == "running", ""), else_=RUNS.c.reason))
+            ),
+            id=id,
+            plan=record.plan.model_dump_json(),
         ).rowcount
         if not changed:
             raise RunStateError(f"run {id} has ended")
         if record.sets_quorum:
-            db.execute("UPDATE runs SET waits_for_all = 0 WHERE id = ?", (id,))
+            db.update(RUNS, {"id": id}, waits_for_all=0)
         for site in record.added:
             add_site(db, id, site, record.first_round)
         for site in record.removed:
             remove_site(db, id, site)
         # With a code, "absent" also refuses an upload that is already under way.
-        db.executemany(
-            "UPDATE participations SET verdict = 'absent', code = ?, reason = ?, sha256 = NULL, contribution = NULL "
-            "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-            [(REMOVED, REMOVED_REASON, id, work.round, work.phase, site) for work, site in record.cancelled],
-        )
+        for work, site in record.cancelled:
+            db.update(
+                PARTICIPATIONS,
+                locate(work, site),
+                verdict="absent",
+                code=REMOVED,
+                reason=REMOVED_REASON,
+                sha256=None,
+                contribution=None,
+            )
         if record.round is not None:
             _change_round(db, id, record.round)
         insert_notice(db, id, record.notice)
@@ -96,11 +109,10 @@ def save_amendment(runs: RunRecords, id: str, record: AmendmentRecord) -> Run:
 
 
 def _change_round(db: Connection, run: str, change: RoundChange) -> None:
-    key = (run, change.number)
+    key = {"run": run, "number": change.number}
     if change.sizes is not None:
-        db.execute("UPDATE rounds SET target = ?, quorum = ? WHERE run = ? AND number = ?", (*change.sizes, *key))
+        db.update(ROUNDS, key, target=change.sizes[0], quorum=change.sizes[1])
     if change.ends_attempt:
-        db.execute("UPDATE rounds SET reason = ? WHERE run = ? AND number = ?", (ATTEMPT_ENDED, *key))
+        db.update(ROUNDS, key, reason=ATTEMPT_ENDED)
     if change.opened_with is not None:
-        sql = "UPDATE rounds SET opened_with = ? WHERE run = ? AND number = ?"
-        db.execute(sql, (change.opened_with.model_dump_json(), *key))
+        db.update(ROUNDS, key, opened_with=change.opened_with.model_dump_json())

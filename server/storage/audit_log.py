@@ -16,8 +16,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from sqlalchemy import ColumnElement, FromClause, Select, bindparam, func, select
+
 from ...errors import Corrupt
-from .database import Connection, Store
+from .database import Connection, Store, json_value
+from .database.schema import EVENTS
 
 GENESIS = "0" * 64  # the previous digest of the first entry
 SERVER = "server"
@@ -44,7 +47,7 @@ def append_event(db: Connection, unix_seconds: float, name: str, fields: Mapping
     named = {"actor": actor if task is _find_task() else SERVER, **fields}
     text = json.dumps(named, sort_keys=True, separators=(",", ":"), default=str)
     digest = _digest(previous, unix_seconds, name, text)
-    db.execute("INSERT INTO events VALUES (?, ?, ?, ?, ?)", (seq + 1, unix_seconds, name, text, digest))
+    db.insert(EVENTS, seq=seq + 1, unix_seconds=unix_seconds, name=name, fields=text, digest=digest)
     db.cache.put("events", {"head": (seq + 1, digest)})
 
 
@@ -52,11 +55,23 @@ def read_head(db: Connection | Store) -> tuple[int, str]:
     """Return the number and digest of the last entry."""
 
     def load() -> tuple[int, str]:
-        sql = "SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1"
-        rows = db.query(sql) if isinstance(db, Store) else db.execute(sql).fetchall()
+        rows = db.query(_select_head) if isinstance(db, Store) else db.execute(_select_head).fetchall()
         return (rows[0]["seq"], rows[0]["digest"]) if rows else (0, GENESIS)
 
     return db.cache.get("events", "head", load)
+
+
+def concerns_run(events: FromClause = EVENTS) -> ColumnElement[bool]:
+    """Return the condition that an entry is about the run in the parameter ``run``."""
+    return json_value(events.c.fields, "run") == bindparam("run")
+
+
+def in_history_of_run() -> ColumnElement[bool]:
+    """Like ``concerns_run``, but let a query that needs all such entries skip those from before the run."""
+    first = EVENTS.alias("creation")
+    created = select(first.c.seq).where(first.c.name == "run_created", concerns_run(first))
+    start = func.coalesce(created.order_by(first.c.seq.desc()).limit(1).scalar_subquery(), 0)
+    return (EVENTS.c.seq >= start) & concerns_run()
 
 
 def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
@@ -68,7 +83,7 @@ def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
         Corrupt: The chain is broken or does not contain ``noted``.
     """
     head, count, found = GENESIS, 0, noted == GENESIS
-    for row in store.query("SELECT * FROM events ORDER BY seq"):
+    for row in store.select(EVENTS):
         head = _digest(head, row["unix_seconds"], row["name"], row["fields"])
         if head != row["digest"]:
             raise Corrupt(
@@ -79,6 +94,10 @@ def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
     if not found:
         raise Corrupt(f"none of the audit log's {count} entries has the digest {noted[:12]}… given with --noted")
     return count, head
+
+
+def _select_head() -> Select[int, str]:
+    return select(EVENTS.c.seq, EVENTS.c.digest).order_by(EVENTS.c.seq.desc()).limit(1)
 
 
 def _find_task() -> object:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ...core.files import sha256_file
 from ...errors import ConfigError, Corrupt
@@ -14,7 +15,9 @@ from ...models.frozen_base import Manifest, Raw
 from ...models.layout import Role, stored_bytes
 from ...models.modelfile import ModelFile, has_large_base, hash_blocks, header, partial_header, read_manifest_digest
 from .blobs import BlobPins, Blobs, FileSlice, WrittenFile, hashed_file
-from .database import Store
+
+if TYPE_CHECKING:
+    from .database import Store
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +78,11 @@ def require_no_model_as_tensor(store: Store, split: SplitModel) -> None:
 
     Every operator can read those digests, and the submitter could then fetch that model as a part of its own.
     """
+    from .database.schema import ROUNDS, RUNS  # the client also imports this module, and needs no SQLAlchemy
+
     if split.manifest is None:
         return
-    rows = store.query("SELECT initial_sha256 FROM runs UNION SELECT model_sha256 FROM rounds")
+    rows = [*store.select(RUNS, "initial_sha256"), *store.select(ROUNDS, "model_sha256")]
     models = {sha256 for (sha256,) in rows}
     for name, sha256 in split.manifest.digests.items():
         if sha256 in models:

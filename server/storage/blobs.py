@@ -40,12 +40,16 @@ class Blobs:
     """A folder of atomically written files, each named by the hex SHA-256 of its content.
 
     The blobs of live runs are local, except for frozen tensors. Any other must be fetched through ``pin`` first.
+
+    Attributes:
+        candidates: The blobs that may be obsolete: those that were added, pinned or given up since the last removal.
     """
 
     folder: Path
     files: StateFiles = field(default_factory=StateFiles, compare=False, repr=False)
+    candidates: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     _pinned: Counter[str] = field(default_factory=Counter, init=False, compare=False, repr=False)
-    # The digests that each call of ``keep_only`` will delete after the next flush.
+    # The digests that each removal will delete after the next flush.
     _doomed: dict[object, set[str]] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def path(self, sha256: str) -> Path:
@@ -107,9 +111,15 @@ class Blobs:
 
     def keep_only(self, wanted: Set[str], then: Callable[[], object] | None = None) -> None:
         """Remove every blob that is neither wanted nor pinned, after the next flush. Call ``then`` if that succeeds."""
-        names = {path.name for path in (*self.folder.iterdir(), *self.files.list_remote(self.folder))}
-        doomed = {name for name in names if name not in wanted and "." not in name and name not in self._pinned}
+        self.candidates.update(path.name for path in (*self.folder.iterdir(), *self.files.list_remote(self.folder)))
+        self.remove_candidates(wanted, then)
+
+    def remove_candidates(self, wanted: Set[str], then: Callable[[], object] | None = None) -> None:
+        """Like ``keep_only``, but consider only the ``candidates``, without listing the folder."""
+        unwanted = {name for name in self.candidates if name not in wanted and name.isalnum()}
+        doomed = unwanted - self._pinned.keys()
         self.files.release(self.folder / name for name in doomed)
+        self.candidates.intersection_update(unwanted - doomed)
 
         def delete() -> None:
             with storage_errors("removing obsolete models"):
@@ -129,7 +139,7 @@ class Blobs:
 
     @contextmanager
     def protect(self, digests: Set[str]) -> Iterator[None]:
-        """Exempt blobs from ``keep_only`` during the block, including a call that still awaits its flush."""
+        """Exempt blobs from removal during the block, including one that still awaits its flush."""
         self._spare(digests)
         self._pinned.update(digests)
         try:
@@ -141,6 +151,7 @@ class Blobs:
                     del self._pinned[sha256]
 
     def _spare(self, digests: Set[str]) -> None:
+        self.candidates.update(digests)
         for doomed in self._doomed.values():
             doomed -= digests
 

@@ -12,14 +12,17 @@ from dataclasses import asdict, dataclass
 from functools import lru_cache
 from typing import Final
 
+from sqlalchemy import select
+
 from ...core.clock import Clock
 from ...errors import InvalidUpdate, NotFound
 from ...privacy.committee.protocol.descriptor import RULE_VERSION, RoundDescriptor, Stage
 from ...privacy.committee.protocol.header import ContributionHeader
 from ...protos.messages import Phase, Work
-from .audit_log import append_event
-from .database import Connection, Store
-from .participations import mark_absent, mark_rejected
+from .audit_log import append_event, in_history_of_run
+from .database import Connection, Store, Upsert, given
+from .database.schema import COMMITTEE_FAILURES, COMMITTEE_STAGES, EVENTS, PARTICIPATIONS, ROUNDS
+from .participations import locate, mark_absent, mark_rejected
 
 _STAGE_FORMAT: Final = 2  # in the column "version". The members did not check the limits of a stage that has 1.
 
@@ -69,12 +72,8 @@ class CommitteeRecords:
 
     def find(self, run: str, number: int) -> CommitteeStage | None:
         """Return the current stage of a round, or None if it has none or is over."""
-        rows = self.store.query(
-            "SELECT descriptor, roster_version, attempt, uploads, ranged, version, range_attempt "
-            "FROM committee_stages WHERE run = ? AND round = ?",
-            run,
-            number,
-        )
+        columns = ("descriptor", "roster_version", "attempt", "uploads", "ranged", "version", "range_attempt")
+        rows = self.store.select(COMMITTEE_STAGES, *columns, run=run, round=number)
         return _parse_stage(*tuple(rows[0])) if rows else None
 
     def current(self, run: str, number: int) -> CommitteeStage:
@@ -86,12 +85,12 @@ class CommitteeRecords:
 
     def list_descriptors(self) -> list[RoundDescriptor]:
         """Return the descriptors of the current stages of all runs."""
-        rows = self.store.query("SELECT run, round FROM committee_stages")
+        rows = self.store.select(COMMITTEE_STAGES, "run", "round")
         return [self.current(row["run"], row["round"]).descriptor for row in rows]
 
     def has_rounds(self) -> bool:
         """Return whether any run has opened a committee round."""
-        return bool(self.store.query("SELECT 1 FROM rounds WHERE protection = 'committee' LIMIT 1"))
+        return bool(self.store.query(lambda: select(1).where(ROUNDS.c.protection == "committee").limit(1)))
 
     def open(
         self, descriptor: RoundDescriptor, roster_version: int, attempt: int, range_attempt: int
@@ -101,30 +100,28 @@ class CommitteeRecords:
         before = self.find(run, number)
         with self.store.transaction(f"opening a committee stage in round {number} of run {run}") as db:
             db.execute(
-                "INSERT INTO committee_stages VALUES (?, ?, ?, ?, ?, NULL, 0, '[]', ?, ?) ON CONFLICT (run, round) "
-                "DO UPDATE SET descriptor = excluded.descriptor, roster_version = excluded.roster_version, "
-                "attempt = excluded.attempt, version = excluded.version, range_attempt = excluded.range_attempt",
-                (run, number, descriptor.to_bytes(), roster_version, attempt, _STAGE_FORMAT, range_attempt),
+                _open_stage,
+                run=run,
+                round=number,
+                descriptor=descriptor.to_bytes(),
+                roster_version=roster_version,
+                attempt=attempt,
+                range_attempt=range_attempt,
             )
+            key, asked = locate(Work(run, number, Phase.TRAIN)), {"verdict": "asked", "code": "", "reason": ""}
             if before is not None and before.is_retired:  # sites that refused it may accept this one
-                sql = "UPDATE participations SET verdict = 'asked', code = '', reason = '' WHERE run = ? AND round = ? "
-                db.execute(sql + "AND phase = 'train' AND verdict = 'refused'", (run, number))
+                db.update(PARTICIPATIONS, key | {"verdict": "refused"}, **asked)
             if before is not None and before.descriptor.has_public_ranges:  # other ranges may fit those updates
-                sql = "UPDATE participations SET verdict = 'asked', code = '', reason = '' WHERE run = ? AND round = ? "
-                db.execute(sql + "AND phase = 'train' AND code = ?", (run, number, InvalidUpdate.__name__))
+                db.update(PARTICIPATIONS, key | {"code": InvalidUpdate.__name__}, **asked)
             if before is None or before.is_retired or before.descriptor.digest != descriptor.digest:
                 self._request_contributions(db, descriptor)
         return self.current(run, number)
 
     def list_contributions(self, run: str, number: int) -> dict[str, ContributionHeader]:
         """Return the headers of the current stage's accepted contributions, sorted by site name."""
-        rows = self.store.query(
-            "SELECT site, contribution FROM participations WHERE run = ? AND round = ? AND phase = 'train' "
-            "AND verdict = 'accepted' AND contribution IS NOT NULL ORDER BY site",
-            run,
-            number,
-        )
-        return {row["site"]: ContributionHeader.from_bytes(row["contribution"]) for row in rows}
+        key = locate(Work(run, number, Phase.TRAIN))
+        rows = self.store.select(PARTICIPATIONS, "site", "contribution", **key, verdict="accepted")
+        return {site: ContributionHeader.from_bytes(header) for site, header in rows if header is not None}
 
     def fix_uploads(
         self,
@@ -139,11 +136,9 @@ class CommitteeRecords:
         """
         encoded = json.dumps({site: header.to_bytes().hex() for site, header in uploads.items()}, sort_keys=True)
         with self.store.transaction(f"fixing the committee's uploads in round {work.round} of run {work.run}") as db:
-            db.execute(
-                "UPDATE committee_stages SET uploads = ? WHERE run = ? AND round = ?",
-                (encoded, work.run, work.round),
-            )
-            _ask_again(db, work, absent)
+            db.update(COMMITTEE_STAGES, {"run": work.run, "round": work.round}, uploads=encoded)
+            for site in absent:
+                _ask_again(db, work, site)
             mark_absent(db, work, absent)
             fields = {"run": work.run, "round": work.round, "sites": sorted(uploads)}
             append_event(db, self.clock.now(), "round_uploads_fixed", fields)
@@ -160,9 +155,12 @@ class CommitteeRecords:
         """
         work = Work(descriptor.run, descriptor.round, Phase.TRAIN)
         with self.store.transaction(f"recording the ranges of round {work.round} of run {work.run}") as db:
-            db.execute(
-                "UPDATE committee_stages SET descriptor = ?, uploads = NULL, ranged = ? WHERE run = ? AND round = ?",
-                (descriptor.to_bytes(), json.dumps(sorted(ranged)), work.run, work.round),
+            db.update(
+                COMMITTEE_STAGES,
+                {"run": work.run, "round": work.round},
+                descriptor=descriptor.to_bytes(),
+                uploads=None,
+                ranged=json.dumps(sorted(ranged)),
             )
             self._request_contributions(db, descriptor)
             mark_rejected(db, work, InvalidUpdate.__name__, dropped)
@@ -170,28 +168,25 @@ class CommitteeRecords:
 
     def discard_uploads(self, descriptor: RoundDescriptor, reason: str) -> None:
         """Fail the attempt and reopen its stage, after the members declined to compute on the fixed uploads."""
-        key = (descriptor.run, descriptor.round)
-        with self.store.transaction(f"reopening round {descriptor.round} of run {descriptor.run}") as db:
-            db.execute("UPDATE committee_stages SET uploads = NULL WHERE run = ? AND round = ?", key)
-            sql = "UPDATE rounds SET state = 'collecting', reason = ? WHERE run = ? AND number = ?"
-            db.execute(sql, (reason, *key))
+        run, number = descriptor.run, descriptor.round
+        with self.store.transaction(f"reopening round {number} of run {run}") as db:
+            db.update(COMMITTEE_STAGES, {"run": run, "round": number}, uploads=None)
+            db.update(ROUNDS, {"run": run, "number": number}, state="collecting", reason=reason)
             self._request_contributions(db, descriptor)
 
     def forget(self, run: str, number: int) -> None:
         """Delete the stages and contribution headers of a run's rounds up to ``number``."""
-        if not self.store.query("SELECT 1 FROM committee_stages WHERE run = ? AND round <= ?", run, number):
+        ended = [round for (round,) in self.store.select(COMMITTEE_STAGES, "round", run=run) if round <= number]
+        if not ended:
             return
         with self.store.transaction(f"erasing the committee stage of round {number} of run {run}") as db:
-            db.execute(
-                "UPDATE participations SET contribution = NULL WHERE run = ?1 AND round IN "
-                "(SELECT round FROM committee_stages WHERE run = ?1 AND round <= ?2)",
-                (run, number),
-            )
-            db.execute("DELETE FROM committee_stages WHERE run = ? AND round <= ?", (run, number))
+            for round in ended:
+                db.update(PARTICIPATIONS, {"run": run, "round": round}, contribution=None)
+                db.delete(COMMITTEE_STAGES, run=run, round=round)
 
     def list_failures(self, run: str) -> list[FailedJob]:
         """Return the failed jobs that guide the choice of a run's committee, oldest first."""
-        rows = self.store.query("SELECT failures FROM committee_failures WHERE run = ?", run)
+        rows = self.store.select(COMMITTEE_FAILURES, run=run)
         found = json.loads(rows[0]["failures"]) if rows else []
         return [FailedJob(tuple(each["members"]), tuple(each["suspects"]), each["reason"]) for each in found]
 
@@ -199,8 +194,7 @@ class CommitteeRecords:
         """Replace a run's failed jobs."""
         with self.store.transaction(f"recording the committee failures of run {run}") as db:
             text = json.dumps([asdict(failure) for failure in failures])
-            sql = "INSERT INTO committee_failures VALUES (?1, ?2) ON CONFLICT (run) DO UPDATE SET failures = ?2"
-            db.execute(sql, (run, text))
+            db.upsert(COMMITTEE_FAILURES, run=run, failures=text)
 
     def audit_job(self, descriptor: RoundDescriptor, members: Sequence[str], suspects: Sequence[str] | None) -> None:
         """Add a job to the audit log. ``suspects`` is None if it succeeded."""
@@ -212,14 +206,12 @@ class CommitteeRecords:
     def list_suspects(self, run: str) -> list[set[str]]:
         """Return the suspects of each of a run's failed jobs, from the audit log."""
         rows = self.store.query(
-            "SELECT fields FROM events WHERE name = 'committee_job_failed' AND json_extract(fields, '$.run') = ?", run
+            lambda: select(EVENTS.c.fields).where(EVENTS.c.name == "committee_job_failed", in_history_of_run()), run=run
         )
         return [set(json.loads(row["fields"])["suspects"]) for row in rows]
 
     def _request_contributions(self, db: Connection, descriptor: RoundDescriptor) -> None:
-        key = (descriptor.run, descriptor.round)
-        sites = db.execute("SELECT site FROM participations WHERE run = ? AND round = ? AND phase = 'train'", key)
-        _ask_again(db, Work(*key, Phase.TRAIN), [site for (site,) in sites])
+        _ask_again(db, Work(descriptor.run, descriptor.round, Phase.TRAIN))
         fields = {**_describe_stage(descriptor), "candidates": [record.site for record in descriptor.candidates]}
         append_event(db, self.clock.now(), "committee_stage_opened", fields)
 
@@ -228,12 +220,14 @@ def _describe_stage(descriptor: RoundDescriptor) -> dict[str, object]:
     return {"run": descriptor.run, "round": descriptor.round, "stage": descriptor.stage.name.lower()}
 
 
-def _ask_again(db: Connection, work: Work, sites: Collection[str]) -> None:
-    db.executemany(
-        "UPDATE participations SET verdict = 'asked', sha256 = NULL, contribution = NULL "
-        "WHERE run = ? AND round = ? AND phase = ? AND site = ? AND verdict = 'accepted'",
-        [(work.run, work.round, work.phase, site) for site in sites],
-    )
+def _open_stage() -> Upsert:
+    chosen = {**given("descriptor", "roster_version", "attempt", "range_attempt"), "version": _STAGE_FORMAT}
+    return Upsert(COMMITTEE_STAGES, {**given("run", "round"), "num_rejected": 0, "ranged": "[]", **chosen}, chosen)
+
+
+def _ask_again(db: Connection, work: Work, site: str | None = None) -> None:
+    accepted = locate(work, site) | {"verdict": "accepted"}
+    db.update(PARTICIPATIONS, accepted, verdict="asked", sha256=None, contribution=None)
 
 
 @lru_cache(maxsize=16)

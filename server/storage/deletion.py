@@ -13,45 +13,38 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
+from sqlalchemy import Delete, Table, bindparam, func, select, tuple_, update
+
 from ...core.files import storage_errors
 from ...errors import RunStateError
 from .audit_log import append_event
 from .blobs import Blobs, Inbox
+from .database import Connection, matching, schema
+from .database.schema import PARTICIPATIONS, PRIVACY_REPORTS, ROUNDS, RUNS, SECURE_MESSAGES, SECURE_SESSIONS
 from .runs import RunRecords
 
-# Each statement takes the run's id. The sessions of masked evaluations are named "<run>.evaluation.<round>".
-_STATEMENTS = (
-    "DELETE FROM secure_messages WHERE run = ?1 OR substr(run, 1, length(?1) + 12) = ?1 || '.evaluation.'",
-    "DELETE FROM secure_sessions WHERE run = ?1 OR substr(run, 1, length(?1) + 12) = ?1 || '.evaluation.'",
-    "DELETE FROM committee_stages WHERE run = ?1",
-    "DELETE FROM committee_failures WHERE run = ?1",
-    "DELETE FROM noise_secrets WHERE run = ?1",
-    "DELETE FROM deliveries WHERE run = ?1",
-    "DELETE FROM base_blobs WHERE run = ?1",
-    "DELETE FROM codec_changes WHERE run = ?1",
-    "DELETE FROM model_patches WHERE run = ?1",
-    "DELETE FROM timelines WHERE run = ?1",
-    "DELETE FROM traffic WHERE run = ?1",
-    "DELETE FROM notices WHERE run = ?1",
-    "DELETE FROM signatures WHERE study = ?1",
-    "DELETE FROM site_code WHERE run = ?1",
-    "DELETE FROM run_sites WHERE run = ?1",
-    "DELETE FROM study_decisions WHERE study = ?1",
-    "DELETE FROM tabular_plans WHERE study = ?1",
-    "DELETE FROM base_states WHERE run = ?1",
-    "DELETE FROM run_labels WHERE run = ?1",
-    "DELETE FROM maximised_runs WHERE run = ?1",
-    "DELETE FROM privacy_reports WHERE run = ?1",
-    "DELETE FROM participations WHERE run = ?1 "
-    "AND NOT (phase = 'train' AND round IN (SELECT number FROM rounds WHERE run = ?1 AND protection != 'none')) "
-    "AND (site, round, phase) NOT IN (SELECT site, round, min(phase) FROM participations WHERE run = ?1 AND "
-    "(site, round) IN (SELECT site, max(round) FROM participations WHERE run = ?1 GROUP BY site) GROUP BY site, round)",
-    "DELETE FROM rounds WHERE run = ?1 AND number < (SELECT max(number) FROM rounds WHERE run = ?1) "
-    "AND number NOT IN (SELECT DISTINCT round FROM participations WHERE run = ?1)",
-    "UPDATE participations SET metrics = '{}', num_examples = 0, num_steps = 0, weight = NULL, score = NULL, "
-    "contribution = NULL, counts = '' WHERE run = ?1",
-    "UPDATE rounds SET training_metrics = '{}', evaluation_metrics = '{}', pooled = '' WHERE run = ?1",
-)
+# The tables that keep no row of a deleted run, by the column with its id.
+_EMPTIED = {
+    "run": (
+        schema.BASE_BLOBS,
+        schema.BASE_STATES,
+        schema.CODEC_CHANGES,
+        schema.COMMITTEE_FAILURES,
+        schema.COMMITTEE_STAGES,
+        schema.DELIVERIES,
+        schema.MAXIMISED_RUNS,
+        schema.MODEL_PATCHES,
+        schema.NOISE_SECRETS,
+        schema.NOTICES,
+        schema.PRIVACY_REPORTS,
+        schema.RUN_LABELS,
+        schema.RUN_SITES,
+        schema.SITE_CODE,
+        schema.TIMELINES,
+        schema.TRAFFIC,
+    ),
+    "study": (schema.SIGNATURES, schema.STUDY_DECISIONS, schema.TABULAR_PLANS),
+}
 
 
 def measure_files(runs: RunRecords, blobs: Blobs, inbox: Inbox, id: str) -> dict[Path, int]:
@@ -70,25 +63,27 @@ def delete_run(runs: RunRecords, blobs: Blobs, inbox: Inbox, id: str) -> None:
     """
     with runs.store.transaction(f"deleting run {id}") as db:
         changed = db.execute(
-            "UPDATE runs SET deletion = 'pending', best_sha256 = NULL, best_value = NULL, selection = '' "
-            "WHERE id = ? AND deletion = '' AND state IN ('finished', 'stopped')",
-            (id,),
+            lambda: (
+                update(RUNS)
+                .where(matching(RUNS, "id", deletion="", state=("finished", "stopped")))
+                .values(deletion="pending", best_sha256=None, best_value=None, selection="")
+            ),
+            id=id,
         ).rowcount
         if not changed:
             raise RunStateError(
                 f"run {id} is {runs.find_listed(id).state}, and only a run that has ended can be deleted",
                 hint=f"end it first with 'foedus run stop {id}'",
             )
-        reports = [dict(row) for row in db.execute("SELECT * FROM privacy_reports WHERE run = ? ORDER BY site", (id,))]
-        for statement in _STATEMENTS:
-            db.execute(statement, (id,))
+        reports = [dict(row) for row in runs.store.select(PRIVACY_REPORTS, run=id)]
+        _delete_history(db, id)
         append_event(db, runs.clock.now(), "run_deleted", {"run": id, "privacy_reports": reports})
     finish_deletions(runs, blobs, inbox)
 
 
 def finish_deletions(runs: RunRecords, blobs: Blobs, inbox: Inbox) -> None:
     """Remove the files of the runs whose deletion is pending, after the next flush, or raise StoreError."""
-    for (id,) in runs.store.query("SELECT id FROM runs WHERE deletion = 'pending'"):
+    for (id,) in runs.store.select(RUNS, "id", deletion="pending"):
         with storage_errors(f"removing the files of deleted run {id}"):
             inbox.forget_run(id)
             for path in blobs.list_scratch(id):
@@ -98,4 +93,45 @@ def finish_deletions(runs: RunRecords, blobs: Blobs, inbox: Inbox) -> None:
 
 def _complete_deletion(runs: RunRecords, id: str) -> None:
     with runs.store.transaction(f"completing the deletion of run {id}") as db:
-        db.execute("UPDATE runs SET deletion = 'done' WHERE id = ?", (id,))
+        db.update(RUNS, {"id": id}, deletion="done")
+
+
+def _delete_history(db: Connection, id: str) -> None:
+    db.execute(lambda: _delete_sessions(SECURE_MESSAGES), run=id)
+    db.execute(lambda: _delete_sessions(SECURE_SESSIONS), run=id)
+    for column, tables in _EMPTIED.items():
+        for table in tables:
+            db.delete(table, **{column: id})
+    db.execute(_delete_participations, run=id)
+    db.execute(_delete_rounds, run=id)
+    blank = {"metrics": "{}", "num_examples": 0, "num_steps": 0, "counts": ""}
+    db.update(PARTICIPATIONS, {"run": id}, **blank, weight=None, score=None, contribution=None)
+    db.update(ROUNDS, {"run": id}, training_metrics="{}", evaluation_metrics="{}", pooled="")
+
+
+def _delete_sessions(table: Table) -> Delete:
+    prefix = bindparam("run", type_=schema.TEXT) + ".evaluation."  # the sessions of masked evaluations
+    return table.delete().where(matching(table, "run") | (func.substr(table.c.run, 1, func.length(prefix)) == prefix))
+
+
+def _delete_participations() -> Delete:
+    part, latest, first = PARTICIPATIONS.c, PARTICIPATIONS.alias("latest"), PARTICIPATIONS.alias("earliest")
+    secure = select(ROUNDS.c.number).where(matching(ROUNDS, "run"), ROUNDS.c.protection != "none")
+    last_rounds = select(latest.c.site, func.max(latest.c.round)).where(matching(latest, "run")).group_by(latest.c.site)
+    kept = (
+        select(first.c.site, first.c.round, func.min(first.c.phase))
+        .where(matching(first, "run"), tuple_(first.c.site, first.c.round).in_(last_rounds))
+        .group_by(first.c.site, first.c.round)
+    )
+    return PARTICIPATIONS.delete().where(
+        matching(PARTICIPATIONS, "run"),
+        ~((part.phase == "train") & part.round.in_(secure)),
+        tuple_(part.site, part.round, part.phase).not_in(kept),
+    )
+
+
+def _delete_rounds() -> Delete:
+    other, number = ROUNDS.alias("other"), ROUNDS.c.number
+    last = select(func.max(other.c.number)).where(matching(other, "run")).scalar_subquery()
+    in_use = select(PARTICIPATIONS.c.round).distinct().where(matching(PARTICIPATIONS, "run"))
+    return ROUNDS.delete().where(matching(ROUNDS, "run"), number < last, number.not_in(in_use))

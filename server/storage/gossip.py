@@ -12,13 +12,19 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
+from sqlalchemy import ColumnElement, Select, Update, bindparam, case, func, select, update
+
 from ...aggregators.gossip.topology import Graph
 from ...core.clock import Clock
 from ...protos.messages import Evaluation, Phase, Work
 from .audit_log import append_event
-from .database import Connection, Store
-from .participations import ask, mark_absent
+from .database import Connection, Store, given, matching
+from .database.schema import DELIVERIES, MEMBERS, PARTICIPATIONS, ROUNDS, RUNS
+from .participations import ask, erase_counts, locate, mark_absent
 from .records import HANDED_ON, Round, round_from
+
+_PART = PARTICIPATIONS.c
+_UNFINISHED = ("closed", "committed")  # the states of a round whose sites mix or merge
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,17 +38,17 @@ class GossipRecords:
         """Store a site's signed peer record, so that a restarted server can send it before the site reconnects."""
         if self.list_peer_records([site]) != (record,):
             with self.store.transaction(f"recording the peer record of {site}") as db:
-                db.execute("UPDATE members SET peer_card = ? WHERE role = 'site' AND name = ?", (record, site))
+                db.update(MEMBERS, {"role": "site", "name": site}, peer_card=record)
 
     def list_peer_records(self, sites: Iterable[str]) -> tuple[bytes, ...]:
         """Return the latest peer records of these sites, sorted by site name."""
-        rows = self.store.query("SELECT name, peer_card FROM members WHERE role = 'site' AND peer_card IS NOT NULL")
-        found = {row["name"]: row["peer_card"] for row in rows}
+        rows = self.store.select(MEMBERS, "name", "peer_card", role="site")
+        found = {name: record for name, record in rows if record is not None}
         return tuple(found[site] for site in sorted(sites) if site in found)
 
     def list_deliveries(self, run: str, number: int) -> Graph:
         """Return the (sender, receiver) pairs of the deliveries that count in a closed round."""
-        rows = self.store.query("SELECT sender, receiver FROM deliveries WHERE run = ? AND round = ?", run, number)
+        rows = self.store.select(DELIVERIES, "sender", "receiver", run=run, round=number)
         return frozenset((row["sender"], row["receiver"]) for row in rows)
 
     def list_holders(self, run: str, before: int) -> frozenset[str]:
@@ -50,41 +56,30 @@ class GossipRecords:
 
         A site that has not mixed yet holds the model that it trained.
         """
-        rows = self.store.query(
-            "SELECT site, CASE verdict WHEN 'asked' THEN (SELECT sha256 FROM participations AS trained WHERE "
-            "trained.run = one.run AND trained.round = one.round AND trained.site = one.site "
-            "AND trained.phase = 'train') ELSE sha256 END AS sha256 "
-            "FROM participations AS one WHERE run = ? AND round < ? AND phase IN ('mix', 'unite') "
-            "AND (verdict IN ('accepted', 'refused', 'asked') OR code = ?) ORDER BY round, phase",
-            run,
-            before,
-            HANDED_ON,
-        )
+        rows = self.store.query(_select_held_models, run=run, before=before)
         newest = {row["site"]: row["sha256"] for row in rows}
         return frozenset(site for site, sha256 in newest.items() if sha256)
 
     def models(self, run: str, number: int) -> frozenset[str]:
         """Return the distinct digests of the sites' models after a round."""
         rows = self.store.query(
-            "SELECT DISTINCT phase, sha256 FROM participations WHERE run = ? AND round = ? "
-            "AND phase IN ('mix', 'unite') AND verdict = 'accepted' AND sha256 IS NOT NULL",
-            run,
-            number,
+            lambda: (
+                select(_PART.phase, _PART.sha256)
+                .distinct()
+                .where(
+                    matching(PARTICIPATIONS, "run", "round", phase=("mix", "unite"), verdict="accepted"),
+                    _PART.sha256.is_not(None),
+                )
+            ),
+            run=run,
+            round=number,
         )
         last = max((row["phase"] for row in rows), default="")  # the later phase, "unite", sorts after "mix"
         return frozenset(row["sha256"] for row in rows if row["phase"] == last)
 
     def has_mixed(self, run: str, since: int = 0) -> bool:
         """Return whether mixing has changed any site's trained model in this run, from round ``since`` on."""
-        return bool(
-            self.store.query(
-                "SELECT 1 FROM participations AS one JOIN participations AS other USING (run, round, site) "
-                "WHERE run = ? AND one.phase = 'train' AND other.phase = 'mix' AND one.sha256 != other.sha256 "
-                "AND round >= ? LIMIT 1",
-                run,
-                since,
-            )
-        )
+        return bool(self.store.query(_select_changed_model, run=run, since=since))
 
     def close(
         self,
@@ -117,15 +112,15 @@ class GossipRecords:
         with self.store.transaction(f"closing round {number} of run {run}") as db:
             mark_absent(db, work, absent)
             _accept(db, work, trained)
-            db.executemany(
-                "INSERT INTO deliveries VALUES (?, ?, ?, ?, ?)",
-                [(run, number, *link, sha256) for link, sha256 in delivered.items()],
-            )
-            db.execute(
-                "UPDATE rounds SET state = 'closed', training_metrics = ?, aggregator_sha256 = ?, "
-                "base_sha256 = coalesce(?, base_sha256) "
-                "WHERE run = ? AND number = ? AND state = 'collecting'",
-                (json.dumps(dict(metrics)), state_sha256, base_sha256, run, number),
+            for (sender, receiver), sha256 in delivered.items():
+                db.insert(DELIVERIES, run=run, round=number, sender=sender, receiver=receiver, sha256=sha256)
+            db.update(
+                ROUNDS,
+                {"run": run, "number": number, "state": "collecting"},
+                state="closed",
+                training_metrics=json.dumps(dict(metrics)),
+                aggregator_sha256=state_sha256,
+                **({} if base_sha256 is None else {"base_sha256": base_sha256}),
             )
             staying = {site for site, report in trained.items() if not report.leaves}
             if merges:
@@ -164,48 +159,48 @@ class GossipRecords:
             _accept(db, Work(run, number, phase), reports)
             mark_absent(db, Work(run, number, phase), absent)
             db.execute(
-                "UPDATE rounds SET state = 'evaluated', evaluation_metrics = ?, finished = ? "
-                "WHERE run = ? AND number = ? AND state IN ('closed', 'committed')",
-                (json.dumps(dict(metrics)), self.clock.now(), run, number),
+                lambda: (
+                    update(ROUNDS)
+                    .where(matching(ROUNDS, "run", "number", state=_UNFINISHED))
+                    .values(state="evaluated", **given("evaluation_metrics", "finished"))
+                ),
+                run=run,
+                number=number,
+                evaluation_metrics=json.dumps(dict(metrics)),
+                finished=self.clock.now(),
             )
             if pooled:
-                db.execute(
-                    "UPDATE rounds SET pooled = ? WHERE run = ? AND number = ?", (json.dumps(pooled), run, number)
-                )
-            db.execute(
-                "UPDATE participations SET counts = '' WHERE run = ? AND round = ? AND counts <> ''", (run, number)
-            )
+                db.update(ROUNDS, {"run": run, "number": number}, pooled=json.dumps(pooled))
+            erase_counts(db, run, number)
             if selection:
-                db.execute("UPDATE runs SET selection = ? WHERE id = ?", (selection, run))
+                db.update(RUNS, {"id": run}, selection=selection)
             append_event(db, self.clock.now(), "round_evaluated", {"run": run, "round": number, "metrics": {**metrics}})
         return self._round(run, number)
 
     def _round(self, run: str, number: int) -> Round:
-        (row,) = self.store.query("SELECT * FROM rounds WHERE run = ? AND number = ?", run, number)
+        (row,) = self.store.select(ROUNDS, run=run, number=number)
         return round_from(row)
+
+
+def select_trained_model() -> ColumnElement[str]:
+    """Return the digest of the model that the site of a participation has trained in its round."""
+    trained = PARTICIPATIONS.alias("trained")
+    same = matching(trained, run=_PART.run, round=_PART.round, site=_PART.site, phase="train")
+    return select(trained.c.sha256).where(same).scalar_subquery()
 
 
 def _accept(db: Connection, work: Work, reports: Mapping[str, Evaluation]) -> None:
     """Record the sites' model reports. A site without a model reports the initial digest, which is stored as NULL."""
-    db.executemany(
-        "UPDATE participations SET verdict = 'accepted', num_examples = ?, metrics = ?, seal = ?, privacy_json = ?, "
-        "sha256 = nullif(?, (SELECT base_sha256 FROM rounds WHERE rounds.run = participations.run AND number = round)) "
-        "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-        [
-            (
-                report.num_examples,
-                json.dumps(dict(report.metrics)),
-                report.seal,
-                report.privacy_json,
-                report.model_sha256,
-                work.run,
-                work.round,
-                work.phase,
-                site,
-            )
-            for site, report in reports.items()
-        ],
-    )
+    for site, report in reports.items():
+        db.execute(
+            _update_report,
+            **locate(work, site),
+            num_examples=report.num_examples,
+            metrics=json.dumps(dict(report.metrics)),
+            seal=report.seal,
+            privacy_json=report.privacy_json,
+            sha256=report.model_sha256,
+        )
 
 
 def _mark_departed(db: Connection, work: Work, left: set[str]) -> None:
@@ -218,16 +213,40 @@ def _assign_merge(db: Connection, run: str, number: int, members: Iterable[str])
     """Assign a new global merge attempt to ``members``, and mark the other pending sites absent."""
     sites = set(members)
     db.execute(
-        "UPDATE rounds SET state = 'committed', attempt = attempt + 1 "
-        "WHERE run = ? AND number = ? AND state IN ('closed', 'committed')",
-        (run, number),
+        lambda: (
+            update(ROUNDS)
+            .where(matching(ROUNDS, "run", "number", state=_UNFINISHED))
+            .values(state="committed", attempt=ROUNDS.c.attempt + 1)
+        ),
+        run=run,
+        number=number,
     )
-    rows = db.execute("SELECT site FROM participations WHERE run = ? AND round = ?", (run, number)).fetchall()
+    rows = db.execute(lambda: select(_PART.site).where(matching(PARTICIPATIONS, "run", "round")), run=run, round=number)
     absent = {row["site"]: "no answer in time" for row in rows if row["site"] not in sites}
     for phase in (Phase.MIX, Phase.UNITE):
         mark_absent(db, Work(run, number, phase), absent)
-    db.executemany(
-        "DELETE FROM participations WHERE run = ? AND round = ? AND phase = 'unite' AND site = ?",
-        [(run, number, site) for site in sites],
-    )
+    for site in sites:
+        db.delete(PARTICIPATIONS, **locate(Work(run, number, Phase.UNITE), site))
     ask(db, Work(run, number, Phase.UNITE), sorted(sites))
+
+
+def _update_report() -> Update:
+    base = select(ROUNDS.c.base_sha256).where(matching(ROUNDS, "run", number=bindparam("round"))).scalar_subquery()
+    report = given("num_examples", "metrics", "seal", "privacy_json")
+    found = update(PARTICIPATIONS).where(matching(PARTICIPATIONS, "run", "round", "phase", "site"))
+    return found.values(verdict="accepted", sha256=func.nullif(bindparam("sha256"), base), **report)
+
+
+def _select_held_models() -> Select[str, str]:
+    held = case((_PART.verdict == "asked", select_trained_model()), else_=_PART.sha256)
+    took_part = _PART.verdict.in_(("accepted", "refused", "asked")) | (_PART.code == HANDED_ON)
+    return (
+        select(_PART.site, held.label("sha256"))
+        .where(matching(PARTICIPATIONS, "run", phase=("mix", "unite")), _PART.round < bindparam("before"), took_part)
+        .order_by(_PART.round, _PART.phase)
+    )
+
+
+def _select_changed_model() -> Select[int]:
+    mixed = matching(PARTICIPATIONS, "run", phase="mix") & (_PART.round >= bindparam("since"))
+    return select(1).where(mixed, _PART.sha256 != select_trained_model()).limit(1)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 from ...privacy.pki.identity import Role
-from .database import Row
+
+if TYPE_CHECKING:  # the commands that import this module need no SQLAlchemy
+    from .database import Row
 
 LOCAL_ORIGIN = "this machine"  # origin of a member whose key was made on the server
 

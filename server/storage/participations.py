@@ -8,13 +8,19 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from types import MappingProxyType
+from typing import Any
+
+from sqlalchemy import ColumnElement, Select, and_, bindparam, exists, func, or_, select, update
 
 from ...core.clock import Clock
 from ...errors import InvalidUpdate, Objection
 from ...protos.messages import CountedUpdate, Phase, UploadHeader, Work
 from .audit_log import append_event
-from .database import Connection, Store
+from .database import Connection, Store, Upsert, given, matching
+from .database.schema import COUNTED_UPDATES, PARTICIPATIONS, ROUNDS
+from .database.statements import Sql, prepare
 from .records import (
     EXCLUDED,
     Participation,
@@ -26,6 +32,9 @@ from .records import (
 )
 
 _NONE: Mapping[str, int] = MappingProxyType({})
+_PART = PARTICIPATIONS.c
+_KEY = ("run", "round", "phase", "site")
+_INVALID = InvalidUpdate.__name__
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,17 +46,16 @@ class ParticipationRecords:
 
     def in_phase(self, run: str, round: int, phase: Phase) -> list[Participation]:
         """Return the participations in a phase of a round, sorted by site name."""
-        rows = self.store.query(
-            "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? ORDER BY site", run, round, phase
-        )
+        rows = self.store.select(PARTICIPATIONS, run=run, round=round, phase=phase)
         parts = [participation_from(row) for row in rows]
         self.store.cache.put("participations", {(run, round, phase, part.site): part for part in parts})
         return parts
 
     def num_asked(self, work: Work) -> int:
         """Return the number of sites assigned to ``work``."""
-        sql = "SELECT count(*) FROM participations WHERE run = ? AND round = ? AND phase = ?"
-        (row,) = self.store.query(sql, work.run, work.round, work.phase)
+        (row,) = self.store.query(
+            lambda: select(func.count()).where(_matching("run", "round", "phase")), **locate(work)
+        )
         return int(row[0])
 
     def list_since(
@@ -57,33 +65,24 @@ class ParticipationRecords:
 
         Each keyword argument filters on the field of the same name.
         """
-        conditions = {"run = ?": first.run, "round >= ?": first.round, "phase = ?": first.phase}
-        filters = {"site = ?": site, "verdict = ?": verdict, "combined_in = ?": combined_in}
-        conditions |= {condition: value for condition, value in filters.items() if value is not None}
-        sql = f"SELECT * FROM participations WHERE {' AND '.join(conditions)} ORDER BY round, site"  # noqa: S608
-        return [(row["round"], participation_from(row)) for row in self.store.query(sql, *conditions.values())]
+        filters = {"site": site, "verdict": verdict, "combined_in": combined_in}
+        names = tuple(name for name, value in filters.items() if value is not None)
+        rows = self.store.query(_prepare_since(names, self.store.backend.dialect), **locate(first), **filters)
+        return [(row["round"], participation_from(row)) for row in rows]
 
     def last_asked(self, first: Work) -> dict[str, tuple[int, int]]:
         """Return the round and logical clock of each site's latest assignment, from ``first`` on and in its phase."""
         rows = self.store.query(
-            "SELECT site, round, (SELECT clock FROM participations WHERE run = ?1 AND round = latest.round "
-            "AND phase = ?3 AND site = latest.site) AS clock FROM (SELECT site, max(round) AS round "
-            "FROM participations WHERE run = ?1 AND round >= ?2 AND phase = ?3 GROUP BY site) AS latest ORDER BY site",
-            first.run,
-            first.round,
-            first.phase,
+            lambda: _select_latest("clock", bindparam("phase"), _PART.round >= bindparam("round")), **locate(first)
         )
         return {row["site"]: (row["round"], row["clock"]) for row in rows}
 
     def last_scores(self, run: str, before: int) -> dict[str, float]:
         """Return each site's latest score from the aggregation rule, in the rounds before ``before``."""
         rows = self.store.query(
-            "SELECT site, (SELECT score FROM participations WHERE run = ?1 AND round = latest.round "
-            "AND phase = 'train' AND site = latest.site) AS score FROM (SELECT site, max(round) AS round "
-            "FROM participations WHERE run = ?1 AND round < ?2 AND phase = 'train' AND score IS NOT NULL "
-            "GROUP BY site) AS latest",
-            run,
-            before,
+            lambda: _select_latest("score", "train", _PART.round < bindparam("before"), _PART.score.is_not(None)),
+            run=run,
+            before=before,
         )
         return {row["site"]: row["score"] for row in rows}
 
@@ -92,8 +91,7 @@ class ParticipationRecords:
         key = work.run, work.round, work.phase, site
 
         def load() -> Participation | None:
-            sql = "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? AND site = ?"
-            return next(map(participation_from, self.store.query(sql, *key)), None)
+            return next(map(participation_from, self.store.select(PARTICIPATIONS, **locate(work, site))), None)
 
         return self.store.cache.get("participations", key, load)
 
@@ -101,62 +99,70 @@ class ParticipationRecords:
         """Return a site's last update that entered a committed round."""
 
         def load() -> dict[str, CountedUpdate]:
-            rows = self.store.query("SELECT site, round, model_sha256 FROM counted_updates WHERE run = ?", run)
+            rows = self.store.select(COUNTED_UPDATES, run=run)
             return {row["site"]: CountedUpdate(row["round"], row["model_sha256"]) for row in rows}
 
         return self.store.cache.get("counted_updates", run, load).get(site) or CountedUpdate()
 
     def map_counted_rounds(self, run: str) -> dict[str, int]:
         """Return the last round that has counted an update of each site."""
-        rows = self.store.query("SELECT site, counted_in FROM counted_updates WHERE run = ? ORDER BY site", run)
+        rows = self.store.select(COUNTED_UPDATES, "site", "counted_in", run=run)
         return {row["site"]: row["counted_in"] for row in rows}
 
     def has_participated(self, run: str, site: str) -> bool:
         """Return whether a site has had any assignment in a run."""
-        sql = "SELECT 1 FROM participations WHERE run = ? AND site = ? LIMIT 1"  # scans the run, so it comes second
-        return bool(self.find_counted(run, site).round or self.store.query(sql, run, site))
+        if self.find_counted(run, site).round:  # the query scans the run
+            return True
+        return bool(self.store.query(lambda: select(1).where(_matching("run", "site")).limit(1), run=run, site=site))
 
     def has_contributed(self, run: str, site: str) -> bool:
         """Return whether a site has sent a valid update in a run, even one that the aggregation rule excluded."""
-        query = "SELECT 1 FROM participations WHERE run = ? AND site = ? AND phase = 'train' "
-        return bool(
-            self.store.query(
-                f"{query} AND (verdict = 'accepted' OR (verdict = 'rejected' AND code = ?)) LIMIT 1",
-                run,
-                site,
-                EXCLUDED,
-            )
+        rows = self.store.query(
+            lambda: (
+                select(1)
+                .where(
+                    _matching("run", "site", phase="train"),
+                    _matching(verdict="accepted") | _matching(verdict="rejected", code=EXCLUDED),
+                )
+                .limit(1)
+            ),
+            run=run,
+            site=site,
         )
+        return bool(rows)
 
     def count_valid(self, run: str) -> tuple[dict[str, int], dict[str, int]]:
         """Return each site's number of valid updates in a run, and how many of them the aggregation rule excluded."""
         rows = self.store.query(
-            "SELECT site, count(*), count(CASE WHEN code = ?2 THEN 1 END) FROM participations "
-            "WHERE run = ?1 AND phase = 'train' AND (verdict = 'accepted' OR code = ?2) GROUP BY site",
-            run,
-            EXCLUDED,
+            lambda: (
+                select(_PART.site, func.count(), func.count().filter(_PART.code == EXCLUDED))
+                .where(_matching("run", phase="train"), (_PART.verdict == "accepted") | (_PART.code == EXCLUDED))
+                .group_by(_PART.site)
+            ),
+            run=run,
         )
         return {row[0]: row[1] for row in rows}, {row[0]: row[2] for row in rows}
 
     def list_invalid(self, run: str, number: int) -> list[str]:
         """Return the sites that sent an invalid update between the close of the previous round and of this one."""
-        rows = self.store.query(
-            "SELECT DISTINCT site FROM participations WHERE run = ? AND combined_in = ? AND phase = 'train' "
-            "AND verdict = 'rejected' AND code = ? ORDER BY site",
-            run,
-            number,
-            InvalidUpdate.__name__,
-        )
-        return [row["site"] for row in rows]
+        invalid = {"phase": "train", "verdict": "rejected", "code": _INVALID}
+        rows = self.store.select(PARTICIPATIONS, "site", run=run, combined_in=number, **invalid)
+        return sorted({site for (site,) in rows})
 
     def list_contributors(self, run: str, rounds: range) -> set[str]:
         """Return the sites with an accepted update in a range of consecutive rounds."""
         rows = self.store.query(
-            "SELECT DISTINCT site FROM participations WHERE run = ? AND round >= ? AND round < ? AND phase = 'train' "
-            "AND verdict = 'accepted'",
-            run,
-            rounds.start,
-            rounds.stop,
+            lambda: (
+                select(_PART.site)
+                .distinct()
+                .where(
+                    _matching("run", phase="train", verdict="accepted"),
+                    _PART.round.between(bindparam("first"), bindparam("last")),
+                )
+            ),
+            run=run,
+            first=rounds.start,
+            last=rounds.stop - 1,
         )
         return {row["site"] for row in rows}
 
@@ -167,18 +173,7 @@ class ParticipationRecords:
         restore may have been, and counts even in ``except_run``. So does a round that lost its committee, once its
         updates were shared.
         """
-        rows = self.store.query(
-            "SELECT r.run, r.number, p.site FROM rounds r "
-            "JOIN participations p ON p.run = r.run AND p.round = r.number "
-            "WHERE r.base_sha256 = ? AND r.protection NOT IN ('none', 'homomorphic') AND p.phase = 'train' "
-            "AND (r.run != ? OR r.state = 'lost' OR r.state = 'spent' AND r.protection = 'committee') "
-            "AND (p.summed = 1 OR p.verdict = 'accepted' AND NOT (r.state = 'spent' AND r.protection = 'committee')) "
-            "AND (r.state != 'collecting' OR r.reason = '' AND NOT EXISTS ("
-            "SELECT 1 FROM participations WHERE run = r.run AND round = r.number AND phase = 'train' "
-            "AND verdict = 'asked')) ORDER BY r.started, r.run, r.number",
-            base_sha256,
-            except_run,
-        )
+        rows = self.store.query(_select_masked_cohorts, base_sha256=base_sha256, except_run=except_run)
         cohorts: dict[Work, set[str]] = {}
         for row in rows:
             cohorts.setdefault(Work(row["run"], row["number"], Phase.TRAIN), set()).add(row["site"])
@@ -186,8 +181,7 @@ class ParticipationRecords:
 
     def find_allowing_repeats(self, work: Work) -> set[str]:
         """Return the sites whose upload allowed other cohorts to start from the same model."""
-        sql = "SELECT site FROM participations WHERE run = ? AND round = ? AND phase = ? AND allows_repeats = 1"
-        return {row["site"] for row in self.store.query(sql, work.run, work.round, work.phase)}
+        return {site for (site,) in self.store.select(PARTICIPATIONS, "site", **locate(work), allows_repeats=1)}
 
     def settle(
         self,
@@ -216,29 +210,29 @@ class ParticipationRecords:
             num_examples, metrics, sha256 = upload.num_examples, upload.metrics, upload.sha256
         with self.store.transaction(f"recording {site} in {work}") as db:
             db.execute(
-                "UPDATE participations SET verdict = ?, code = ?, reason = ?, num_examples = ?, num_steps = ?, "
-                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, counts = ?, privacy_json = ?, objections = ?, "
-                "allows_repeats = coalesce(?, allows_repeats) "
-                "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-                (
-                    verdict,
-                    code,
-                    reason,
-                    num_examples,
-                    upload.num_steps if upload else 0,
-                    sha256,
-                    json.dumps(dict(metrics or {})),
-                    seal,
-                    contribution,
-                    counts,
-                    privacy_json,
-                    format_objections_json(objections),
-                    upload.allows_repeats if upload else None,
-                    work.run,
-                    work.round,
-                    work.phase,
-                    site,
+                lambda: (
+                    update(PARTICIPATIONS)
+                    .where(_matching(*_KEY))
+                    .values(
+                        **given("verdict", "code", "reason", "num_examples", "num_steps", "sha256", "metrics", "seal"),
+                        **given("contribution", "counts", "privacy_json", "objections"),
+                        allows_repeats=func.coalesce(bindparam("allows_repeats"), _PART.allows_repeats),
+                    )
                 ),
+                **locate(work, site),
+                verdict=verdict,
+                code=code,
+                reason=reason,
+                num_examples=num_examples,
+                num_steps=upload.num_steps if upload else 0,
+                sha256=sha256,
+                metrics=json.dumps(dict(metrics or {})),
+                seal=seal,
+                contribution=contribution,
+                counts=counts,
+                privacy_json=privacy_json,
+                objections=format_objections_json(objections),
+                allows_repeats=upload.allows_repeats if upload else None,
                 only=(work.run, work.round, work.phase, site),
             )
             append_event(
@@ -250,50 +244,47 @@ class ParticipationRecords:
             )
 
 
+def locate(work: Work, site: str | None = None) -> dict[str, Any]:
+    """Return the columns that identify the participations in ``work``, or that of one site."""
+    key = {"run": work.run, "round": work.round, "phase": work.phase}
+    return key if site is None else key | {"site": site}
+
+
 def ask(db: Connection, work: Work, cohort: Iterable[str], clocks: Mapping[str, int] = _NONE) -> None:
     """Assign ``work`` to a cohort, leaving existing participations unchanged."""
-    db.executemany(
-        "INSERT INTO participations "
-        "(run, round, phase, site, verdict, code, reason, num_examples, num_steps, metrics, clock) "
-        "VALUES (?, ?, ?, ?, 'asked', '', '', 0, 0, '{}', ?) ON CONFLICT DO NOTHING",
-        [(work.run, work.round, work.phase, site, clocks.get(site, 0)) for site in cohort],
-    )
+    db.executemany(_insert_assignment, [locate(work, site) | {"clock": clocks.get(site, 0)} for site in cohort])
 
 
 def mark_absent(db: Connection, work: Work, absent: Mapping[str, str], code: str = "") -> None:
     """Mark sites absent, each with its reason, unless they have already responded."""
-    db.executemany(
-        "UPDATE participations SET verdict = 'absent', code = ?, reason = ? "
-        "WHERE run = ? AND round = ? AND phase = ? AND site = ? AND verdict = 'asked'",
-        [(code, reason, work.run, work.round, work.phase, site) for site, reason in absent.items()],
-    )
+    for site, reason in absent.items():
+        db.update(PARTICIPATIONS, locate(work, site) | {"verdict": "asked"}, verdict="absent", code=code, reason=reason)
 
 
 def mark_rejected(db: Connection, work: Work, code: str, rejected: Mapping[str, str]) -> None:
     """Reject the responses of these sites, each with its reason."""
-    db.executemany(
-        "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
-        "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-        [(code, reason, work.run, work.round, work.phase, site) for site, reason in rejected.items()],
-    )
+    for site, reason in rejected.items():
+        db.update(PARTICIPATIONS, locate(work, site), verdict="rejected", code=code, reason=reason)
 
 
 def mark_combined(
     db: Connection, run: str, number: int, updates: Iterable[tuple[int, str]], phase: Phase = Phase.TRAIN
 ) -> None:
     """Record that round ``number`` aggregates these buffered updates, given as (round of assignment, site)."""
-    db.executemany(
-        "UPDATE participations SET combined_in = ? WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-        [(number, run, origin, phase, site) for origin, site in updates],
-    )
+    for origin, site in updates:
+        db.update(PARTICIPATIONS, locate(Work(run, origin, phase), site), combined_in=number)
 
 
 def mark_invalid(db: Connection, run: str, number: int) -> None:
     """Attribute the invalid updates received since the last close to round ``number``, whenever they were assigned."""
     db.execute(
-        "UPDATE participations SET combined_in = ? WHERE run = ? AND phase = 'train' AND verdict = 'rejected' "
-        "AND code = ? AND combined_in IS NULL",
-        (number, run, InvalidUpdate.__name__),
+        lambda: (
+            update(PARTICIPATIONS)
+            .where(_matching("run", phase="train", verdict="rejected", code=_INVALID, combined_in=None))
+            .values(given("combined_in"))
+        ),
+        run=run,
+        combined_in=number,
     )
 
 
@@ -301,12 +292,18 @@ def mark_aborted(
     db: Connection, work: Work, code: str, reason: str, summed: Iterable[str], blamed: Iterable[str]
 ) -> None:
     """Record the sites in an aggregate that was aborted after unmasking, and reject those that corrupted it."""
-    db.executemany(
-        "UPDATE participations SET summed = 1, code = ?, reason = ? "
-        "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-        [(code, reason, work.run, work.round, work.phase, site) for site in summed],
-    )
+    for site in summed:
+        db.update(PARTICIPATIONS, locate(work, site), summed=1, code=code, reason=reason)
     mark_rejected(db, work, code, dict.fromkeys(blamed, reason))
+
+
+def erase_counts(db: Connection, run: str, number: int) -> None:
+    """Erase the counts that the sites have sent in a round's evaluation."""
+    db.execute(
+        lambda: update(PARTICIPATIONS).where(_matching("run", "round"), _PART.counts != "").values(counts=""),
+        run=run,
+        round=number,
+    )
 
 
 def record_counted(db: Connection, run: str, number: int, scores: Mapping[str, UpdateScore]) -> None:
@@ -315,29 +312,84 @@ def record_counted(db: Connection, run: str, number: int, scores: Mapping[str, U
     In asynchronous secure aggregation, that is the round of the ``prepare`` assignment.
     """
     rows = db.execute(
-        "SELECT site, round FROM participations WHERE run = ? AND combined_in = ? AND phase = 'prepare' "
-        "AND verdict = 'accepted' ORDER BY round",
-        (run, number),
+        lambda: (
+            select(_PART.site, _PART.round)
+            .where(_matching("run", "combined_in", phase="prepare", verdict="accepted"))
+            .order_by(_PART.round)
+        ),
+        run=run,
+        combined_in=number,
     )
     prepared = {row["site"]: row["round"] for row in rows}
     if late := [(score.round, site) for site, score in scores.items() if score.round != number]:
         mark_combined(db, run, number, late)
-    db.executemany(
-        "INSERT INTO counted_updates SELECT run, ?, number, base_sha256, ? FROM rounds WHERE run = ? AND number = ? "
-        "ON CONFLICT (run, site) DO UPDATE SET round = excluded.round, model_sha256 = excluded.model_sha256, "
-        "counted_in = excluded.counted_in",
-        [(site, number, run, prepared.get(site, score.round)) for site, score in scores.items() if score.counted],
-    )
+    trained_in = {site: prepared.get(site, score.round) for site, score in scores.items() if score.counted}
+    counted = [{"run": run, "site": site, "number": one, "counted_in": number} for site, one in trained_in.items()]
+    db.executemany(_upsert_counted, counted)
 
 
 def record_scores(db: Connection, run: str, scores: Mapping[str, UpdateScore]) -> None:
     """Record each update's weight and score, and reject the updates that the aggregation rule excluded."""
     db.executemany(
-        "UPDATE participations SET weight = ?, score = ? WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
-        [(result.weight, result.score, run, result.round, site) for site, result in scores.items()],
+        lambda: (
+            update(PARTICIPATIONS)
+            .where(_matching("run", "round", "site", phase="train"))
+            .values(given("weight", "score"))
+        ),
+        [
+            {"run": run, "round": result.round, "site": site, "weight": result.weight, "score": result.score}
+            for site, result in scores.items()
+        ],
     )
-    db.executemany(
-        "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
-        "WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
-        [(EXCLUDED, result.reason, run, result.round, site) for site, result in scores.items() if result.reason],
+    for site, result in scores.items():
+        if result.reason:
+            mark_rejected(db, Work(run, result.round, Phase.TRAIN), EXCLUDED, {site: result.reason})
+
+
+def _matching(*names: str, **values: object) -> ColumnElement[bool]:
+    return matching(PARTICIPATIONS, *names, **values)
+
+
+def _insert_assignment() -> Upsert:
+    blank = {"verdict": "asked", "code": "", "reason": "", "num_examples": 0, "num_steps": 0, "metrics": "{}"}
+    return Upsert(PARTICIPATIONS, {**given(*_KEY, "clock"), **blank})
+
+
+def _upsert_counted() -> Upsert:
+    row = select(ROUNDS.c.run, bindparam("site"), ROUNDS.c.number, ROUNDS.c.base_sha256, bindparam("counted_in"))
+    new = COUNTED_UPDATES.alias("excluded").c
+    changes = {name: new[name] for name in ("round", "model_sha256", "counted_in")}
+    return Upsert(COUNTED_UPDATES, row.where(matching(ROUNDS, "run", "number")), changes)
+
+
+@cache
+def _prepare_since(filters: tuple[str, ...], dialect: str) -> Sql:
+    found = select(PARTICIPATIONS).where(_matching("run", "phase", *filters), _PART.round >= bindparam("round"))
+    return prepare(found.order_by(_PART.round, _PART.site), dialect)
+
+
+def _select_latest(column: str, phase: object, *conditions: ColumnElement[bool]) -> Select[*tuple[Any, ...]]:
+    """Return a query for the site, round and one more column of each site's last participation among some."""
+    rounds = select(_PART.site, func.max(_PART.round).label("round")).where(_matching("run", phase=phase), *conditions)
+    latest = rounds.group_by(_PART.site).subquery()
+    value = select(_PART[column]).where(_matching("run", phase=phase, round=latest.c.round, site=latest.c.site))
+    return select(latest, value.scalar_subquery().label(column)).order_by(latest.c.site)
+
+
+def _select_masked_cohorts() -> Select[*tuple[Any, ...]]:
+    round, other = ROUNDS.c, PARTICIPATIONS.alias("other")
+    lost_committee = matching(ROUNDS, state="spent", protection="committee")
+    awaits_update = exists().where(matching(other, run=round.run, round=round.number, phase="train", verdict="asked"))
+    return (
+        select(round.run, round.number, _PART.site)
+        .join_from(ROUNDS, PARTICIPATIONS)
+        .where(
+            matching(ROUNDS, "base_sha256"),
+            round.protection.not_in(("none", "homomorphic")),
+            _PART.phase == "train",
+            or_(round.run != bindparam("except_run"), round.state == "lost", lost_committee),
+            or_(_PART.summed == 1, and_(_PART.verdict == "accepted", ~lost_committee)),
+            or_(round.state != "collecting", and_(round.reason == "", ~awaits_update)),
+        )
+        .order_by(round.started, round.run, round.number)
     )

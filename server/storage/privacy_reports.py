@@ -7,31 +7,33 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from sqlalchemy import Select, bindparam, func, select
+
 from ...protos.messages import PrivacyReport
 from ...protos.v1 import common_pb2
-from .database import Store
+from .database import Store, matching
+from .database.schema import LEDGER_STATES, PARTICIPATIONS, PRIVACY_REPORTS, ROUNDS, RUNS
 
 TOLERANCE = 0.99  # the accountant's rounding may lower an ε slightly
+_PART = PARTICIPATIONS.c
 
 
 def save_ledger_state(store: Store, site: str, sealed: bytes) -> None:
     """Replace a site's ledger state. It outlives the site's membership, because the site may join again."""
     with store.transaction(f"recording the ledger state of {site}") as db:
-        db.execute(
-            "INSERT INTO ledger_states VALUES (?1, ?2) ON CONFLICT (site) DO UPDATE SET sealed = ?2", (site, sealed)
-        )
+        db.upsert(LEDGER_STATES, site=site, sealed=sealed)
 
 
 def load_ledger_state(store: Store, site: str) -> bytes:
     """Return a site's latest ledger state, or b"" if it has sent none."""
-    rows = store.query("SELECT sealed FROM ledger_states WHERE site = ?", site)
+    rows = store.select(LEDGER_STATES, site=site)
     return bytes(rows[0]["sealed"]) if rows else b""
 
 
 def save_report(store: Store, site: str, report: PrivacyReport) -> bool:
     """Replace the site's previous report for the run, but lower no ε. Return whether it has forgotten any training."""
     has_fallen = False
-    for earlier in store.query("SELECT * FROM privacy_reports WHERE run = ? AND site = ?", report.run, site):
+    for earlier in store.select(PRIVACY_REPORTS, run=report.run, site=site):
         is_comparable = (earlier["delta"], earlier["unit"]) == (report.delta, report.unit)
         is_comparable &= bool(earlier["disjoint"]) or not report.disjoint
         has_fallen = is_comparable and report.training_epsilon < TOLERANCE * earlier["training_epsilon"]
@@ -43,14 +45,19 @@ def save_report(store: Store, site: str, report: PrivacyReport) -> bool:
         )
         if report.colluders is None:
             report = replace(report, colluders=earlier["colluders"])
-    figures = (report.training_epsilon, report.held_out_epsilon, report.delta, report.disjoint, report.unit)
     with store.transaction(f"recording the privacy report of {site}") as db:
-        db.execute(
-            "INSERT INTO privacy_reports VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10) "
-            "ON CONFLICT (run, site) DO UPDATE "
-            "SET round = ?3, training_epsilon = ?4, held_out_epsilon = ?5, delta = ?6, disjoint = ?7, unit = ?8, "
-            "colluders = ?9, unmasked_epsilon = ?10",
-            (report.run, site, report.round, *figures, report.colluders, report.unmasked_epsilon),
+        db.upsert(
+            PRIVACY_REPORTS,
+            run=report.run,
+            site=site,
+            round=report.round,
+            training_epsilon=report.training_epsilon,
+            held_out_epsilon=report.held_out_epsilon,
+            delta=report.delta,
+            disjoint=report.disjoint,
+            unit=report.unit,
+            colluders=report.colluders,
+            unmasked_epsilon=report.unmasked_epsilon,
         )
     return has_fallen
 
@@ -61,31 +68,36 @@ def _find_highest(*epsilons: float | None) -> float | None:
 
 def load_reports(store: Store, run: str) -> dict[str, common_pb2.PrivacyReport]:
     """Return the latest report of each site."""
-    rows = map(dict, store.query("SELECT * FROM privacy_reports WHERE run = ?", run))
+    rows = map(dict, store.select(PRIVACY_REPORTS, run=run))
     return {row.pop("site"): common_pb2.PrivacyReport(**row | {"disjoint": bool(row["disjoint"])}) for row in rows}
 
 
 def find_producer(store: Store, sha256: str) -> str | None:
     """Return the oldest run, deleted or not, that trained the model with this digest."""
-    rows = store.query(
-        "SELECT id FROM runs WHERE initial_sha256 <> ?1 AND id IN (SELECT run FROM rounds WHERE model_sha256 = ?1 "
-        "UNION SELECT run FROM participations WHERE phase IN ('train', 'mix', 'unite') AND sha256 = ?1) "
-        "ORDER BY created, id LIMIT 1",
-        sha256,
-    )
+    rows = store.query(_select_producer, sha256=sha256)
     return rows[0]["id"] if rows else None
 
 
 def list_latest_work(store: Store, run: str) -> list[tuple[str, str, str, int]]:
     """Return each (site, phase, participation status) of a run, with the last round in which it occurred."""
     rows = store.query(
-        "SELECT site, phase, verdict, max(round) AS round FROM participations WHERE run = ? "
-        "AND phase IN ('prepare', 'train', 'evaluate') GROUP BY site, phase, verdict",
-        run,
+        lambda: (
+            select(_PART.site, _PART.phase, _PART.verdict, func.max(_PART.round).label("round"))
+            .where(matching(PARTICIPATIONS, "run", phase=("prepare", "train", "evaluate")))
+            .group_by(_PART.site, _PART.phase, _PART.verdict)
+        ),
+        run=run,
     )
     return [(row["site"], row["phase"], row["verdict"], row["round"]) for row in rows]
 
 
 def load_lineage(store: Store, run: str) -> str:
     """Return the lineage of a run's initial model as JSON, or "" if no known run produced that model."""
-    return str(store.query("SELECT lineage FROM runs WHERE id = ?", run)[0]["lineage"])
+    return str(store.select(RUNS, "lineage", id=run)[0][0])
+
+
+def _select_producer() -> Select[str]:
+    aggregated = select(ROUNDS.c.run).where(ROUNDS.c.model_sha256 == bindparam("sha256"))
+    at_site = select(_PART.run).where(matching(PARTICIPATIONS, "sha256", phase=("train", "mix", "unite")))
+    trained = RUNS.c.id.in_(aggregated.union(at_site)) & (RUNS.c.initial_sha256 != bindparam("sha256"))
+    return select(RUNS.c.id).where(trained).order_by(RUNS.c.created, RUNS.c.id).limit(1)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 import numpy as np
+from sqlalchemy import bindparam, select, update
 
 from ...core import extensions
 from ...core.clock import Clock
@@ -17,7 +18,8 @@ from ...errors import Objection, RunStateError
 from ...privacy.events import event_from_json, event_to_json
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
-from .database import Connection, Row, Store
+from .database import Connection, Row, Store, Upsert, given, matching, select_by_prefix
+from .database.schema import ASKED_SITES, QUERIES, QUERY_RESULTS, QUERY_SUMS
 from .records import Verdict, format_objections_json, name_responder, objections_from
 
 
@@ -36,6 +38,7 @@ class QueryState(StrEnum):
 
 
 UNFINISHED = (QueryState.QUEUED, QueryState.RUNNING)
+_PRESENT = (Verdict.ASKED, Verdict.ACCEPTED)  # the site has not dropped out of the attempt
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,45 +97,60 @@ class QueryRecords:
         """Store a new query in the queued state, with a random id unless one is given."""
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a query") as db:
-            db.execute(
-                "INSERT INTO queries VALUES (?, ?, 'queued', '', ?, ?, NULL, 0, '', ?, 1, '', '[]')",
-                (id, query.name, query.model_dump_json(), self.clock.now(), submitter),
+            db.insert(
+                QUERIES,
+                id=id,
+                name=query.name,
+                state=QueryState.QUEUED,
+                reason="",
+                query_json=query.model_dump_json(),
+                created=self.clock.now(),
+                attempt=0,
+                answer_json="",
+                submitter=submitter,
             )
             self._event(db, "query_created", query=id, name=query.name, sha256=query.digest.hex())
         return self.find(id)
 
     def find(self, id: str) -> StoredQuery:
         """Return the query with this id or unique id prefix, or raise NotFound."""
-        return _query_from(self.store.find_by_prefix(id, "queries", "query", "'foedus analytics ls' lists them"))
+        hint = "'foedus analytics ls' lists them"
+        return _query_from(self.store.find_by_prefix(lambda: select_by_prefix(QUERIES), id, "query", hint))
 
     def list_unfinished(self) -> list[StoredQuery]:
         """Return the queued and running queries, oldest first."""
-        rows = self.store.query("SELECT * FROM queries WHERE state IN (?, ?) ORDER BY created, id", *UNFINISHED)
+        rows = self.store.query(
+            lambda: select(QUERIES).where(matching(QUERIES, state=UNFINISHED)).order_by(QUERIES.c.created, QUERIES.c.id)
+        )
         return [_query_from(row) for row in rows]
 
     def recent(self, number: int) -> list[StoredQuery]:
         """Return the latest queries, newest first."""
-        rows = self.store.query("SELECT * FROM queries ORDER BY created DESC, id DESC LIMIT ?", number)
+        rows = self.store.query(
+            lambda: select(QUERIES).order_by(QUERIES.c.created.desc(), QUERIES.c.id.desc()).limit(bindparam("number")),
+            number=number,
+        )
         return [_query_from(row) for row in rows]
 
     def asked(self, id: str) -> list[AskedSite]:
         """Return the participants of a query, sorted by name."""
-        return [
-            _asked_site_from(row)
-            for row in self.store.query("SELECT * FROM asked_sites WHERE query = ? ORDER BY site", id)
-        ]
+        return [_asked_site_from(row) for row in self.store.select(ASKED_SITES, query=id)]
 
     def asked_site(self, id: str, site: str) -> AskedSite | None:
         """Return a site's participation in a query, or None if it was not asked."""
-        rows = self.store.query("SELECT * FROM asked_sites WHERE query = ? AND site = ?", id, site)
+        rows = self.store.select(ASKED_SITES, query=id, site=site)
         return _asked_site_from(rows[0]) if rows else None
 
     def unanswered(self, site: str) -> list[StoredQuery]:
         """Return the running queries that await a response from a site."""
         rows = self.store.query(
-            "SELECT q.* FROM queries q JOIN asked_sites a ON a.query = q.id "
-            "WHERE a.site = ? AND a.verdict = 'asked' AND q.state = 'running' ORDER BY q.created, q.id",
-            site,
+            lambda: (
+                select(QUERIES)
+                .join(ASKED_SITES)
+                .where(matching(ASKED_SITES, "site", verdict="asked"), QUERIES.c.state == "running")
+                .order_by(QUERIES.c.created, QUERIES.c.id)
+            ),
+            site=site,
         )
         return [_query_from(row) for row in rows]
 
@@ -140,18 +158,25 @@ class QueryRecords:
         """Record a new attempt, its cohort, and (site, reason) for the other sites. Call it before sending anything."""
         sites = sorted(cohort)
         with self.store.transaction(f"asking query {id}") as db:
-            self._move(db, id, "state = 'running', attempt = attempt + 1", ())
-            db.execute("DELETE FROM asked_sites WHERE query = ? AND verdict <> 'refused'", (id,))
-            db.executemany("INSERT INTO asked_sites VALUES (?, ?, 'asked', '', '', '')", [(id, site) for site in sites])
-            sql = "INSERT INTO asked_sites VALUES (?, ?, 'absent', '', ?, '') ON CONFLICT DO NOTHING"
-            db.executemany(sql, [(id, site, reason) for site, reason in absent])
+            self._count_attempt(db, id)
+            db.update(QUERIES, {"id": id}, state=QueryState.RUNNING)
+            db.execute(
+                lambda: ASKED_SITES.delete().where(matching(ASKED_SITES, "query"), ASKED_SITES.c.verdict != "refused"),
+                query=id,
+            )
+            for site in sites:
+                db.insert(ASKED_SITES, query=id, site=site, verdict=Verdict.ASKED, code="", reason="")
+            db.executemany(
+                lambda: Upsert(ASKED_SITES, given("query", "site", "reason") | {"verdict": "absent", "code": ""}),
+                [{"query": id, "site": site, "reason": reason} for site, reason in absent],
+            )
             self._event(db, "query_asked", query=id, sites=sites)
         return self.find(id)
 
     def begin_steps(self, id: str, step_json: str) -> StoredQuery:
         """Record the first step of a query. Call it before sending anything."""
         with self.store.transaction(f"beginning the steps of query {id}") as db:
-            self._move(db, id, "step_json = ?", (step_json,))
+            self._move(db, id, step_json=step_json)
         return self.find(id)
 
     def advance(
@@ -162,23 +187,23 @@ class QueryRecords:
         The next step is asked of ``cohort``. If that is empty, its sites are yet to be selected.
         """
         id, sites = stored.id, sorted(cohort)
-        if isinstance(outcome, str):
-            values = (b"", 0.0, "", outcome)
-        else:
-            values = (outcome.counters_K.astype("<i8").tobytes(), outcome.deviation, event_to_json(outcome.event), "")
+        total: dict[str, object] = {"counters": b"", "deviation": 0.0, "event_json": "", "problem": outcome}
+        if not isinstance(outcome, str):
+            counters, event = outcome.counters_K.astype("<i8").tobytes(), event_to_json(outcome.event)
+            total = {"counters": counters, "deviation": outcome.deviation, "event_json": event, "problem": ""}
         with self.store.transaction(f"advancing query {id}") as db:
-            change = "number = number + 1, attempt = ?, step_json = ?, cohort = ?"
-            self._move(db, id, change, (1 if sites else 0, step_json, json.dumps(sites)))
-            db.execute("INSERT INTO query_sums VALUES (?, ?, ?, ?, ?, ?)", (id, stored.number, *values))
+            attempt = 1 if sites else 0
+            self._move(db, id, number=stored.number + 1, attempt=attempt, step_json=step_json, cohort=json.dumps(sites))
+            db.insert(QUERY_SUMS, query=id, number=stored.number, **total)
             if not sites:
-                db.execute("DELETE FROM asked_sites WHERE query = ?", (id,))
+                db.delete(ASKED_SITES, query=id)
             self._reset(db, id, sites, Verdict.ASKED)
         return self.find(id)
 
     def ask_again(self, stored: StoredQuery) -> StoredQuery:
         """Record a new attempt at the current sum with the same cohort. Call it before sending anything."""
         with self.store.transaction(f"asking query {stored.id}") as db:
-            self._move(db, stored.id, "attempt = attempt + 1", ())
+            self._count_attempt(db, stored.id)
             self._reset(db, stored.id, stored.cohort, Verdict.ASKED)
             self._event(db, "query_asked", query=stored.id, sites=stored.cohort, number=stored.number)
         return self.find(stored.id)
@@ -190,7 +215,7 @@ class QueryRecords:
 
     def find_sum(self, id: str, number: int) -> extensions.analytics.Total | str:
         """Return the outcome that ``advance`` has recorded for an earlier sum of an unfinished query."""
-        (row,) = self.store.query("SELECT * FROM query_sums WHERE query = ? AND number = ?", id, number)
+        (row,) = self.store.select(QUERY_SUMS, query=id, number=number)
         if row["problem"]:
             return str(row["problem"])
         return extensions.analytics.Total(
@@ -199,19 +224,20 @@ class QueryRecords:
 
     def delete_leftover_sums(self) -> None:
         """Delete the sums of the queries that were ended by restoring a backup."""
-        for (id,) in self.store.query("SELECT id FROM queries WHERE state = 'failed' AND step_json <> ''"):
+        ended = select(QUERIES.c.id).where(QUERIES.c.state == "failed", QUERIES.c.step_json != "")
+        for (id,) in self.store.query(ended):
             with self.store.transaction(f"deleting the sums of query {id}") as db:
                 self._delete_sums(db, id)
 
     def find_results(self, id: str) -> extensions.analytics.Results | None:
         """Return the results of a query's analyses, if there are any."""
-        rows = self.store.query("SELECT results_json FROM query_results WHERE query = ?", id)
+        rows = self.store.select(QUERY_RESULTS, query=id)
         return extensions.analytics.Results.model_validate_json(rows[0]["results_json"]) if rows else None
 
     def set_reason(self, id: str, reason: str) -> None:
         """Record for whom an unfinished query waits."""
         with self.store.transaction(f"describing query {id}") as db:
-            self._move(db, id, "reason = ?", (reason,))
+            self._move(db, id, reason=reason)
 
     def settle(
         self,
@@ -226,9 +252,17 @@ class QueryRecords:
         """Set a site's participation status, unless it has already dropped out of the attempt."""
         with self.store.transaction(f"settling {site} of query {id}") as db:
             changed = db.execute(
-                "UPDATE asked_sites SET verdict = ?, code = ?, reason = ?, objections = ? "
-                "WHERE query = ? AND site = ? AND verdict IN ('asked', 'accepted')",
-                (verdict, code, reason, format_objections_json(objections), id, site),
+                lambda: (
+                    update(ASKED_SITES)
+                    .where(matching(ASKED_SITES, "query", "site", verdict=_PRESENT))
+                    .values(given("verdict", "code", "reason", "objections"))
+                ),
+                query=id,
+                site=site,
+                verdict=verdict,
+                code=code,
+                reason=reason,
+                objections=format_objections_json(objections),
             ).rowcount
             if changed:
                 self._event(db, f"query_{verdict}", query=id, site=site, code=code, **name_responder(site, verdict))
@@ -237,10 +271,14 @@ class QueryRecords:
         """Store the results and each participant's final status."""
         text = answers.to_json()
         with self.store.transaction(f"answering query {id}") as db:
-            self._move(db, id, "state = 'answered', answer_json = ?, finished = ?", (text, self.clock.now()))
+            self._move(db, id, state=QueryState.ANSWERED, answer_json=text, finished=self.clock.now())
             db.executemany(
-                "UPDATE asked_sites SET verdict = ? WHERE query = ? AND site = ? AND verdict IN ('asked', 'accepted')",
-                [(verdict, id, site) for site, verdict in verdicts.items()],
+                lambda: (
+                    update(ASKED_SITES)
+                    .where(matching(ASKED_SITES, "query", "site", verdict=_PRESENT))
+                    .values(given("verdict"))
+                ),
+                [{"query": id, "site": site, "verdict": verdict} for site, verdict in verdicts.items()],
             )
             self._delete_sums(db, id)
             digest = hashlib.sha256(text.encode()).hexdigest()
@@ -252,8 +290,8 @@ class QueryRecords:
         """End a query with the results of its analyses."""
         text = results.model_dump_json()
         with self.store.transaction(f"answering query {id}") as db:
-            self._move(db, id, "state = 'answered', finished = ?", (self.clock.now(),))
-            db.execute("INSERT INTO query_results VALUES (?, ?)", (id, text))
+            self._move(db, id, state=QueryState.ANSWERED, finished=self.clock.now())
+            db.insert(QUERY_RESULTS, query=id, results_json=text)
             self._reset(db, id, results.sites, Verdict.ACCEPTED)
             self._delete_sums(db, id)
             digest = hashlib.sha256(text.encode()).hexdigest()
@@ -264,23 +302,30 @@ class QueryRecords:
     def fail(self, id: str, reason: str) -> StoredQuery:
         """End a query without results."""
         with self.store.transaction(f"ending query {id}") as db:
-            self._move(db, id, "state = 'failed', reason = ?, finished = ?", (reason, self.clock.now()))
+            self._move(db, id, state=QueryState.FAILED, reason=reason, finished=self.clock.now())
             self._delete_sums(db, id)
             self._event(db, "query_failed", query=id, reason=reason)
         return self.find(id)
 
-    def _move(self, db: Connection, id: str, change: str, values: tuple[object, ...]) -> None:
-        sql = f"UPDATE queries SET {change} WHERE id = ? AND state IN (?, ?)"  # noqa: S608
-        if not db.execute(sql, (*values, id, *UNFINISHED)).rowcount:
+    def _move(self, db: Connection, id: str, **values: object) -> None:
+        self._require_unfinished(id)
+        db.update(QUERIES, {"id": id}, **values)
+
+    def _count_attempt(self, db: Connection, id: str) -> None:
+        self._require_unfinished(id)
+        db.execute(lambda: update(QUERIES).where(matching(QUERIES, "id")).values(attempt=QUERIES.c.attempt + 1), id=id)
+
+    def _require_unfinished(self, id: str) -> None:
+        if not any(state in UNFINISHED for (state,) in self.store.select(QUERIES, "state", id=id)):
             raise RunStateError(f"query {id} has ended")
 
     def _reset(self, db: Connection, id: str, sites: Iterable[str], verdict: Verdict) -> None:
-        sql = "UPDATE asked_sites SET verdict = ?, code = '', reason = '' WHERE query = ? AND site = ?"
-        db.executemany(sql, [(verdict, id, site) for site in sites])
+        for site in sites:
+            db.update(ASKED_SITES, {"query": id, "site": site}, verdict=verdict, code="", reason="")
 
     def _delete_sums(self, db: Connection, id: str) -> None:
-        db.execute("DELETE FROM query_sums WHERE query = ?", (id,))
-        db.execute("UPDATE queries SET step_json = '' WHERE id = ?", (id,))
+        db.delete(QUERY_SUMS, query=id)
+        db.update(QUERIES, {"id": id}, step_json="")
 
     def _event(self, db: Connection, event: str, /, **fields: object) -> None:
         append_event(db, self.clock.now(), event, fields)

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...algorithms.tuning.run_structure import with_structure
 from ...core.notice import Notice as Notice
@@ -19,7 +19,9 @@ from ...errors import Objection
 from ...plan import Cohort, Plan, Protection
 from ...protos.messages import Phase
 from ...stored_plans import read_stored_plan
-from .database import Row
+
+if TYPE_CHECKING:  # the commands that import this module need no SQLAlchemy
+    from .database import Row
 
 # The column ``level`` of a run that was planned as it would be today. A lower value, or none, retires the run.
 PLAN_LEVEL = 7

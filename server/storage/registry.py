@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from sqlalchemy import Update, bindparam, case, select, update
+
 from ...core.clock import Clock
 from ...errors import AccessDenied, ConfigError, EnrolmentError, NotApproved, NotFound, RunStateError, TokenRefused
 from ...privacy.pki.identity import Identity, Role
@@ -16,7 +18,8 @@ from ...privacy.secagg.crypto.keys import KEY_BYTES
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secrets import Secret, matches, new_token, token_hash
 from .audit_log import append_event
-from .database import Connection, Row, Store
+from .database import Connection, Row, Store, matching
+from .database.schema import INVITATIONS, MEMBERS
 from .members import LOCAL_ORIGIN, Member, MemberState, OperatorRole, Renewal, member_from
 from .renewals import Renewals
 
@@ -31,13 +34,10 @@ def check_signing_key(store: Store, key: bytes, role: str, name: str) -> None:
             f"the signing key has {len(key)} bytes, expected {KEY_BYTES}",
             hint="join with the same foedus version as the server",
         )
-    others = store.query(
-        "SELECT 1 FROM members WHERE signing_key = ? AND state <> 'revoked' AND NOT (role = ? AND name = ?)",
-        key,
-        role,
-        name,
-    )
-    if others:
+    owners = store.select(MEMBERS, "role", "name", "state", signing_key=key)
+    if any(
+        owner["state"] != MemberState.REVOKED and (owner["role"], owner["name"]) != (role, name) for owner in owners
+    ):
         raise EnrolmentError(
             f"another member already uses the signing key {site_id(key).hex()}",
             hint="join with an empty --home: a copied home contains the original site's keys",
@@ -71,11 +71,16 @@ class Registry:
 
     def members(self) -> list[Member]:
         """Return all members, followed by the open invitations as members in the invited state."""
-        rows = self._store.query("SELECT * FROM members ORDER BY role DESC, name")
+        rows = self._store.query(lambda: select(MEMBERS).order_by(MEMBERS.c.role.desc(), MEMBERS.c.name))
         known = [member_from(row) for row in rows]
         names = {(member.role, member.name) for member in known}
         invited = self._store.query(
-            "SELECT * FROM invitations WHERE key_sha256 IS NULL AND expires > ? ORDER BY name, role", self._clock.now()
+            lambda: (
+                select(INVITATIONS)
+                .where(INVITATIONS.c.key_sha256.is_(None), INVITATIONS.c.expires > bindparam("now"))
+                .order_by(INVITATIONS.c.name, INVITATIONS.c.role)
+            ),
+            now=self._clock.now(),
         )
         waiting = {(row["role"], row["name"]): row for row in invited if (row["role"], row["name"]) not in names}
         return known + [
@@ -87,7 +92,7 @@ class Registry:
         """Return a member, or raise NotFound."""
         found = self._known.get((role, name))
         if found is None:
-            rows = self._store.query("SELECT * FROM members WHERE role = ? AND name = ?", role, name)
+            rows = self._store.select(MEMBERS, role=role, name=name)
             if not rows:
                 raise NotFound(f"there is no {role} {name!r}", hint="'foedus server sites ls' lists them")
             found = self._known[role, name] = member_from(rows[0])
@@ -95,40 +100,42 @@ class Registry:
 
     def active_sites(self) -> set[str]:
         """Return the names of the active sites."""
-        rows = self._store.query("SELECT name FROM members WHERE role = 'site' AND state = 'active'")
+        rows = self._store.select(MEMBERS, "name", role="site", state="active")
         return {row["name"] for row in rows}
 
     def barred_sites(self) -> dict[str, MemberState]:
         """Return the state of each revoked or suspended site."""
         rows = self._store.query(
-            "SELECT name, state FROM members WHERE role = 'site' AND state IN ('revoked', 'suspended')"
+            lambda: select(MEMBERS.c.name, MEMBERS.c.state).where(
+                matching(MEMBERS, role="site", state=("revoked", "suspended"))
+            )
         )
         return {row["name"]: MemberState(row["state"]) for row in rows}
 
     def hosts(self) -> set[str]:
         """Return the names of the sites that had neither a task nor records when they last connected."""
-        return {row["name"] for row in self._store.query("SELECT name FROM members WHERE without_data = 1")}
+        return {row["name"] for row in self._store.select(MEMBERS, "name", without_data=1)}
 
     def set_without_data(self, name: str, without_data: bool) -> None:
         """Record whether a site is a host without data. Nothing is written unless that has changed."""
-        rows = self._store.query("SELECT without_data FROM members WHERE role = 'site' AND name = ?", name)
+        rows = self._store.select(MEMBERS, "without_data", role="site", name=name)
         if rows and bool(rows[0][0]) != without_data:
             with self._store.transaction(f"recording whether {name} has data") as db:
-                db.execute("UPDATE members SET without_data = ? WHERE role = 'site' AND name = ?", (without_data, name))
+                db.update(MEMBERS, {"role": "site", "name": name}, without_data=without_data)
 
     def signing_keys(self) -> Mapping[str, bytes]:
         """Return the Ed25519 public keys of the active sites, by name."""
-        rows = self._store.query(
-            "SELECT name, signing_key FROM members WHERE role = 'site' AND state = 'active' "
-            "AND signing_key IS NOT NULL ORDER BY name"
-        )
-        return {row["name"]: row["signing_key"] for row in rows}
+        rows = self._store.select(MEMBERS, "name", "signing_key", role="site", state="active")
+        return {name: key for name, key in rows if key is not None}
 
     def find_signer(self, id: bytes) -> str:
         """Return the name of the site with this key id, preferring one that is not revoked, or raise NotFound."""
         rows = self._store.query(
-            "SELECT name, signing_key FROM members WHERE role = 'site' AND signing_key IS NOT NULL "
-            "ORDER BY state = 'revoked', name"
+            lambda: (
+                select(MEMBERS.c.name, MEMBERS.c.signing_key)
+                .where(MEMBERS.c.role == "site", MEMBERS.c.signing_key.is_not(None))
+                .order_by(MEMBERS.c.state == "revoked", MEMBERS.c.name)
+            )
         )
         for row in rows:
             if site_id(row["signing_key"]) == id:
@@ -155,20 +162,24 @@ class Registry:
             RunStateError: The name belongs to a member that is not revoked.
         """
         secret, expires = new_token(), self._clock.now() + lifetime_seconds
-        taken = self._store.query(
-            "SELECT state FROM members WHERE role = ? AND name = ? AND state <> 'revoked'", role, name
-        )
-        if taken:
+        taken = self._store.select(MEMBERS, "state", role=role, name=name)
+        if taken and taken[0]["state"] != MemberState.REVOKED:
             raise RunStateError(
                 f"{role} {name!r} already exists and is {taken[0]['state']}",
                 hint="revoke it first, or use another name",
             )
         granted = operator_role if role == "operator" else ""
         with self._store.transaction(f"inviting {name}") as db:
-            db.execute("DELETE FROM invitations WHERE role = ? AND name = ? AND key_sha256 IS NULL", (role, name))
-            db.execute(
-                "INSERT INTO invitations VALUES (?, ?, ?, ?, ?, NULL, ?, ?)",
-                (token_hash(secret), name, role, int(approved), expires, granted, inviter),
+            _cancel_invitations(db, role, name)
+            db.insert(
+                INVITATIONS,
+                secret_sha256=token_hash(secret),
+                name=name,
+                role=role,
+                approved=approved,
+                expires=expires,
+                operator_role=granted,
+                inviter=inviter,
             )
             self._event(
                 db,
@@ -203,23 +214,18 @@ class Registry:
                 )
             state = MemberState.ACTIVE if invitation["approved"] else MemberState.PENDING
             with self._store.transaction(f"enrolling {name}") as db:
-                db.execute(
-                    "UPDATE invitations SET key_sha256 = ? WHERE secret_sha256 = ?", (key_sha256, token_hash(secret))
-                )
-                db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
-                db.execute(
-                    "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, signing_key, "
-                    "operator_role) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                    (
-                        name,
-                        role,
-                        state,
-                        request_pem,
-                        key_sha256,
-                        origin,
-                        signing_key or None,
-                        invitation["operator_role"],
-                    ),
+                db.update(INVITATIONS, {"secret_sha256": token_hash(secret)}, key_sha256=key_sha256)
+                db.delete(MEMBERS, role=role, name=name)
+                db.insert(
+                    MEMBERS,
+                    name=name,
+                    role=role,
+                    state=state,
+                    request_pem=request_pem,
+                    key_sha256=key_sha256,
+                    origin=origin,
+                    signing_key=signing_key or None,
+                    operator_role=invitation["operator_role"],
                 )
                 extra = {"actor": f"{role}:{name}"} | ({"signing_key": signing_key.hex()} if signing_key else {})
                 self._event(db, f"{role}_joined", name=name, key=key_sha256, origin=origin, state=state, **extra)
@@ -242,18 +248,23 @@ class Registry:
 
     def get_reputation(self, site: str) -> SiteReputation:
         """Return a site's reputation, which is zero until a round has scored it."""
-        rows = self._store.query(
-            "SELECT rejection_rate, rounds_judged FROM members WHERE role = 'site' AND name = ?", site
-        )
+        rows = self._store.select(MEMBERS, "rejection_rate", "rounds_judged", role="site", name=site)
         return SiteReputation(**rows[0]) if rows else SiteReputation()
 
     def list_distrusted(self, above: float, after_rounds: int) -> dict[str, SiteReputation]:
         """Return the active sites whose rejection rate exceeds ``above`` after at least ``after_rounds`` rounds."""
         rows = self._store.query(
-            "SELECT name, rejection_rate, rounds_judged FROM members WHERE role = 'site' AND state = 'active' "
-            "AND rejection_rate > ? AND rounds_judged >= ? ORDER BY name",
-            above,
-            after_rounds,
+            lambda: (
+                select(MEMBERS.c.name, MEMBERS.c.rejection_rate, MEMBERS.c.rounds_judged)
+                .where(
+                    matching(MEMBERS, role="site", state="active"),
+                    MEMBERS.c.rejection_rate > bindparam("above"),
+                    MEMBERS.c.rounds_judged >= bindparam("after_rounds"),
+                )
+                .order_by(MEMBERS.c.name)
+            ),
+            above=above,
+            after_rounds=after_rounds,
         )
         return {row["name"]: SiteReputation(row["rejection_rate"], row["rounds_judged"]) for row in rows}
 
@@ -296,7 +307,7 @@ class Registry:
         previous = self.member("operator", name).operator_role
         if previous != role:
             with self._store.transaction(f"changing the role of {name}") as db:
-                db.execute("UPDATE members SET operator_role = ? WHERE role = 'operator' AND name = ?", (role, name))
+                db.update(MEMBERS, {"role": "operator", "name": name}, operator_role=role)
                 self._event(db, "operator_role_changed", name=name, role=role, previous=previous)
                 if previous == OperatorRole.ADMINISTRATOR:
                     self._retire_administrator(db, name)
@@ -328,10 +339,7 @@ class Registry:
     def record_certificate(self, role: str, name: str, *, key_sha256: str, expires: float) -> None:
         """Record the key and expiry time of a member's latest certificate, which uses up any renewal approval."""
         with self._store.transaction(f"certifying {name}") as db:
-            db.execute(
-                "UPDATE members SET key_sha256 = ?, certificate_expires = ? WHERE role = ? AND name = ?",
-                (key_sha256, expires, role, name),
-            )
+            db.update(MEMBERS, {"role": role, "name": name}, key_sha256=key_sha256, certificate_expires=expires)
             self._event(db, f"{role}_certified", name=name, key=key_sha256, expires=expires, actor=f"{role}:{name}")
         self.renewals.close(role, name, key_sha256)
 
@@ -340,52 +348,57 @@ class Registry:
         if expires <= (self.member(identity.role, identity.name).certificate_expires or 0):
             return
         with self._store.transaction(f"recording the certificate of {identity.name}") as db:
-            sql = "UPDATE members SET certificate_expires = ? WHERE role = ? AND name = ?"
-            db.execute(sql, (expires, identity.role, identity.name))
+            db.update(MEMBERS, {"role": identity.role, "name": identity.name}, certificate_expires=expires)
         self._known.clear()
 
     def add(self, name: str, role: Role, *, key_sha256: str, expires: float, signing_key: bytes | None = None) -> None:
         """Add an active member without an invitation, such as the first operator, who is an administrator."""
         granted = OperatorRole.ADMINISTRATOR if role == "operator" else ""
         with self._store.transaction(f"adding {name}") as db:
-            db.execute("DELETE FROM invitations WHERE role = ? AND name = ? AND key_sha256 IS NULL", (role, name))
-            db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
-            db.execute(
-                "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, certificate_expires, "
-                "signing_key, operator_role) VALUES (?, ?, 'active', '', ?, ?, ?, ?, ?)",
-                (name, role, key_sha256, LOCAL_ORIGIN, expires, signing_key, granted),
+            _cancel_invitations(db, role, name)
+            db.delete(MEMBERS, role=role, name=name)
+            db.insert(
+                MEMBERS,
+                name=name,
+                role=role,
+                state=MemberState.ACTIVE,
+                request_pem="",
+                key_sha256=key_sha256,
+                origin=LOCAL_ORIGIN,
+                certificate_expires=expires,
+                signing_key=signing_key,
+                operator_role=granted,
             )
             self._event(db, f"{role}_added", name=name, key=key_sha256)
 
     def set_last_seen(self, name: str, when: float) -> None:
         """Record when a site was last connected."""
         with self._store.transaction(f"recording the last contact with {name}") as db:
-            db.execute("UPDATE members SET last_seen = ? WHERE role = 'site' AND name = ?", (when, name))
+            db.update(MEMBERS, {"role": "site", "name": name}, last_seen=when)
         self._known.clear()
 
     def _set_state(self, role: str, name: str, to: MemberState, reason: str) -> None:
         member = self.member(role, name)
         with self._store.transaction(f"making {name} {to}") as db:
-            db.execute("UPDATE members SET state = ? WHERE role = ? AND name = ?", (to, role, name))
+            db.update(MEMBERS, {"role": role, "name": name}, state=to)
             if to is MemberState.ACTIVE:
-                db.execute(
-                    "UPDATE members SET rejection_rate = 0, rounds_judged = 0 WHERE role = ? AND name = ?", (role, name)
-                )
+                db.update(MEMBERS, {"role": role, "name": name}, rejection_rate=0.0, rounds_judged=0)
             self._event(db, f"{role}_{to}", name=name, **({"reason": reason} if reason else {}))
             if (member.state, member.operator_role) == (MemberState.ACTIVE, OperatorRole.ADMINISTRATOR):
                 self._retire_administrator(db, name)
 
     def _retire_administrator(self, db: Connection, name: str) -> None:
         """Raise unless another administrator is active. Cancel the invitations with which this one could return."""
-        active = "SELECT 1 FROM members WHERE operator_role = 'administrator' AND state = 'active'"
-        if not db.execute(active).fetchall():
+        if not self._store.select(MEMBERS, "name", operator_role=OperatorRole.ADMINISTRATOR, state=MemberState.ACTIVE):
             raise RunStateError(
                 f"{name!r} is the last active administrator",
                 hint="first appoint another one with 'foedus server sites role NAME administrator'",
             )
-        unused = "FROM invitations WHERE role = 'operator' AND inviter = ? AND key_sha256 IS NULL"
-        if names := sorted(invited for (invited,) in db.execute(f"SELECT name {unused}", (name,)).fetchall()):
-            db.execute(f"DELETE {unused}", (name,))
+        sent = self._store.select(INVITATIONS, role="operator", inviter=name)
+        unused = [row for row in sent if row["key_sha256"] is None]
+        for row in unused:
+            db.delete(INVITATIONS, secret_sha256=row["secret_sha256"])
+        if names := sorted(row["name"] for row in unused):
             self._event(db, "invitations_cancelled", inviter=name, names=names)
 
     def _with_signing_key(self, member: Member, signing_key: bytes) -> Member:
@@ -397,10 +410,7 @@ class Registry:
                 hint="restore the signing.pem that this home joined with, or ask for a new invitation",
             )
         with self._store.transaction(f"recording the signing key of {member.name}") as db:
-            db.execute(
-                "UPDATE members SET signing_key = ? WHERE role = ? AND name = ?",
-                (signing_key, member.role, member.name),
-            )
+            db.update(MEMBERS, {"role": member.role, "name": member.name}, signing_key=signing_key)
             actor = f"{member.role}:{member.name}"
             self._event(db, f"{member.role}_signs", name=member.name, signing_key=signing_key.hex(), actor=actor)
         return self.member(member.role, member.name)
@@ -408,7 +418,7 @@ class Registry:
     def _find_invitation(self, secret: Secret) -> Row:
         # Compare with every stored hash in constant time, so that timing reveals nothing about a match.
         found = None
-        for row in self._store.query("SELECT * FROM invitations"):
+        for row in self._store.select(INVITATIONS):
             if matches(secret, row["secret_sha256"]):
                 found = row
         if found is None:
@@ -424,8 +434,25 @@ class Registry:
 
 def update_reputations(db: Connection, rejected: Mapping[str, bool], memory: float) -> None:
     """Update each scored site's rejection rate, with decay ``memory``. Call this in the round's final transaction."""
-    db.executemany(  # PostgreSQL raises an error if a product underflows
-        "UPDATE members SET rejection_rate = ? * CASE WHEN rejection_rate < 1e-100 THEN 0 ELSE rejection_rate END + ?, "
-        "rounds_judged = rounds_judged + 1 WHERE role = 'site' AND name = ?",
-        [(memory, (1 - memory) * was_rejected, site) for site, was_rejected in rejected.items()],
+    rows = [
+        {"name": site, "memory": memory, "rise": (1 - memory) * is_rejected} for site, is_rejected in rejected.items()
+    ]
+    db.executemany(_update_reputation, rows)
+
+
+def _update_reputation() -> Update:
+    rate = MEMBERS.c.rejection_rate
+    kept = case((rate < 1e-100, 0), else_=rate)  # PostgreSQL raises an error if a product underflows
+    return (
+        update(MEMBERS)
+        .where(matching(MEMBERS, "name", role="site"))
+        .values(
+            rejection_rate=bindparam("memory") * kept + bindparam("rise"), rounds_judged=MEMBERS.c.rounds_judged + 1
+        )
+    )
+
+
+def _cancel_invitations(db: Connection, role: str, name: str) -> None:
+    db.execute(
+        lambda: INVITATIONS.delete().where(matching(INVITATIONS, "role", "name", key_sha256=None)), role=role, name=name
     )

@@ -6,10 +6,14 @@ import json
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from sqlalchemy import BigInteger, Select, bindparam, cast, select
 
 from ...protos.messages import Work
-from .audit_log import append_event
-from .database import Store
+from .audit_log import append_event, concerns_run, in_history_of_run
+from .database import Store, json_value, matching
+from .database.schema import EVENTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +46,13 @@ def save_retry_state(store: Store, now: float, run: str, number: int, state: Ret
 def load_retry_state(store: Store, run: str, number: int) -> RetryState | None:
     """Return the retry state of a run's newest round, or None if it has no failure."""
     rows = store.query(
-        "SELECT name, fields FROM events WHERE name IN ('round_delayed', 'round_closed', 'run_running', 'run_amended') "
-        "AND json_extract(fields, '$.run') = ? ORDER BY seq DESC LIMIT 1",
-        run,
+        lambda: (
+            select(EVENTS.c.name, EVENTS.c.fields)
+            .where(EVENTS.c.name.in_(("round_delayed", "round_closed", "run_running", "run_amended")), concerns_run())
+            .order_by(EVENTS.c.seq.desc())
+            .limit(1)
+        ),
+        run=run,
     )
     if not rows or rows[0]["name"] != "round_delayed":
         return None
@@ -57,14 +65,7 @@ def load_retry_state(store: Store, run: str, number: int) -> RetryState | None:
 
 def list_culprits(store: Store, run: str, number: int) -> list[tuple[str, ...]]:
     """Return the sites that caused each failure of a round, newest first."""
-    rows = store.query(
-        "SELECT json_extract(fields, '$.sites') FROM events WHERE name = 'round_delayed' "
-        "AND json_extract(fields, '$.run') = ? AND CAST(json_extract(fields, '$.round') AS BIGINT) = ? "
-        "ORDER BY seq DESC",
-        run,
-        number,
-    )
-    return [tuple(json.loads(sites)) for (sites,) in rows]
+    return [tuple(fields["sites"]) for fields in _list_entries(store, "round_delayed", run, number)]
 
 
 def list_past_uploaders(store: Store, work: Work) -> set[str]:
@@ -78,12 +79,16 @@ def count_refusals(store: Store, work: Work) -> Counter[str]:
 
 
 def _list_sites(store: Store, event: str, work: Work) -> list[str]:
-    rows = store.query(
-        "SELECT fields FROM events WHERE name = ? AND json_extract(fields, '$.run') = ? "
-        "AND CAST(json_extract(fields, '$.round') AS BIGINT) = ? AND json_extract(fields, '$.phase') = ?",
-        event,
-        work.run,
-        work.round,
-        work.phase,
-    )
-    return [json.loads(row["fields"])["site"] for row in rows]
+    entries = _list_entries(store, event, work.run, work.round)
+    return [fields["site"] for fields in entries if fields.get("phase") == work.phase]
+
+
+def _list_entries(store: Store, name: str, run: str, number: int) -> list[dict[str, Any]]:
+    """Return the fields of a round's entries with this name, newest first."""
+    return [json.loads(fields) for (fields,) in store.query(_select_entries, name=name, run=run, round=number)]
+
+
+def _select_entries() -> Select[str]:
+    in_round = cast(json_value(EVENTS.c.fields, "round"), BigInteger) == bindparam("round")
+    found = select(EVENTS.c.fields).where(matching(EVENTS, "name"), in_history_of_run(), in_round)
+    return found.order_by(EVENTS.c.seq.desc())

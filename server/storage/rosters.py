@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
+from sqlalchemy import func, select
+
 from ...core.clock import Clock
 from ...errors import (
     AccessDenied,
@@ -22,6 +24,7 @@ from ...privacy.submitters.members import MemberRoster
 from ...privacy.submitters.roster import SubmitterRoster
 from .audit_log import append_event
 from .database import Store
+from .database.schema import ROSTER_MEMBERS, ROSTERS
 from .registry import Registry
 
 MAX_ROSTER_BYTES: Final = 512 << 10  # 16,000 sites; fits in one session message together with a descriptor
@@ -42,34 +45,34 @@ class Rosters:
 
     def latest(self) -> Roster | None:
         """Return the latest roster, or None if none was published."""
-        rows = self._store.query("SELECT signed FROM rosters ORDER BY version DESC LIMIT 1")
-        return Roster.from_bytes(rows[0]["signed"]) if rows else None
+        signed = read_latest(self._store, "signed")
+        return None if signed is None else Roster.from_bytes(signed)
 
     def roster(self, version: int) -> Roster:
         """Return the roster with this version, or raise NotFound."""
-        rows = self._store.query("SELECT signed FROM rosters WHERE version = ?", version)
+        rows = self._store.select(ROSTERS, "signed", version=version)
         if not rows:
             raise NotFound(f"there is no roster of version {version}", hint="'foedus roster show' shows the latest")
         return Roster.from_bytes(rows[0]["signed"])
 
     def committee(self, version: int) -> CommitteeRoster | None:
         """Return the committee roster that was signed with a roster version, if any. It may have no candidates."""
-        rows = self._store.query("SELECT committee FROM rosters WHERE version = ? AND committee IS NOT NULL", version)
-        return CommitteeRoster.from_bytes(rows[0]["committee"]) if rows else None
+        rows = self._store.select(ROSTERS, "committee", version=version)
+        return CommitteeRoster.from_bytes(rows[0]["committee"]) if rows and rows[0]["committee"] else None
 
     def latest_committee(self) -> CommitteeRoster | None:
         """Return the committee roster of the latest roster, or None if that roster names no candidates."""
-        committee = self.committee(self._store.query("SELECT coalesce(max(version), 0) FROM rosters")[0][0])
+        committee = self.committee(read_latest_version(self._store))
         return committee if committee and committee.candidates else None
 
     def latest_submitters(self) -> SubmitterRoster | None:
         """Return the list of submitters that was signed with the latest roster, if any."""
-        rows = self._store.query("SELECT submitters FROM rosters ORDER BY version DESC LIMIT 1")
-        return SubmitterRoster.from_bytes(rows[0]["submitters"]) if rows and rows[0]["submitters"] else None
+        listed = read_latest(self._store, "submitters")
+        return SubmitterRoster.from_bytes(listed) if listed else None
 
     def members(self, version: int) -> MemberRoster | None:
         """Return the names and roles that were signed with a roster version, if any."""
-        rows = self._store.query("SELECT signed FROM roster_members WHERE version = ?", version)
+        rows = self._store.select(ROSTER_MEMBERS, version=version)
         return MemberRoster.from_bytes(rows[0]["signed"]) if rows else None
 
     def publish(self, signed: bytes, committee: bytes = b"", submitters: bytes = b"", members: bytes = b"") -> Roster:
@@ -100,10 +103,15 @@ class Rosters:
             self._require_true_names(named)
         digest = hashlib.sha256(signed).hexdigest()
         with self._store.transaction(f"publishing roster {roster.version}") as db:
-            row = (roster.version, signed, committee or None, submitters or None)
-            db.execute("INSERT INTO rosters VALUES (?, ?, ?, ?)", row)
+            db.insert(
+                ROSTERS,
+                version=roster.version,
+                signed=signed,
+                committee=committee or None,
+                submitters=submitters or None,
+            )
             if named:
-                db.execute("INSERT INTO roster_members VALUES (?, ?)", (roster.version, members))
+                db.insert(ROSTER_MEMBERS, version=roster.version, signed=members)
             fields = {"version": roster.version, "sha256": digest, "sites": len(roster.public_keys)}
             if candidates and candidates.candidates:
                 fields |= {"committee": ",".join(candidates.names), "committee_sha256": candidates.digest.hex()}
@@ -153,6 +161,17 @@ class Rosters:
                     f"the roster lists the key {site_id(key).hex()}, which belongs to no active site",
                     hint="'foedus roster sign' lists the active sites and signs again",
                 )
+
+
+def read_latest_version(store: Store) -> int:
+    """Return the version of the latest roster, or 0."""
+    return int(store.query(lambda: select(func.max(ROSTERS.c.version)))[0][0] or 0)
+
+
+def read_latest(store: Store, column: str) -> bytes | None:
+    """Return a column of the latest roster, or None if there is no roster."""
+    rows = store.select(ROSTERS, column, version=read_latest_version(store))
+    return rows[0][0] if rows else None
 
 
 def _read(signed: bytes) -> Roster:

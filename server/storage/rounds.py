@@ -10,17 +10,23 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from sqlalchemy import Double, bindparam, cast, func, select, update
+
 from ...core.clock import Clock
 from ...core.protections import MODES, ProtectionMode
 from ...errors import NotFound
 from ...plan import Protection
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
-from .database import Store
+from .database import Store, Upsert, given, json_value, matching
+from .database.schema import NOISE_SECRETS, PARTICIPATIONS, ROUNDS, RUNS
+from .database.statements import Statement
 from .noise import record_release, to_audit_fields
 from .participations import (
     ParticipationRecords,
     ask,
+    erase_counts,
+    locate,
     mark_aborted,
     mark_absent,
     mark_combined,
@@ -43,45 +49,70 @@ class RoundRecords:
 
     def all(self, run: str) -> list[Round]:
         """Return the rounds of a run in order."""
-        return [round_from(row) for row in self.store.query("SELECT * FROM rounds WHERE run = ? ORDER BY number", run)]
+        return [round_from(row) for row in self.store.select(ROUNDS, run=run)]
 
     def last_model(self, run: str) -> tuple[int, str] | None:
         """Return the number and model digest of the latest committed round, if any."""
         rows = self.store.query(
-            "SELECT number, model_sha256 FROM rounds WHERE run = ? AND model_sha256 IS NOT NULL "
-            "ORDER BY number DESC LIMIT 1",
-            run,
+            lambda: (
+                select(ROUNDS.c.number, ROUNDS.c.model_sha256)
+                .where(matching(ROUNDS, "run"), ROUNDS.c.model_sha256.is_not(None))
+                .order_by(ROUNDS.c.number.desc())
+                .limit(1)
+            ),
+            run=run,
         )
         return (rows[0]["number"], rows[0]["model_sha256"]) if rows else None
 
     def list_losses(self, run: str) -> list[float]:
         """Return the evaluation metric "loss" of the rounds that have one, in order."""
-        query = (
-            "SELECT CAST(json_extract(evaluation_metrics, '$.loss') AS DOUBLE PRECISION) FROM rounds "
-            "WHERE run = ? ORDER BY number"
+        rows = self.store.query(
+            lambda: (
+                select(cast(json_value(ROUNDS.c.evaluation_metrics, "loss"), Double))
+                .where(matching(ROUNDS, "run"))
+                .order_by(ROUNDS.c.number)
+            ),
+            run=run,
         )
-        return [loss for (loss,) in self.store.query(query, run) if loss is not None]
+        return [loss for (loss,) in rows if loss is not None]
 
     def num_done(self, run: str) -> int:
         """Return the number of rounds that are complete, including their evaluation."""
-        rows = self.store.query("SELECT count(*) AS n FROM rounds WHERE run = ? AND state = 'evaluated'", run)
-        return int(rows[0]["n"])
+        rows = self.store.query(lambda: select(func.count()).where(matching(ROUNDS, "run", state="evaluated")), run=run)
+        return int(rows[0][0])
 
     def last(self, run: str) -> Round | None:
         """Return the latest round, if any."""
-        return next(iter(self._select("run = ? ORDER BY number DESC LIMIT 1", run)), None)
+        found = self._select(
+            "last",
+            lambda: select(ROUNDS).where(matching(ROUNDS, "run")).order_by(ROUNDS.c.number.desc()).limit(1),
+            run=run,
+        )
+        return found[0] if found else None
 
     def list_committed(self, run: str) -> list[Round]:
         """Return the rounds whose model awaits evaluation, in order."""
-        return list(self._select("run = ? AND state = 'committed' ORDER BY number", run))
+        found = self._select(
+            "committed",
+            lambda: select(ROUNDS).where(matching(ROUNDS, "run", state="committed")).order_by(ROUNDS.c.number),
+            run=run,
+        )
+        return list(found)
 
     def find(self, run: str, number: int) -> Round | None:
-        return next(iter(self._select("run = ? AND number = ?", run, number)), None)
+        found = self._select(
+            "one", lambda: select(ROUNDS).where(matching(ROUNDS, "run", "number")), run=run, number=number
+        )
+        return found[0] if found else None
 
     def bases(self, run: str, numbers: Collection[int]) -> dict[int, str]:
         """Return the digest of the base model of each given round."""
         rows = self.store.query(
-            "SELECT number, base_sha256 FROM rounds WHERE run = ? AND number >= ?", run, min(numbers, default=0)
+            lambda: select(ROUNDS.c.number, ROUNDS.c.base_sha256).where(
+                matching(ROUNDS, "run"), ROUNDS.c.number >= bindparam("first")
+            ),
+            run=run,
+            first=min(numbers, default=0),
         )
         return {row["number"]: row["base_sha256"] for row in rows if row["number"] in numbers}
 
@@ -110,39 +141,42 @@ class RoundRecords:
         """
         with self.store.transaction(f"opening round {number} of run {run}") as db:
             db.execute(
-                "INSERT INTO rounds (run, number, state, reason, attempt, target, quorum, available, protection, "
-                "base_sha256, base_optimizer_sha256, base_aggregator_sha256, started, training_metrics, "
-                "evaluation_metrics) VALUES (?, ?, 'collecting', '', 1, ?, ?, ?, ?, ?, ?, ?, ?, '{}', '{}') "
-                "ON CONFLICT (run, number) DO UPDATE SET attempt = rounds.attempt + 1, target = excluded.target, "
-                "quorum = excluded.quorum, available = excluded.available, reason = '', opened_with = ''",
-                (
-                    run,
-                    number,
-                    target,
-                    quorum,
-                    json.dumps(sorted(available)),
-                    protection,
-                    base_sha256,
-                    base_optimizer_sha256,
-                    base_aggregator_sha256,
-                    self.clock.now(),
+                _open_attempt,
+                run=run,
+                number=number,
+                target=target,
+                quorum=quorum,
+                available=json.dumps(sorted(available)),
+                protection=protection,
+                base_sha256=base_sha256,
+                base_optimizer_sha256=base_optimizer_sha256,
+                base_aggregator_sha256=base_aggregator_sha256,
+                started=self.clock.now(),
+            )
+            db.execute(
+                lambda: PARTICIPATIONS.delete().where(
+                    matching(PARTICIPATIONS, "run", "round"),
+                    matching(PARTICIPATIONS, phase="train")
+                    & ((bindparam("keeps") == 0) | (PARTICIPATIONS.c.verdict != "accepted"))
+                    | matching(PARTICIPATIONS, phase="prepare")
+                    & PARTICIPATIONS.c.verdict.not_in(("asked", "accepted")),
                 ),
-            )
-            db.execute(
-                "DELETE FROM participations WHERE run = ? AND round = ? AND phase = 'train' "
-                "AND NOT (? = 1 AND verdict = 'accepted')",
-                (run, number, _keeps_uploads(MODES[protection], bool(cohort))),
-            )
-            db.execute(
-                "DELETE FROM participations WHERE run = ? AND round = ? AND phase = 'prepare' "
-                "AND verdict NOT IN ('asked', 'accepted')",
-                (run, number),
+                run=run,
+                round=number,
+                keeps=_keeps_uploads(MODES[protection], bool(cohort)),
             )
             if trains:
                 ask(db, Work(run, number, Phase.TRAIN), cohort)
             else:
-                sql = "UPDATE rounds SET state = 'committed', model_sha256 = base_sha256 WHERE run = ? AND number = ?"
-                db.execute(sql, (run, number))
+                db.execute(
+                    lambda: (
+                        update(ROUNDS)
+                        .where(matching(ROUNDS, "run", "number"))
+                        .values(state="committed", model_sha256=ROUNDS.c.base_sha256)
+                    ),
+                    run=run,
+                    number=number,
+                )
                 ask(db, Work(run, number, Phase.EVALUATE), cohort)
             append_event(db, self.clock.now(), "round_opened", {"run": run, "round": number, "cohort": sorted(cohort)})
         return self._existing_round(run, number)
@@ -158,7 +192,7 @@ class RoundRecords:
     def fail(self, run: str, number: int, reason: str) -> None:
         """Record why an attempt failed. The round stays open for a retry."""
         with self.store.transaction(f"failing round {number} of run {run}") as db:
-            db.execute("UPDATE rounds SET reason = ? WHERE run = ? AND number = ?", (reason, run, number))
+            db.update(ROUNDS, {"run": run, "number": number}, reason=reason)
             append_event(db, self.clock.now(), "round_failed", {"run": run, "round": number, "reason": reason})
 
     def abort_unmasked(
@@ -188,19 +222,34 @@ class RoundRecords:
         """
         with self.store.transaction(f"ending round {number} of run {run}") as db:
             changed = db.execute(
-                "UPDATE rounds SET state = 'spent', reason = ?, finished = ? "
-                "WHERE run = ? AND number = ? AND state IN ('collecting', 'closed')",
-                (reason, self.clock.now(), run, number),
+                lambda: (
+                    update(ROUNDS)
+                    .where(matching(ROUNDS, "run", "number", state=("collecting", "closed")))
+                    .values(state="spent", **given("reason", "finished"))
+                ),
+                run=run,
+                number=number,
+                reason=reason,
+                finished=self.clock.now(),
             ).rowcount
             if changed:
                 if noised is not None:
                     record_release(db, run, number, noised)
                 if state is not RoundState.SPENT:
                     db.execute(
-                        "UPDATE rounds SET state = ?, model_sha256 = base_sha256, "
-                        "optimizer_sha256 = base_optimizer_sha256, aggregator_sha256 = base_aggregator_sha256 "
-                        "WHERE run = ? AND number = ?",
-                        (state, run, number),
+                        lambda: (
+                            update(ROUNDS)
+                            .where(matching(ROUNDS, "run", "number"))
+                            .values(
+                                state=bindparam("state"),
+                                model_sha256=ROUNDS.c.base_sha256,
+                                optimizer_sha256=ROUNDS.c.base_optimizer_sha256,
+                                aggregator_sha256=ROUNDS.c.base_aggregator_sha256,
+                            )
+                        ),
+                        run=run,
+                        number=number,
+                        state=state,
                     )
                 mark_aborted(db, Work(run, number, Phase.TRAIN), code, reason, summed, blamed)
                 update_reputations(db, dict.fromkeys(marked, True), memory)
@@ -244,13 +293,9 @@ class RoundRecords:
             mark_absent(db, Work(run, number, Phase.TRAIN), absent)
             mark_combined(db, run, number, buffered)
             mark_invalid(db, run, number)
-            changed = db.execute(
-                "UPDATE rounds SET state = 'closed' WHERE run = ? AND number = ? AND state = 'collecting'",
-                (run, number),
-            ).rowcount
+            changed = db.update(ROUNDS, {"run": run, "number": number, "state": "collecting"}, state="closed").rowcount
             if changed and noise_secret is not None:
-                sql = "INSERT INTO noise_secrets VALUES (?1, ?2, ?3) ON CONFLICT (run, round) DO UPDATE SET secret = ?3"
-                db.execute(sql, (run, number, noise_secret))
+                db.upsert(NOISE_SECRETS, run=run, round=number, secret=noise_secret)
             append_event(db, self.clock.now(), "round_closed", {"run": run, "round": number, "absent": sorted(absent)})
         return self._existing_round(run, number)
 
@@ -274,19 +319,15 @@ class RoundRecords:
         false, this completes the round.
         """
         with self.store.transaction(f"committing round {number} of run {run}") as db:
-            changed = db.execute(
-                "UPDATE rounds SET state = ?, model_sha256 = ?, optimizer_sha256 = ?, aggregator_sha256 = ?, "
-                "training_metrics = ?, finished = ? WHERE run = ? AND number = ? AND state = 'closed'",
-                (
-                    RoundState.COMMITTED if evaluates else RoundState.EVALUATED,
-                    model_sha256,
-                    optimizer_sha256,
-                    aggregator_sha256,
-                    json.dumps(dict(metrics)),
-                    self.clock.now(),
-                    run,
-                    number,
-                ),
+            changed = db.update(
+                ROUNDS,
+                {"run": run, "number": number, "state": RoundState.CLOSED},
+                state=RoundState.COMMITTED if evaluates else RoundState.EVALUATED,
+                model_sha256=model_sha256,
+                optimizer_sha256=optimizer_sha256,
+                aggregator_sha256=aggregator_sha256,
+                training_metrics=json.dumps(dict(metrics)),
+                finished=self.clock.now(),
             ).rowcount
             if changed:
                 if noised is not None:
@@ -339,18 +380,19 @@ class RoundRecords:
         """
         with self.store.transaction(f"evaluating round {number} of run {run}") as db:
             mark_absent(db, Work(run, number, Phase.EVALUATE), absent)
-            db.execute(
-                "UPDATE rounds SET state = 'evaluated', evaluation_metrics = ?, pooled = ?, finished = ? "
-                "WHERE run = ? AND number = ? AND state = 'committed'",
-                (json.dumps(dict(metrics)), json.dumps(pooled) if pooled else "", self.clock.now(), run, number),
+            db.update(
+                ROUNDS,
+                {"run": run, "number": number, "state": RoundState.COMMITTED},
+                state=RoundState.EVALUATED,
+                evaluation_metrics=json.dumps(dict(metrics)),
+                pooled=json.dumps(pooled) if pooled else "",
+                finished=self.clock.now(),
             )
-            db.execute(
-                "UPDATE participations SET counts = '' WHERE run = ? AND round = ? AND counts <> ''", (run, number)
-            )
+            erase_counts(db, run, number)
             if best is not None:
-                db.execute("UPDATE runs SET best_sha256 = ?, best_value = ? WHERE id = ?", (*best, run))
+                db.update(RUNS, {"id": run}, best_sha256=best[0], best_value=best[1])
             if selection:
-                db.execute("UPDATE runs SET selection = ? WHERE id = ?", (selection, run))
+                db.update(RUNS, {"id": run}, selection=selection)
             append_event(
                 db, self.clock.now(), "round_evaluated", {"run": run, "round": number, "metrics": dict(metrics)}
             )
@@ -359,26 +401,30 @@ class RoundRecords:
     def ask_again(self, work: Work, site: str) -> None:
         """Reset an accepted update whose file is lost or damaged, so that it is requested again."""
         with self.store.transaction(f"asking {site} again for {work}") as db:
-            db.execute(
-                "UPDATE participations SET verdict = 'asked', sha256 = NULL, combined_in = NULL "
-                "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-                (work.run, work.round, work.phase, site),
-            )
+            db.update(PARTICIPATIONS, locate(work, site), verdict="asked", sha256=None, combined_in=None)
             # The update may be from an earlier round, so reopen by state. A run has at most one closed round.
-            db.execute("UPDATE rounds SET state = 'collecting' WHERE run = ? AND state = 'closed'", (work.run,))
+            db.update(ROUNDS, {"run": work.run, "state": "closed"}, state="collecting")
             append_event(db, self.clock.now(), "work_asked_again", {"run": work.run, "round": work.round, "site": site})
 
-    def _select(self, condition: str, *values: object) -> tuple[Round, ...]:
+    def _select(self, name: str, statement: Statement, **values: object) -> tuple[Round, ...]:
         def load() -> tuple[Round, ...]:
-            return tuple(map(round_from, self.store.query(f"SELECT * FROM rounds WHERE {condition}", *values)))  # noqa: S608
+            return tuple(map(round_from, self.store.query(statement, **values)))
 
-        return self.store.cache.get("rounds", (condition, values), load, CACHED_ROUNDS)
+        return self.store.cache.get("rounds", (name, *values.values()), load, CACHED_ROUNDS)
 
     def _existing_round(self, run: str, number: int) -> Round:
         round = self.find(run, number)
         if round is None:
             raise NotFound(f"run {run} has no round {number}")
         return round
+
+
+def _open_attempt() -> Upsert:
+    bases = given("base_sha256", "base_optimizer_sha256", "base_aggregator_sha256")
+    first = {"state": "collecting", "attempt": 1, "training_metrics": "{}", "evaluation_metrics": "{}"}
+    each = {**given("target", "quorum", "available"), "reason": "", "opened_with": ""}
+    values = {**given("run", "number", "protection", "started"), **bases, **first, **each}
+    return Upsert(ROUNDS, values, each | {"attempt": ROUNDS.c.attempt + 1})
 
 
 def _keeps_uploads(mode: ProtectionMode, has_cohort: bool) -> bool:

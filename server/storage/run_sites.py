@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, dataclass
 from enum import StrEnum
 
 from ...core.notice import Notice
-from .database import Connection, Row, Store
+from .database import Connection, Row, Store, Upsert, given
+from .database.schema import NOTICES, RUN_SITES
+from .runs import insert_notice
 
 
 class SiteStatus(StrEnum):
@@ -58,7 +60,7 @@ class RunSiteRecords:
         """Return a run's sites by name, in order, including the removed ones."""
 
         def load() -> dict[str, RunSite]:
-            rows = self.store.query("SELECT * FROM run_sites WHERE run = ? ORDER BY site", run)
+            rows = self.store.select(RUN_SITES, run=run)
             return {row["site"]: _site_from(row) for row in rows}
 
         return self.store.cache.get("run_sites", run, load)
@@ -83,7 +85,7 @@ class RunSiteRecords:
         """Let the next attempt ask every site again, whatever size it has asked for."""
         if self.map_sizes(run):
             with self.store.transaction(f"forgetting the limits of the sites of run {run}") as db:
-                db.execute("UPDATE run_sites SET sites_needed = 0 WHERE run = ?", (run,))
+                db.update(RUN_SITES, {"run": run}, sites_needed=0)
 
     def save(self, run: str, records: Collection[RunSite], warning: Notice) -> None:
         """Store records, and replace the run's ``warning`` about them, or delete it if it has no text.
@@ -91,37 +93,35 @@ class RunSiteRecords:
         A removed site stays removed.
         """
         with self.store.transaction(f"recording the sites of run {run}") as db:
-            db.executemany(
-                "INSERT INTO run_sites VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
-                "ON CONFLICT (run, site) DO UPDATE SET sites_needed = excluded.sites_needed, "
-                "status = excluded.status, first_round = excluded.first_round, offline = excluded.offline, "
-                "num_missed = excluded.num_missed, last_missed = excluded.last_missed, reason = excluded.reason, "
-                "warned = excluded.warned, num_failures = excluded.num_failures, last_failed = excluded.last_failed "
-                "WHERE run_sites.status <> 'removed'",
-                [(run, *_row_from(record)) for record in records],
-            )
-            db.execute("DELETE FROM notices WHERE run = ? AND code = ?", (run, warning.code))
+            db.executemany(_upsert_site, [asdict(record) | {"run": run} for record in records])
+            db.delete(NOTICES, run=run, code=warning.code)
             if warning.text:
-                sql = "INSERT INTO notices VALUES (?, ?, 0, ?, ?)"
-                db.execute(sql, (run, warning.code, warning.level, warning.text))
+                insert_notice(db, run, warning)
 
 
 def add_site(db: Connection, run: str, site: str, round: int) -> None:
     """Expect a site from ``round`` on, also if it was removed. A member stays as it is."""
     db.execute(
-        "INSERT INTO run_sites (run, site, status, first_round) VALUES (?, ?, 'expected', ?) "
-        "ON CONFLICT (run, site) DO UPDATE SET status = 'expected', offline = 0, num_failures = 0, last_failed = 0 "
-        "WHERE run_sites.status <> 'member'",
-        (run, site, round),
+        lambda: Upsert(
+            RUN_SITES,
+            {**given("run", "site", "first_round"), "status": "expected"},
+            {"status": "expected", "offline": 0, "num_failures": 0, "last_failed": 0},
+            RUN_SITES.c.status != "member",
+        ),
+        run=run,
+        site=site,
+        first_round=round,
     )
 
 
 def remove_site(db: Connection, run: str, site: str) -> None:
     """Keep a site out of a run until it is added again."""
     db.execute(
-        "INSERT INTO run_sites (run, site, status, first_round) VALUES (?, ?, 'removed', 0) "
-        "ON CONFLICT (run, site) DO UPDATE SET status = 'removed'",
-        (run, site),
+        lambda: Upsert(
+            RUN_SITES, {**given("run", "site"), "status": "removed", "first_round": 0}, {"status": "removed"}
+        ),
+        run=run,
+        site=site,
     )
 
 
@@ -141,5 +141,6 @@ def _site_from(row: Row) -> RunSite:
     )
 
 
-def _row_from(record: RunSite) -> list[object]:
-    return [int(value) if isinstance(value, bool) else value for value in astuple(record)]
+def _upsert_site() -> Upsert:
+    changes = given(*(column.name for column in RUN_SITES.c if not column.primary_key))
+    return Upsert(RUN_SITES, given("run", "site") | changes, changes, RUN_SITES.c.status != "removed")

@@ -8,12 +8,18 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import Select, bindparam, func, select, true, update
 
 from ...core.clock import Clock
 from ...errors import RunStateError
 from ...plan import Plan
 from .audit_log import append_event
-from .database import Connection, Store
+from .database import Connection, Store, Upsert, given, json_members, matching, select_by_prefix
+from .database.schema import BASE_BLOBS, BASE_STATES, MAXIMISED_RUNS, NOTICES, ROUNDS, RUNS
+from .database.statements import Statement
+from .needed_blobs import map_needed_blobs
 from .noise import forget_secrets
 from .records import ALIVE, PLAN_LEVEL, Notice, Run, RunState, run_from
 
@@ -40,14 +46,24 @@ class RunRecords:
     ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)
-        row = (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter)
         with self.store.transaction("creating a run") as db:
-            db.execute(
-                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage, submitter, "
-                "structure, waits_for_all, level) VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?, '', ?, ?)",
-                (*row, int(waits_for_all), PLAN_LEVEL),
+            db.insert(
+                RUNS,
+                id=id,
+                name=plan.name,
+                state=RunState.QUEUED,
+                reason="",
+                plan_json=plan.model_dump_json(),
+                created=self.clock.now(),
+                initial_sha256=initial_sha256,
+                lineage=lineage,
+                submitter=submitter,
+                structure="",
+                waits_for_all=waits_for_all,
+                level=PLAN_LEVEL,
             )
-            db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
+            for sha256 in base_blobs:
+                db.insert(BASE_BLOBS, run=id, sha256=sha256)
             append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})
         return self.find(id)
 
@@ -56,35 +72,47 @@ class RunRecords:
 
         This also finds the remaining record of a deleted run, because sites may still send messages about it.
         """
-        store = self.store
-        return store.cache.get("runs", id, lambda: run_from(store.find_by_prefix(id, "runs", "run", _LIST_HINT)))
+        return self.store.cache.get("runs", id, lambda: self._find(lambda: select_by_prefix(RUNS), id))
 
     def find_listed(self, id: str) -> Run:
         """Like ``find``, but ignore deleted runs. Use it for ids that an operator gives."""
-        return run_from(self.store.find_by_prefix(id, "(SELECT * FROM runs WHERE deletion = '')", "run", _LIST_HINT))
+        return self._find(lambda: select_by_prefix(RUNS, RUNS.c.deletion == ""), id)
 
     def all(self, states: Iterable[RunState] = RunState) -> list[Run]:
         """Return the runs in these states, oldest first, except deleted ones."""
-        wanted = tuple(states)
-        marks = ", ".join("?" * len(wanted))
-        query = f"SELECT * FROM runs WHERE state IN ({marks}) AND deletion = '' ORDER BY created, id"  # noqa: S608
-        return self._select(query, *wanted)
+        wanted = frozenset(states)
+
+        def load() -> list[Run]:
+            found = (run for state in wanted for run in self._list(_select_in_state, state=state))
+            return sorted(found, key=lambda run: (run.created, run.id))
+
+        return list(self.store.cache.get("runs", ("all", wanted), load))
 
     def recent(self, number: int) -> list[Run]:
         """Return the latest runs, including deleted ones. Live runs come first, since an old run can be continued."""
-        return self._select(
-            "SELECT * FROM runs ORDER BY state IN (?, ?, ?) DESC, created DESC, id DESC LIMIT ?", *ALIVE, number
-        )
+
+        def load() -> list[Run]:
+            live = self.all(ALIVE)[::-1][:number]
+            return live + self._list(
+                lambda: (
+                    select(RUNS)
+                    .where(RUNS.c.state.not_in(ALIVE))
+                    .order_by(RUNS.c.created.desc(), RUNS.c.id.desc())
+                    .limit(bindparam("number"))
+                ),
+                number=number - len(live),
+            )
+
+        return list(self.store.cache.get("runs", ("recent", number), load))
 
     def move(self, id: str, to: RunState, *, allowed: Iterable[RunState], reason: str = "") -> Run:
         """Change a run's state, or raise RunStateError if its current state is not in ``allowed``."""
         states = tuple(allowed)
-        marks = ", ".join("?" * len(states))
         with self.store.transaction(f"setting run {id} to {to}") as db:
-            changed = db.execute(
-                f"UPDATE runs SET state = ?, reason = ? WHERE id = ? AND deletion = '' AND state IN ({marks})",  # noqa: S608
-                (to, reason, id, *states),
-            ).rowcount
+            changed = any(
+                db.update(RUNS, {"id": id, "deletion": "", "state": state}, state=to, reason=reason).rowcount
+                for state in states
+            )
             if changed:
                 if to in (RunState.FINISHED, RunState.STOPPED):  # a failed run needs its noise seeds to resume
                     forget_secrets(db, id)
@@ -103,10 +131,14 @@ class RunRecords:
         """
         id, plan = finished.id, extended.stated_plan.model_dump_json()
         with self.store.transaction(f"extending run {id}") as db:
-            changed = db.execute(
-                "UPDATE runs SET state = 'running', reason = '', plan_json = ?, extended_after = ?, "
-                "calibrated_rounds = ? WHERE id = ? AND state = 'finished' AND deletion = '' AND extended_after = ?",
-                (plan, extended.extended_after, extended.calibrated_rounds, id, finished.extended_after),
+            changed = db.update(
+                RUNS,
+                {"id": id, "state": RunState.FINISHED, "deletion": "", "extended_after": finished.extended_after},
+                state=RunState.RUNNING,
+                reason="",
+                plan_json=plan,
+                extended_after=extended.extended_after,
+                calibrated_rounds=extended.calibrated_rounds,
             ).rowcount
             if not changed:
                 raise RunStateError(f"run {id} was extended or deleted by another request")
@@ -124,12 +156,16 @@ class RunRecords:
     def set_reason(self, id: str, reason: str) -> None:
         """Record what a run is waiting for, without changing its state."""
         with self.store.transaction(f"explaining run {id}") as db:
-            db.execute("UPDATE runs SET reason = ? WHERE id = ? AND reason <> ?", (reason, id, reason))
+            db.execute(
+                lambda: update(RUNS).where(matching(RUNS, "id"), ~matching(RUNS, "reason")).values(given("reason")),
+                id=id,
+                reason=reason,
+            )
 
     def set_structure(self, id: str, structure: str) -> Run:
         """Store the encoded structure of the run's model, unless it has one."""
         with self.store.transaction(f"settling the model structure of run {id}") as db:
-            db.execute("UPDATE runs SET structure = ? WHERE id = ? AND structure = ''", (structure, id))
+            db.update(RUNS, {"id": id, "structure": ""}, structure=structure)
         return self.find(id)
 
     def replace_start(
@@ -137,111 +173,93 @@ class RunRecords:
     ) -> None:
         """Give a run that has no round yet a plan and an initial model with a frozen base, and record why."""
         with self.store.transaction(f"freezing the base of run {id}") as db:
-            db.execute(
-                "UPDATE runs SET plan_json = ?, initial_sha256 = ?, structure = '' WHERE id = ?",
-                (plan.model_dump_json(), initial_sha256, id),
-            )
-            db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
-            db.execute("DELETE FROM base_states WHERE run = ?", (id,))
-            db.execute("INSERT INTO base_states VALUES (?, ?)", (id, base_state))
+            db.update(RUNS, {"id": id}, plan_json=plan.model_dump_json(), initial_sha256=initial_sha256, structure="")
+            for sha256 in base_blobs:
+                db.insert(BASE_BLOBS, run=id, sha256=sha256)
+            db.upsert(BASE_STATES, run=id, state_json=base_state)
             insert_notice(db, id, notice)
             append_event(db, self.clock.now(), "run_base_frozen", {"run": id, "model": initial_sha256})
 
     def add_notice(self, id: str, notice: Notice, round: int) -> bool:
         """Record that a notice occurred in a round, and return whether its code is new to the run."""
         with self.store.transaction(f"recording a notice of run {id}") as db:
-            known = db.execute("SELECT 1 FROM notices WHERE run = ? AND code = ?", (id, notice.code)).fetchone()
+            is_known = self.has_notice(id, notice.code)
             db.execute(
-                "INSERT INTO notices VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
-                (id, notice.code, round, notice.level, notice.text),
+                lambda: Upsert(NOTICES, given("run", "code", "round", "level", "text")),
+                run=id,
+                code=notice.code,
+                round=round,
+                level=notice.level,
+                text=notice.text,
             )
-        return known is None
+        return not is_known
 
     def has_notice(self, id: str, code: str) -> bool:
         """Return whether a notice with this code was recorded in any round of a run."""
-        return bool(self.store.query("SELECT 1 FROM notices WHERE run = ? AND code = ? LIMIT 1", id, code))
+        return bool(
+            self.store.query(lambda: select(1).where(matching(NOTICES, "run", "code")).limit(1), run=id, code=code)
+        )
 
     def list_notices(self, id: str) -> list[Notice]:
         """Return a run's recorded notices, one per code, oldest first."""
-        rows = self.store.query(
-            "SELECT code, text, level, round, num_rounds FROM (SELECT run, code, min(round) AS round, "
-            "count(*) FILTER (WHERE round > 0) AS num_rounds FROM notices WHERE run = ? GROUP BY run, code) "
-            "AS earliest JOIN notices USING (run, code, round) ORDER BY round, code",
-            id,
-        )
-        return [Notice(*row) for row in rows]
+        return [Notice(*row) for row in self.store.query(_select_notices, run=id)]
 
     def list_metrics(self, id: str) -> list[str]:
         """Return the sorted names of the evaluation metrics reported in any round of a run."""
-        rows = self.store.query("SELECT DISTINCT key FROM rounds, json_each(evaluation_metrics) WHERE run = ?", id)
-        return sorted(row["key"] for row in rows)
+        return sorted(name for (name,) in self.store.query(_select_metric_names, run=id))
 
     def list_maximised(self) -> list[Run]:
         """Return the runs from schema 9 whose metric was maximised by default and that await ``correct_best``."""
-        rows = self.store.query(
-            "SELECT runs.* FROM runs JOIN maximised_runs ON run = id WHERE corrected = 0 ORDER BY id"
+        return self._list(
+            lambda: (
+                select(RUNS)
+                .where(RUNS.c.id.in_(select(MAXIMISED_RUNS.c.run).filter_by(corrected=0)))
+                .order_by(RUNS.c.id)
+            )
         )
-        return [run_from(row) for row in rows]
 
     def correct_best(self, id: str, best: tuple[str, float] | None) -> None:
         """Replace such a run's best model and value, or confirm them with None. A replaced model's file is kept."""
         with self.store.transaction(f"correcting the best model of run {id}") as db:
             if best is None:
-                db.execute("DELETE FROM maximised_runs WHERE run = ?", (id,))
+                db.delete(MAXIMISED_RUNS, run=id)
                 return
-            db.execute("UPDATE maximised_runs SET corrected = 1 WHERE run = ?", (id,))
-            db.execute("UPDATE runs SET best_sha256 = ?, best_value = ? WHERE id = ?", (*best, id))
+            db.update(MAXIMISED_RUNS, {"run": id}, corrected=1)
+            db.update(RUNS, {"id": id}, best_sha256=best[0], best_value=best[1])
             append_event(db, self.clock.now(), "best_model_corrected", {"run": id, "model": best[0]})
 
     def blobs_in_use(self, id: str | None = None) -> set[str]:
-        """Return the digests of the models, bases, patches and states that one run, or any, still needs.
+        """Return the digests of the models, bases, patches and states that one run, or any, still needs."""
+        return set[str]().union(*map_needed_blobs(self.store, id).values())
 
-        Every run keeps the state of its last committed round, from which it can be extended. A run that is live or has
-        failed also keeps the models that await evaluation and, if it is asynchronous, older models and states: sites
-        may have yet to download them, and FedAsync needs the base model of each update that is not yet aggregated.
-        """
-        rows = self.store.query(
-            """
-            WITH listed AS (SELECT * FROM runs WHERE deletion = '' AND id = coalesce(?, id)),
-            resumable AS (SELECT * FROM listed WHERE state IN ('queued', 'running', 'paused', 'failed')),
-            newest AS (SELECT rounds.* FROM listed JOIN rounds ON run = id AND number =
-                (SELECT max(number) FROM rounds WHERE run = id AND model_sha256 IS NOT NULL)),
-            pending AS (SELECT rounds.* FROM resumable JOIN rounds ON rounds.run = id
-                JOIN participations p ON p.run = id AND p.round = rounds.number
-                WHERE json_extract(plan_json, '$.coordinator') = 'asynchronous'
-                AND p.phase = CASE rounds.protection WHEN 'none' THEN 'train' ELSE 'prepare' END
-                AND (p.verdict = 'asked' OR (p.verdict = 'accepted' AND (p.combined_in IS NULL OR p.combined_in IN
-                    (SELECT number FROM rounds WHERE run = id AND state IN ('collecting', 'closed')))))),
-            open AS (SELECT rounds.* FROM listed JOIN rounds ON run = id WHERE rounds.state IN ('collecting', 'closed'))
-            SELECT initial_sha256 AS sha256 FROM listed UNION SELECT best_sha256 FROM listed
-            UNION SELECT maximised_runs.best_sha256 FROM listed JOIN maximised_runs ON run = id
-            UNION SELECT base_blobs.sha256 FROM listed JOIN base_blobs ON run = id
-            UNION SELECT base_sha256 FROM listed JOIN rounds ON run = id AND model_sha256 IS NULL
-                AND number = (SELECT max(number) FROM rounds WHERE run = id)
-            UNION SELECT coalesce(aggregator_sha256, base_aggregator_sha256) FROM listed JOIN rounds ON run = id
-                AND model_sha256 IS NULL AND number = (SELECT max(number) FROM rounds WHERE run = id)
-            UNION SELECT patch_sha256 FROM model_patches
-                WHERE run IN (SELECT run FROM newest JOIN model_patches USING (run, model_sha256))
-            UNION SELECT residual_sha256 FROM newest JOIN model_patches USING (run, model_sha256) WHERE round = number
-            UNION SELECT model_sha256 FROM newest
-            UNION SELECT optimizer_sha256 FROM newest
-            UNION SELECT aggregator_sha256 FROM newest
-            UNION SELECT base_sha256 FROM open
-            UNION SELECT base_optimizer_sha256 FROM open
-            UNION SELECT base_aggregator_sha256 FROM open
-            UNION SELECT model_sha256 FROM resumable JOIN rounds ON run = id WHERE rounds.state = 'committed'
-            UNION SELECT base_sha256 FROM pending
-            UNION SELECT base_aggregator_sha256 FROM pending
-            """,
-            id,
-        )
-        return {row["sha256"] for row in rows if row["sha256"]}
+    def _find(self, statement: Statement, id: str) -> Run:
+        return run_from(self.store.find_by_prefix(statement, id, "run", _LIST_HINT))
 
-    def _select(self, sql: str, *values: object) -> list[Run]:
-        store = self.store
-        return list(store.cache.get("runs", (sql, values), lambda: tuple(map(run_from, store.query(sql, *values)))))
+    def _list(self, statement: Statement, **values: object) -> list[Run]:
+        return [run_from(row) for row in self.store.query(statement, **values)]
 
 
 def insert_notice(db: Connection, id: str, notice: Notice) -> None:
-    """Record the notice of an extension or an amendment in its transaction."""
-    db.execute("INSERT INTO notices VALUES (?, ?, 0, ?, ?)", (id, notice.code, notice.level, notice.text))
+    """Record a notice that belongs to no round, such as that of an amendment, in the caller's transaction."""
+    db.insert(NOTICES, run=id, code=notice.code, round=0, level=notice.level, text=notice.text)
+
+
+def _select_in_state() -> Select[*tuple[Any, ...]]:
+    return select(RUNS).where(matching(RUNS, "state", deletion=""))
+
+
+def _select_notices() -> Select[*tuple[Any, ...]]:
+    notice = NOTICES.c
+    num_rounds = func.count().filter(notice.round > 0).label("num_rounds")
+    earliest = select(notice.code, func.min(notice.round).label("round"), num_rounds)
+    first = earliest.where(matching(NOTICES, "run")).group_by(notice.code).subquery()
+    return (
+        select(notice.code, notice.text, notice.level, notice.round, first.c.num_rounds)
+        .join_from(first, NOTICES, matching(NOTICES, "run", code=first.c.code, round=first.c.round))
+        .order_by(notice.round, notice.code)
+    )
+
+
+def _select_metric_names() -> Select[str]:
+    metrics = json_members(ROUNDS.c.evaluation_metrics)
+    return select(metrics.c.key).distinct().join_from(ROUNDS, metrics, true()).where(matching(ROUNDS, "run"))

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from ...privacy.submitters.statements import SignedStatement, encode_bundle
 from .database import Store
+from .database.schema import QUERIES, RUNS, SIGNATURES
+from .rosters import read_latest
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +21,7 @@ class SignatureRecords:
         study = signed.statement.study
         number = len(self._select(study))
         with self.store.transaction(f"storing a signature of {study}") as db:
-            db.execute("INSERT INTO signatures VALUES (?, ?, ?)", (study, number, signed.to_bytes()))
+            db.insert(SIGNATURES, study=study, number=number, signed=signed.to_bytes())
 
     def chain(self, study: str) -> list[SignedStatement]:
         """Return a study's statements in order."""
@@ -27,18 +29,11 @@ class SignatureRecords:
 
     def bundle(self, study: str) -> bytes:
         """Return a study's statements together with the latest roster's list of submitters."""
-        rows = self.store.query("SELECT submitters FROM rosters ORDER BY version DESC LIMIT 1")
-        return encode_bundle((rows and rows[0]["submitters"]) or b"", self._select(study))
+        return encode_bundle(read_latest(self.store, "submitters") or b"", self._select(study))
 
     def is_taken(self, study: str) -> bool:
         """Return whether a run, a query or a statement has this id."""
-        lookups = (
-            "SELECT 1 FROM runs WHERE id = ?",
-            "SELECT 1 FROM queries WHERE id = ?",
-            "SELECT 1 FROM signatures WHERE study = ?",
-        )
-        return any(self.store.query(lookup, study) for lookup in lookups)
+        return any(self.store.select(table, "id", id=study) for table in (RUNS, QUERIES)) or bool(self._select(study))
 
     def _select(self, study: str) -> list[bytes]:
-        rows = self.store.query("SELECT signed FROM signatures WHERE study = ? ORDER BY number", study)
-        return [row["signed"] for row in rows]
+        return [signed for (signed,) in self.store.select(SIGNATURES, "signed", study=study)]

@@ -13,9 +13,9 @@ from foedus.protos.messages import Evaluation, Phase, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.notices import record_notice
-from foedus.server.storage.database.migrations import MIGRATIONS
 from foedus.server.storage.records import Notice
 from loopback import loopback, plan, toy_model, update_bytes
+from old_schemas import SCRIPTS
 from opt_outs import PLAIN_TOML
 
 
@@ -102,7 +102,7 @@ def rewrite_as_schema_9(path):
     """Copy a database into schema 9 and remove the explicit goal, which that schema's server did not need."""
     source = path.rename(path.with_suffix(".new"))
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
-        db.executescript("".join(MIGRATIONS[:9]) + "PRAGMA user_version = 9;")
+        db.executescript("".join(SCRIPTS[:9]) + "PRAGMA user_version = 9;")
         db.execute("ATTACH ? AS new", (str(source),))
         for (table,) in db.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall():
             columns = ", ".join(f'"{row[1]}"' for row in db.execute(f"PRAGMA main.table_info({table})"))

@@ -13,7 +13,7 @@ from foedus.server.config import ServerHome
 from foedus.server.hosting.binding import open_bound_store
 from foedus.server.storage.database import Store, open_store
 from foedus.server.storage.database.postgres import PostgresBackend
-from foedus.server.storage.database.tables import list_schema
+from foedus.server.storage.database.schema import METADATA
 from foedus.server.storage.objects.catalog import Catalog, InlineFile
 from foedus.server.storage.objects.client import ObjectClient
 from foedus.server.storage.runs import RunRecords
@@ -66,7 +66,7 @@ def read_state(home):
     """Return the rows and the files that a server in this home would use."""
     config = home.read_config()
     with closing(open_bound_store(home, config, read_only=True)) as store:
-        tables = [table.name for table in list_schema() if table.name not in LOCATION_TABLES]
+        tables = [name for name in METADATA.tables if name not in LOCATION_TABLES]
         rows = {name: sorted(map(tuple, store.query(f"SELECT * FROM {name}")), key=repr) for name in tables}  # noqa: S608
         entries = Catalog(store).read()
     if config.storage is None:

@@ -5,11 +5,30 @@ closes, and before the file is read or its home is copied. Most tests therefore 
 are skipped. Child processes use SQLite.
 """
 
+import itertools
+import re
 import shutil
 import sqlite3
 from contextlib import closing
 
 import pytest
+
+
+def number_parameters(sql):
+    """Write the parameters ``?`` and ``?1`` of a test's SQL as ``$1``, as PostgreSQL expects them."""
+    numbers = itertools.count(1)
+    return re.sub(r"'[^']*'|\?(\d*)", lambda m: m[0] if m[1] is None else f"${m[1] or next(numbers)}", sql)
+
+
+def accept_question_marks(patch):
+    """Let PostgreSQL run the SQL that tests have written for SQLite."""
+    from foedus.server.storage.database.postgres import PostgresBackend
+
+    def wrap(method):
+        return lambda backend, sql, *values: method(backend, number_parameters(sql) if "?" in sql else sql, *values)
+
+    for name in ("execute", "executemany"):
+        patch.setattr(PostgresBackend, name, wrap(getattr(PostgresBackend, name)))
 
 
 def pytest_addoption(parser):
@@ -36,7 +55,7 @@ class Redirection:
         from foedus.server.storage.database import Store, store
         from foedus.server.storage.database.postgres import PostgresBackend
         from foedus.server.storage.database.sqlite import SQLiteBackend
-        from foedus.server.storage.database.tables import copy_tables
+        from foedus.server.storage.database.transfer import copy_tables
         from services import Postgres
 
         backends = {}  # of the open stores, by path
@@ -84,6 +103,7 @@ class Redirection:
             return wrapper
 
         with Postgres("fsync=off") as server, pytest.MonkeyPatch.context() as patch:
+            accept_question_marks(patch)
             patch.setattr(store, "SQLiteBackend", open_file)
             patch.setattr(sqlite3, "connect", after_writing_back(sqlite3.connect))
             patch.setattr(shutil, "copytree", after_writing_back(shutil.copytree))

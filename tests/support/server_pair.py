@@ -21,6 +21,7 @@ from foedus.models.modelfile import ModelFile
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
 from foedus.server.storage.database.postgres import PostgresBackend
+from on_postgres import number_parameters
 from plain_runs import OpenFederation, plain_plan
 from services import reserve_port
 
@@ -211,7 +212,7 @@ class ServerPair(Trial):
 
     def query(self, sql, *values):
         with self.open_database() as store:
-            return [tuple(row) for row in store.query(sql, *values)]
+            return [tuple(row) for row in store.query(number_parameters(sql), *values)]
 
     def list_rounds(self, run):
         return self.query("SELECT state, attempt, model_sha256 FROM rounds WHERE run = ? ORDER BY number", run)

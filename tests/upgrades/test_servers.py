@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from foedus.core.protections import RETIRED_MODES
 from foedus.errors import RunStateError
-from foedus.server.storage.database.migrations import MIGRATIONS
 from foedus.server.storage.database.postgres import VERSION_TABLE
+from foedus.server.storage.database.schema import VERSION
 from release_state import assert_includes, each_recording, open_database, read_reported
 from safetensors.numpy import load_file
 
@@ -106,7 +106,7 @@ def test_migration_keeps_every_row(federation, recording):
         before = read_tables(store)
     assert all(before[table] for table in ("runs", "rounds", "participations", "events", "members", "rosters"))
     with open_database(federation) as store:
-        assert store.backend.read_version() == len(MIGRATIONS)
+        assert store.backend.read_version() == VERSION
         after = read_tables(store)
     for table, rows in before.items():
         assert_keeps_rows(after[table], rows)

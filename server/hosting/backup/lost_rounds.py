@@ -12,6 +12,8 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from sqlalchemy import BigInteger, Select, Update, bindparam, cast, func, select, update
+
 from ....errors import StaleRound
 from ....plan import Plan
 from ....privacy.accounting.run_account import attach_budget, compose_round, read_account
@@ -25,15 +27,18 @@ from ...federation import Federation
 from ...rounds.buffer import make_training_work
 from ...rounds.dp_step import find_secagg_event
 from ...rounds.protection import get_protection
-from ...storage.audit_log import append_event
-from ...storage.database import Connection
+from ...storage.audit_log import append_event, concerns_run
+from ...storage.database import Connection, Upsert, given, json_value, matching
+from ...storage.database.schema import EVENTS, NOISE_SECRETS, PARTICIPATIONS, ROUNDS, RUNS
+from ...storage.gossip import select_trained_model
 from ...storage.noise import forget_secrets, load_accounts
-from ...storage.participations import ask
+from ...storage.participations import ask, locate
 from ...storage.records import Round, RoundState, Run, RunState
 
 LOST = "lost when the server was restored"
 OPEN = (RoundState.COLLECTING, RoundState.CLOSED)
 ENDED = (RunState.FINISHED, RunState.STOPPED)
+_BASES = ("base_sha256", "base_optimizer_sha256", "base_aggregator_sha256")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,14 +71,7 @@ def list_lost_rounds(fed: Federation, run: Run, loss: Loss) -> range:
     count = loss.through + 1 - first
     if loss.unix_seconds is not None and (run.plan.site_privacy or run.plan.secure.noise != "none"):
         # The run may have moved on since the restore. Its new rounds do not pay for the lost ones.
-        ((shared, charged),) = fed.runs.store.query(
-            "SELECT (SELECT coalesce(max(CAST(json_extract(fields, '$.round') AS BIGINT)), 0) FROM events "
-            "WHERE unix_seconds <= ?2 AND name IN ('round_closed', 'round_spent', 'rounds_lost') "
-            "AND json_extract(fields, '$.run') = ?1), "
-            "(SELECT count(*) FROM rounds WHERE run = ?1 AND state = 'lost' AND finished > ?2)",
-            run.id,
-            loss.unix_seconds,
-        )
+        ((shared, charged),) = fed.runs.store.query(_select_known_rounds, run=run.id, then=loss.unix_seconds)
         count = max(count, loss.through - min(shared, first - 1) - charged)
         if count > 0 and last and last.state in OPEN and last.started > loss.unix_seconds and last.mode.hides_updates:
             count += 1  # the abandoned sum may have been unmasked too
@@ -99,14 +97,14 @@ def skip_rounds(fed: Federation, run: Run, lost: range, loss: Loss) -> str:
         fields = {"run": run.id, "first": lost.start, "round": lost[-1], "account": accounts[-1]}
         append_event(db, now, "rounds_lost", fields)
         if reason:
-            db.execute("UPDATE runs SET state = ?, reason = ? WHERE id = ?", (RunState.STOPPED, reason, run.id))
+            db.update(RUNS, {"id": run.id}, state=RunState.STOPPED, reason=reason)
             forget_secrets(db, run.id)
             append_event(db, now, "run_stopped", {"run": run.id, "reason": reason})
         else:
             calibrated_rounds = run.announced_rounds if has_site_target(plan) else 0
-            db.execute("UPDATE runs SET calibrated_rounds = ? WHERE id = ?", (calibrated_rounds, run.id))
+            db.update(RUNS, {"id": run.id}, calibrated_rounds=calibrated_rounds)
             if plan.rounds != run.plan.rounds:
-                db.execute("UPDATE runs SET plan_json = ? WHERE id = ?", (plan.model_dump_json(), run.id))
+                db.update(RUNS, {"id": run.id}, plan_json=plan.model_dump_json())
     if not plan.retired:
         get_protection(fed, plan.protection).forget(run, lost[-1])
     fed.inbox.forget_run(run.id)
@@ -201,21 +199,28 @@ def _insert_rounds(
     db: Connection, run: Run, last: Round | None, lost: range, accounts: Sequence[str], now: float
 ) -> None:
     base = last.latest if last else (run.initial_sha256, None, None)
-    available = json.dumps(sorted(last.available if last else ()))
-    sql = "SELECT next_clip_norm FROM rounds WHERE run = ? AND number = ?"
-    (clip_norm,) = db.execute(sql, (run.id, lost.start - 1)).fetchone() or (None,)
-    db.executemany(
-        "INSERT INTO rounds (run, number, state, reason, attempt, target, quorum, available, protection, base_sha256, "
-        "base_optimizer_sha256, base_aggregator_sha256, started, finished, account, next_clip_norm, training_metrics, "
-        "evaluation_metrics) VALUES (?, ?, 'lost', ?, 1, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?, ?, '{}', '{}') "
-        "ON CONFLICT (run, number) DO UPDATE SET state = 'lost', reason = excluded.reason, "
-        "finished = excluded.finished, account = excluded.account, next_clip_norm = excluded.next_clip_norm",
-        [
-            (run.id, number, LOST, available, run.plan.protection, *base, now, now, account, clip_norm)
-            for number, account in zip(lost, accounts, strict=True)
-        ],
+    (clip_norm,) = db.execute(
+        lambda: select(ROUNDS.c.next_clip_norm).where(matching(ROUNDS, "run", "number")),
+        run=run.id,
+        number=lost.start - 1,
+    ).fetchone() or (None,)
+    shared = dict(zip(_BASES, base, strict=True)) | {
+        "run": run.id,
+        "available": json.dumps(sorted(last.available if last else ())),
+        "protection": run.plan.protection,
+        "started": now,
+        "finished": now,
+        "next_clip_norm": clip_norm,
+    }
+    rows = [shared | {"number": number, "account": account} for number, account in zip(lost, accounts, strict=True)]
+    db.executemany(_upsert_lost_round, rows)
+    db.execute(
+        lambda: NOISE_SECRETS.delete().where(
+            matching(NOISE_SECRETS, "run"), NOISE_SECRETS.c.round >= bindparam("first")
+        ),
+        run=run.id,
+        first=lost.start,
     )
-    db.execute("DELETE FROM noise_secrets WHERE run = ? AND round >= ?", (run.id, lost.start))
 
 
 def _record_exposure(db: Connection, work: Work, last: Round | None, *, allows_repeats: bool) -> None:
@@ -223,30 +228,62 @@ def _record_exposure(db: Connection, work: Work, last: Round | None, *, allows_r
 
     If its cohort is unknown, any available site may have been in it. A site is strict unless it has said otherwise.
     """
-    sql = "SELECT 1 FROM participations WHERE run = ? AND round = ? AND phase = 'train'"
-    if last is not None and db.execute(sql, (work.run, work.round)).fetchone() is None:
+    cohort = db.execute(
+        lambda: select(1).where(matching(PARTICIPATIONS, "run", "round", "phase")), **locate(work)
+    ).fetchall()
+    if last is not None and not cohort:
         ask(db, work, last.available)
-    db.execute(
-        "UPDATE participations AS lost SET summed = 1, allows_repeats = CASE WHEN ? = 1 THEN 1 ELSE coalesce(("
-        "SELECT allows_repeats FROM participations WHERE run = lost.run AND site = lost.site AND phase = 'train' "
-        "AND sha256 IS NOT NULL ORDER BY round DESC LIMIT 1), 0) END WHERE run = ? AND round = ? AND phase = 'train'",
-        (allows_repeats, work.run, work.round),
-    )
+    if allows_repeats:
+        db.update(PARTICIPATIONS, locate(work), summed=1, allows_repeats=1)
+    else:
+        db.execute(_update_exposure, **locate(work))
 
 
 def _cancel_work(db: Connection, run: Run, first: int) -> None:
     """Close the assignments, buffered updates and evaluations that the backup had open. The sites have moved on."""
     db.execute(  # these sites hold a gossip model, and later rounds must not treat them as new
-        "UPDATE participations AS mix SET verdict = 'accepted', sha256 = (SELECT sha256 FROM participations WHERE "
-        "run = mix.run AND round = mix.round AND site = mix.site AND phase = 'train') "
-        "WHERE run = ? AND phase = 'mix' AND verdict = 'asked'",
-        (run.id,),
+        lambda: (
+            update(PARTICIPATIONS)
+            .where(matching(PARTICIPATIONS, "run", phase="mix", verdict="asked"))
+            .values(verdict="accepted", sha256=select_trained_model())
+        ),
+        run=run.id,
     )
     buffered = "" if run.plan.buffer is None else make_training_work(run, first).phase
-    db.execute(
-        "UPDATE participations SET verdict = 'absent', code = ?1, reason = ?2, combined_in = NULL WHERE run = ?3 AND "
-        "(verdict = 'asked' OR verdict = 'accepted' AND "
-        "(phase = 'train' AND round >= ?4 OR phase = ?5 AND coalesce(combined_in, ?4) >= ?4))",
-        (StaleRound.__name__, LOST, run.id, first, buffered),
+    db.execute(_update_open_work, run=run.id, first=first, buffered=buffered)
+    db.update(ROUNDS, {"run": run.id, "state": "committed"}, state="evaluated")
+
+
+def _select_known_rounds() -> Select[int, int]:
+    """Return a query for the last round that had closed by ``then``, and the number of lost ones charged since."""
+    closed = select(func.max(cast(json_value(EVENTS.c.fields, "round"), BigInteger))).where(
+        EVENTS.c.unix_seconds <= bindparam("then"),
+        EVENTS.c.name.in_(("round_closed", "round_spent", "rounds_lost")),
+        concerns_run(),
     )
-    db.execute("UPDATE rounds SET state = 'evaluated' WHERE run = ? AND state = 'committed'", (run.id,))
+    charged = select(func.count()).where(matching(ROUNDS, "run", state="lost"), ROUNDS.c.finished > bindparam("then"))
+    return select(func.coalesce(closed.scalar_subquery(), 0), charged.scalar_subquery())
+
+
+def _upsert_lost_round() -> Upsert:
+    changes = {**given("finished", "account", "next_clip_norm"), "state": "lost", "reason": LOST}
+    blank = {"attempt": 1, "target": 0, "quorum": 0, "training_metrics": "{}", "evaluation_metrics": "{}"}
+    values = {**given("run", "number", "available", "protection", "started", *_BASES), **blank, **changes}
+    return Upsert(ROUNDS, values, changes)
+
+
+def _update_exposure() -> Update:
+    sent = PARTICIPATIONS.alias("sent")
+    uploads = matching(sent, "run", site=PARTICIPATIONS.c.site, phase="train") & sent.c.sha256.is_not(None)
+    latest = select(sent.c.allows_repeats).where(uploads).order_by(sent.c.round.desc()).limit(1).scalar_subquery()
+    found = update(PARTICIPATIONS).where(matching(PARTICIPATIONS, "run", "round", "phase"))
+    return found.values(summed=1, allows_repeats=func.coalesce(latest, 0))
+
+
+def _update_open_work() -> Update:
+    part, first = PARTICIPATIONS.c, bindparam("first", type_=BigInteger)
+    is_lost = (part.phase == "train") & (part.round >= first)
+    is_buffered = (part.phase == bindparam("buffered")) & (func.coalesce(part.combined_in, first) >= first)
+    is_open = (part.verdict == "asked") | (part.verdict == "accepted") & (is_lost | is_buffered)
+    found = update(PARTICIPATIONS).where(matching(PARTICIPATIONS, "run"), is_open)
+    return found.values(verdict="absent", code=StaleRound.__name__, reason=LOST, combined_in=None)

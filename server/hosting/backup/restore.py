@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from sqlalchemy import literal_column, select
+
 from ....core.clock import Clock
 from ....core.files import private_folder, sync_file, sync_folder
-from ....errors import ConfigError, DiskFull, SchemaTooNew, StoreError
+from ....errors import ConfigError, SchemaTooNew
 from ...config import ServerHome
 from ...storage.audit_log import LOCAL, append_event
-from ...storage.database import Connection
-from ...storage.database.migrations import MIGRATIONS
+from ...storage.database import Store
+from ...storage.database.schema import INVITATIONS, MEMBERS, QUERIES, RUNS, VERSION
+from ...storage.database.sqlite import SQLiteBackend
 from ...storage.members import OperatorRole
+from ...storage.queries import UNFINISHED
+from ...storage.records import ALIVE
+from ...storage.rosters import read_latest_version
 from .archive import Header, disk_errors, read_archive
 from .snapshot import check_database
 
@@ -109,36 +114,27 @@ def _describe_member(row: dict[str, str]) -> dict[str, str]:
 
 def _record_restore(database: Path, header: Header, now: float) -> Restored:
     """Log the restore, and end what may have been used since. The schema is not migrated, to allow a downgrade."""
-    try:
-        with closing(sqlite3.connect(database)) as db, db:
-            db.row_factory = sqlite3.Row
-            if (version := db.execute("PRAGMA user_version").fetchone()[0]) > len(MIGRATIONS):
-                raise SchemaTooNew(
-                    f"the backup has schema version {version}, but this foedus supports up to {len(MIGRATIONS)}",
-                    hint=f"restore it with foedus {header.version} or newer",
-                )
-
-            def column(sql: str, *values: object) -> list[str]:
-                return sorted(row[0] for row in db.execute(sql, values).fetchall())
-
-            restored = Restored(
-                header,
-                runs=column("SELECT id FROM runs WHERE state IN ('queued', 'running', 'paused')"),
-                members=[
-                    _describe_member(dict(row)) for row in db.execute("SELECT * FROM members ORDER BY role, name")
-                ],
-                roster_version=db.execute("SELECT coalesce(max(version), 0) FROM rosters").fetchone()[0],
-                invitations=column("SELECT name FROM invitations WHERE key_sha256 IS NULL AND expires > ?", now),
-                queries=column("SELECT id FROM queries WHERE state IN ('queued', 'running')"),
+    with closing(Store(SQLiteBackend(database), migrate=False)) as store:
+        if (version := store.read_version()) > VERSION:
+            raise SchemaTooNew(
+                f"the backup has schema version {version}, but this foedus supports up to {VERSION}",
+                hint=f"restore it with foedus {header.version} or newer",
             )
-            db.execute("DELETE FROM invitations WHERE key_sha256 IS NULL")
-            db.execute(
-                "UPDATE queries SET state = 'failed', reason = ?, finished = ? WHERE state IN ('queued', 'running')",
-                (_QUERY_LOST, now),
-            )
+        members = store.query(select(literal_column("*")).select_from(MEMBERS).order_by(*MEMBERS.primary_key))
+        is_unused = INVITATIONS.c.key_sha256.is_(None)
+        invitations = store.query(select(INVITATIONS.c.name, INVITATIONS.c.expires).where(is_unused))
+        restored = Restored(
+            header,
+            runs=[id for id, state in store.select(RUNS, "id", "state") if state in ALIVE],
+            members=[_describe_member(dict(row)) for row in members],
+            roster_version=read_latest_version(store),
+            invitations=sorted(name for name, expires in invitations if expires > now),
+            queries=[id for id, state in store.select(QUERIES, "id", "state") if state in UNFINISHED],
+        )
+        with store.transaction("updating the restored database") as db:
+            db.execute(INVITATIONS.delete().where(is_unused))
+            for id in restored.queries:
+                db.update(QUERIES, {"id": id}, state="failed", reason=_QUERY_LOST, finished=now)
             fields = {"backup": header.created, "invitations": restored.invitations, "queries": restored.queries}
-            append_event(Connection(db), now, RESTORED, fields | {"actor": LOCAL})
-            return restored
-    except sqlite3.Error as error:
-        full = error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
-        raise (DiskFull if full else StoreError)(f"updating the restored database: {error}") from error
+            append_event(db, now, RESTORED, fields | {"actor": LOCAL})
+        return restored

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 
+from sqlalchemy import Select, bindparam, func, select
+
 from ....core.logs import log_event
 from ....errors import NotFound
 from ....protos.messages import Outcome, Phase, Refusal, Release, Work
@@ -18,6 +20,8 @@ from ...rounds.objections import refuses_finished_round
 from ...runs import RunManager
 from ...sessions import LiveSession
 from ...storage.audit_log import append_event
+from ...storage.database import json_value
+from ...storage.database.schema import EVENTS
 from ...storage.noise import load_accounts
 from ...storage.records import ALIVE, Notice, RoundState, Run, RunState
 from .lost_rounds import (
@@ -167,12 +171,15 @@ class RollbackGuard:
 
 def _find_restore(fed: Federation, run: Run) -> str | None:
     """Return the name of the latest entry that records a restore, unless the run has closed a round since."""
-    rows = fed.runs.store.query(
-        "SELECT name FROM events WHERE name IN (?, 'rounds_lost', 'rounds_repeated', 'round_closed') "
-        "AND unix_seconds >= ? AND coalesce(json_extract(fields, '$.run'), ?) = ? ORDER BY seq DESC LIMIT 1",
-        RESTORED,
-        run.created,
-        run.id,
-        run.id,
-    )
+    rows = fed.runs.store.query(_select_restore, run=run.id, created=run.created)
     return rows[0]["name"] if rows and rows[0]["name"] != "round_closed" else None
+
+
+def _select_restore() -> Select[str]:
+    event, run = EVENTS.c, bindparam("run", type_=EVENTS.c.name.type)
+    found = select(event.name).where(
+        event.name.in_((RESTORED, "rounds_lost", "rounds_repeated", "round_closed")),
+        event.unix_seconds >= bindparam("created"),
+        func.coalesce(json_value(event.fields, "run"), run) == run,
+    )
+    return found.order_by(event.seq.desc()).limit(1)

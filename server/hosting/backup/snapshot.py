@@ -27,8 +27,8 @@ from ...config import ServerConfig, ServerHome
 from ...monitoring.open_files import raise_open_file_limit
 from ...storage.audit_log import verify_audit_log
 from ...storage.database import Store
-from ...storage.database.migrations import MIGRATIONS
-from ...storage.database.tables import copy_tables
+from ...storage.database.schema import BINDING, OBJECT_NAMESPACE, OBJECTS, VERSION
+from ...storage.database.transfer import copy_tables
 from ...storage.objects.bulk import download_state, locate
 from ...storage.objects.catalog import Catalog, Entry
 from ...storage.objects.client import ObjectClient
@@ -39,7 +39,7 @@ from ..config_file import strip_urls
 from .archive import BLOBS, DATABASE, REQUIRED, Header, disk_errors, is_archived, read_archive, write_archive
 
 MAX_ATTEMPTS = 20  # an attempt fails if a model is created and deleted between two listings of its folder
-_LOCATION_TABLES = ("binding", "objects", "object_namespace")
+_LOCATION_TABLES = (BINDING.name, OBJECTS.name, OBJECT_NAMESPACE.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,9 +166,9 @@ def _take_object_snapshot(
 
 def _export(snapshot: Store, copy: Path) -> None:
     """Copy the tables to a new SQLite file."""
-    if (version := snapshot.backend.check_version(len(MIGRATIONS))) < len(MIGRATIONS):
+    if (version := snapshot.backend.check_version()) < VERSION:
         raise ConfigError(
-            f"{snapshot.backend.name} has schema version {version}, but this foedus exports only {len(MIGRATIONS)}",
+            f"{snapshot.backend.name} has schema version {version}, but this foedus exports only {VERSION}",
             hint="back it up with the foedus version that the server runs",
         )
     copy.unlink(missing_ok=True)
@@ -231,7 +231,7 @@ def _raise_unless_deleted(error: OSError) -> None:
 def _list_blobs(database: Path, clock: Clock) -> tuple[set[str], set[str]]:
     """Return the paths of the blobs that all runs need, and of those that the unfinished runs need."""
     with closing(Store(database, read_only=True)) as store:
-        is_current = store.query("PRAGMA user_version")[0][0] == len(MIGRATIONS)
+        is_current = store.read_version() == VERSION
     # Migrate a second copy. The backup keeps its schema, so that a downgrade can use it.
     path = database if is_current else shutil.copyfile(database, database.with_suffix(".migrated"))
     with closing(Store(path, read_only=is_current)) as store:

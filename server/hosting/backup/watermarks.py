@@ -12,27 +12,19 @@ import json
 from collections import Counter, defaultdict
 from dataclasses import astuple, dataclass
 
+from sqlalchemy import BigInteger, Select, bindparam, cast, func, or_, select
+
 from ....protos.messages import CommitteeRequest, ServerMessage, Watermark
 from ...federation import Federation
 from ...sessions import LiveSession
 from ...storage.audit_log import read_head
+from ...storage.database import json_value, matching
+from ...storage.database.schema import EVENTS, PARTICIPATIONS, ROUNDS, RUNS
+from ...storage.rosters import read_latest_version
 
 _KEY_LABEL = b"foedus/watermark/v1"
 _TAG_BYTES = 32
 SCAN_ENTRIES = 200_000  # per statement, so that a long audit log cannot exceed the database's timeout
-# The steps of a run are its round events and its masked uploads, which a site cannot repeat once it has acknowledged.
-# A stop is one too, since sites then discard the open round, except where it would only cost a round of central DP.
-_NEW_EVENTS = """
-    SELECT json_extract(fields, '$.run'), max(seq), count(*) FILTER (WHERE substr(name, 1, 5) = 'round') FROM events
-    WHERE seq > ? AND seq <= ? AND (substr(name, 1, 5) = 'round'
-        OR name = 'work_accepted' AND json_extract(fields, '$.phase') = 'train'
-        AND (SELECT protection FROM rounds WHERE run = json_extract(fields, '$.run')
-            AND number = CAST(json_extract(fields, '$.round') AS BIGINT)) <> 'none'
-        OR name = 'run_stopped' AND (SELECT json_extract(plan_json, '$.protection') <> 'none'
-            OR coalesce(json_extract(plan_json, '$.privacy.unit'), '') <> 'site'
-            FROM runs WHERE id = json_extract(fields, '$.run')))
-    GROUP BY 1 ORDER BY 2
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,8 +70,7 @@ class Watermarks:
 
     def is_lost(self, progress: Progress) -> bool:
         """Return whether the audit log lacks the watermark's entry."""
-        sql = "SELECT 1 FROM events WHERE seq = ? AND digest = ?"
-        return not self._fed.runs.store.query(sql, progress.seq, progress.digest)
+        return not self._fed.runs.store.select(EVENTS, "seq", seq=progress.seq, digest=progress.digest)
 
     def greet(self, session: LiveSession) -> None:
         """Note the tokens that a connecting site has, and catch up with the audit log."""
@@ -114,7 +105,7 @@ class Watermarks:
         scanned, self._scanned = self._scanned, read_head(store)[0]
         num_round_events: Counter[str] = Counter()
         for start in range(scanned, self._scanned, SCAN_ENTRIES):
-            for run, seq, count in store.query(_NEW_EVENTS, start, start + SCAN_ENTRIES):
+            for run, seq, count in store.query(_select_steps, after=start, through=start + SCAN_ENTRIES):
                 self._latest[run] = seq
                 num_round_events[run] += count
         for run, count in num_round_events.items():
@@ -127,12 +118,41 @@ class Watermarks:
 
     def _issue(self, run: str) -> bytes:
         store, round = self._fed.runs.store, self._fed.rounds.last(run)
-        (event,) = store.query("SELECT seq, digest, unix_seconds FROM events WHERE seq = ?", self._latest[run])
-        sql = "SELECT min(allows_repeats) FROM participations WHERE run = ? AND phase = 'train' AND sha256 IS NOT NULL"
-        allows_repeats = round is not None and round.mode.hides_updates and bool(store.query(sql, run)[0][0])
-        roster_version = store.query("SELECT coalesce(max(version), 0) FROM rosters")[0][0]
+        (event,) = store.select(EVENTS, "seq", "digest", "unix_seconds", seq=self._latest[run])
+        is_secure = round is not None and round.mode.hides_updates
+        allows_repeats = is_secure and bool(store.query(_select_consent, run=run)[0][0])
+        roster_version = read_latest_version(store)
         number, extended_after = round.number if round else 0, self._fed.runs.find(run).extended_after
         entry = event["seq"], event["digest"], event["unix_seconds"]
         progress = Progress(run, number, *entry, allows_repeats, roster_version, extended_after)
         body = json.dumps(astuple(progress)).encode()
         return hmac.digest(self._key, body, "sha256") + body
+
+
+def _select_consent() -> Select[int]:
+    uploads = matching(PARTICIPATIONS, "run", phase="train") & PARTICIPATIONS.c.sha256.is_not(None)
+    return select(func.min(PARTICIPATIONS.c.allows_repeats)).where(uploads)
+
+
+def _select_steps() -> Select[str, int, int]:
+    """Return a query for each run's last step in a range of entries, and its number of round events there.
+
+    The steps of a run are its round events and its masked uploads, which a site cannot repeat once it has acknowledged.
+    A stop is one too, since sites then discard the open round, except where it would only cost a round of central DP.
+    """
+    event, plan = EVENTS.c, RUNS.c.plan_json
+    run, number = json_value(event.fields, "run"), cast(json_value(event.fields, "round"), BigInteger)
+    is_round_event = func.substr(event.name, 1, 5) == "round"
+    protection = select(ROUNDS.c.protection).where(matching(ROUNDS, run=run, number=number)).scalar_subquery()
+    is_upload = (event.name == "work_accepted") & (json_value(event.fields, "phase") == "train")
+    discards = (json_value(plan, "protection") != "none") | (
+        func.coalesce(json_value(plan, "privacy", "unit"), "") != "site"
+    )
+    is_stop = (event.name == "run_stopped") & select(1).where(RUNS.c.id == run, discards).exists()
+    return (
+        select(run, func.max(event.seq), func.count().filter(is_round_event))
+        .where(event.seq > bindparam("after"), event.seq <= bindparam("through"))
+        .where(or_(is_round_event, is_upload & (protection != "none"), is_stop))
+        .group_by(run)
+        .order_by(func.max(event.seq))
+    )

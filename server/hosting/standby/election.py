@@ -15,7 +15,6 @@ from ....errors import ConfigError, DatabaseInUse, DatabaseUnavailable, StoreErr
 from ...config import ServerConfig, ServerHome
 from ...monitoring.service import Service, StartAborted
 from ...storage.database import Store, open_backend, open_store
-from ...storage.database.migrations import MIGRATIONS
 from ..binding import require_binding
 from ..rotation import RELOAD_SECONDS, Credentials
 from .guard import TermGuard
@@ -91,7 +90,7 @@ class _Election:
     def _stand_by(self, stack: ExitStack) -> Store:
         self._renew_credentials()
         session = stack.enter_context(closing(open_store(self.home, self.config, read_only=True)))
-        session.backend.check_version(len(MIGRATIONS))
+        session.backend.check_version()
         require_binding(self.home, self.config, session)
         session.backend.check_grants()
         lease = stack.enter_context(closing(Lease(session, self.config.lease_seconds)))

@@ -19,10 +19,11 @@ from ...storage.database import Store
 LEASE_LOCK: Final = (0x666F6564, 2)  # key of the advisory lock
 RENEWALS: Final = 8  # per lease period
 MARGIN: Final = 0.1  # the fraction of a period by which the holder gives up before the database ends its session
+# A pooler may append the client's address to the application_name.
 _EVICT: Final = """
     SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
-    WHERE locktype = 'advisory' AND CAST(classid AS bigint) = ? AND CAST(objid AS bigint) = ? AND objsubid = 2
-        AND datname = current_database() AND application_name = ?
+    WHERE locktype = 'advisory' AND CAST(classid AS bigint) = $1 AND CAST(objid AS bigint) = $2 AND objsubid = 2
+        AND datname = current_database() AND starts_with(application_name, $3)
 """
 
 
@@ -39,7 +40,7 @@ class Lease:
         self._expires = 0.0
         self._released = threading.Event()
         self._renewer: threading.Thread | None = None
-        session.query("SELECT set_config('idle_session_timeout', ?, false)", f"{round(1000 * seconds)}ms")
+        session.query("SELECT set_config('idle_session_timeout', $1, false)", f"{round(1000 * seconds)}ms")
 
     @property
     def is_held(self) -> bool:

@@ -6,14 +6,31 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
+from typing import Any
+
+from sqlalchemy import (
+    ColumnElement,
+    Double,
+    FromClause,
+    Integer,
+    Select,
+    bindparam,
+    case,
+    cast,
+    func,
+    or_,
+    select,
+    true,
+)
 
 from ....core.output import rank_metrics
 from ....plan import Plan
 from ....protos.assignments import PHASES
 from ....protos.messages import Phase
 from ....protos.v1 import operations_pb2 as pb
-from ...storage.audit_log import GENESIS
-from ...storage.database import Row, Store
+from ...storage.audit_log import read_head
+from ...storage.database import Row, Store, json_members, json_value, matching
+from ...storage.database.schema import EVENTS, PARTICIPATIONS, ROUNDS, TIMELINES, TRAFFIC
 from ...storage.privacy_reports import list_latest_work, load_reports
 from ...storage.records import EXCLUDED, Run
 from .shares import count_rounds
@@ -37,29 +54,35 @@ ROUTINE = (
     "work_accepted",
 )
 
-_PARTICIPATION = "p.site, p.phase, p.verdict, p.code, p.reason, p.num_examples, p.weight, p.score"
+_PART, _ROUND = PARTICIPATIONS.c, ROUNDS.c
+_SHOWN = (
+    _PART.site,
+    _PART.phase,
+    _PART.verdict,
+    _PART.code,
+    _PART.reason,
+    _PART.num_examples,
+    _PART.weight,
+    _PART.score,
+)
+_Query = Select[*tuple[Any, ...]]
 
 
 def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.Curves:
     """Return a run's curves, with ``metric`` first. See ``Curves`` in ``operations.proto``."""
-    ((last,),) = store.query("SELECT coalesce(max(number), 0) FROM rounds WHERE run = ?", run)
-    stride = max(1, -(-last // MAX_POINTS))
-    # Each point is the last evaluated round of its stride, or else the last round.
-    rounds = store.query(
-        "SELECT number, started, finished, training_metrics, evaluation_metrics, pooled, "
-        "CASE WHEN account <> '' THEN CAST(json_extract(account, '$.epsilon') AS DOUBLE PRECISION) END AS epsilon "
-        "FROM rounds WHERE run = ?1 AND number IN (SELECT coalesce(max(number) FILTER "
-        "(WHERE evaluation_metrics <> '{}'), max(number)) FROM rounds WHERE run = ?1 GROUP BY (number - 1) / ?2) "
-        "ORDER BY number",
-        run,
-        stride,
-    )
+    ((last,),) = store.query(lambda: select(func.max(_ROUND.number)).where(matching(ROUNDS, "run")), run=run)
+    stride = max(1, -(-(last or 0) // MAX_POINTS))
+    rounds = store.query(_select_points, run=run, stride=stride)
     training, evaluation = ([json.loads(row[key]) for row in rounds] for key in (3, 4))
     latest = [one for results in (training, evaluation) for one in list(filter(None, results))[-1:]]
     names = rank_metrics({name for results in latest for name in results}, metric)
-    shown, numbers = names[:MAX_CURVES], ", ".join(str(row["number"]) for row in rounds) or "NULL"
-    ranges = _read_ranges(store, run, numbers, names[0]) if names and with_range else {}
-    traffic = _sum_traffic(store, run, "round", f"AND round IN ({numbers})")
+    shown, ranges = names[:MAX_CURVES], {}
+    if names and with_range:
+        rows = store.query(_select_ranges, run=run, stride=stride, metric=names[0])
+        ranges = {number: {"lowest": lowest, "highest": highest} for number, lowest, highest in rows}
+    traffic = _map_traffic(
+        store.query(lambda: _sum_traffic("round").where(TRAFFIC.c.round.in_(_select_numbers())), run=run, stride=stride)
+    )
     points = [
         pb.CurvePoint(
             round=row["number"],
@@ -82,27 +105,15 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
 
 def read_summary(store: Store, run: Run) -> pb.Run:
     """Return a run's summary. See ``SummariseRuns`` in ``operations.proto``."""
-    best, reports = run.best_value, load_reports(store, run.id)
+    best, reports, metric = run.best_value, load_reports(store, run.id), run.plan.evaluation.metric
     if best is None:  # a gossip run has no best model
-        ((lowest, highest),) = store.query(
-            "SELECT min(CAST(m.value AS DOUBLE PRECISION)), max(CAST(m.value AS DOUBLE PRECISION)) "
-            "FROM rounds, json_each(evaluation_metrics) AS m WHERE run = ? AND m.key = ?",
-            run.id,
-            run.plan.evaluation.metric,
-        )
+        ((lowest, highest),) = store.query(_select_extremes, run=run.id, metric=metric)
         best = highest if run.plan.evaluation.larger_is_better else lowest
     plan_json = run.plan_json if run.retired else run.plan.model_dump_json()
     summary = pb.Run(id=run.id, plan_json=plan_json, best_value=best, privacy_reports=reports)
     for site, phase, verdict, number in list_latest_work(store, run.id) if reports else ():
         summary.rounds.add(number=number).participations.add(site=site, phase=PHASES[Phase(phase)], verdict=verdict)
-    metric = run.plan.evaluation.metric
-    for (pooled,) in store.query(
-        "SELECT pooled FROM rounds, json_each(evaluation_metrics) AS m WHERE run = ? AND m.key = ? "
-        "AND CAST(m.value AS DOUBLE PRECISION) = ? ORDER BY number DESC LIMIT 1",
-        run.id,
-        metric,
-        best,
-    ):
+    for (pooled,) in store.query(_select_pooled, run=run.id, metric=metric, value=best):
         if errors := _select(_read_errors(pooled), [metric]):
             summary.rounds.add(evaluation_metrics={metric: best}, pooled_json=json.dumps({"standard_errors": errors}))
     summary.rounds.add(account_json=_read_account(store, run.id))
@@ -111,18 +122,12 @@ def read_summary(store: Store, run: Run) -> pb.Run:
 
 def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, str]) -> list[pb.SiteTotals]:
     """Return the totals of each site that has a status, an assignment or traffic in a run, by name."""
-    rows = store.query(
-        f"SELECT {_PARTICIPATION}, count, latest FROM (SELECT site, phase, count(*) AS count, max(round) AS latest "  # noqa: S608
-        "FROM participations WHERE run = ?1 GROUP BY site, phase, verdict, code = ?2) AS tally JOIN participations p "
-        "ON (p.run, p.round, p.phase, p.site) = (?1, latest, tally.phase, tally.site) ORDER BY p.site, latest, p.phase",
-        run,
-        EXCLUDED,
-    )
+    rows = store.query(_select_tallies, run=run)
     tallies = {
         site: [pb.Tally(count=row["count"], latest_round=row["latest"], latest=_to_pb(row)) for row in group]
         for site, group in groupby(rows, itemgetter("site"))
     }
-    traffic = _sum_traffic(store, run, "site")
+    traffic = _map_traffic(store.query(lambda: _sum_traffic("site"), run=run))
     num_rounds, counted = count_rounds(store, run, plan)
     return [
         pb.SiteTotals(
@@ -142,16 +147,7 @@ def read_site_work(
 ) -> list[pb.SiteWork]:
     """Return the participations of rounds ``first`` to ``last`` with their activities and these ``metrics``."""
     rows = store.query(
-        f"SELECT p.round, {_PARTICIPATION}, CASE WHEN ?5 = 1 THEN p.metrics END AS metrics, "  # noqa: S608
-        "CASE WHEN ?4 = 0 THEN (SELECT activities FROM timelines t WHERE "
-        "(t.run, t.round, t.phase, t.site) = (p.run, p.round, p.phase, p.site)) END AS activities "
-        "FROM participations p WHERE run = ?1 AND round BETWEEN ?2 AND ?3 AND (phase = 'train' OR ?4 = 0) "
-        "ORDER BY round, site, phase",
-        run,
-        first,
-        last,
-        scores_only,
-        bool(metrics),
+        _select_work, run=run, first=first, last=last, scores_only=scores_only, with_metrics=bool(metrics)
     )
     return [
         pb.SiteWork(
@@ -173,18 +169,8 @@ def parse_activities(text: str | None) -> list[pb.Activity]:
 
 def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.AuditPage:
     """Return the newest audit entries before the number ``before``, or before the end if it is 0."""
-    head, digest = next(iter(store.query("SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1")), (0, GENESIS))
-    rows = store.query(
-        "SELECT seq, unix_seconds, name, substr(fields, 1, CAST(?1 AS INTEGER)), length(fields) > ?1, digest, "  # noqa: S608
-        "coalesce(json_extract(fields, '$.actor'), '') "
-        f"FROM events WHERE seq < ?2 AND (?5 = 1 OR name NOT IN {ROUTINE} OR "
-        "replace(fields, ?4, '') <> fields) ORDER BY seq DESC LIMIT ?3",
-        MAX_FIELDS_LENGTH,
-        min(before or head + 1, head + 1),
-        MAX_ENTRIES + 1,
-        '"suspects":["',
-        with_rounds,
-    )
+    head, digest = read_head(store)
+    rows = store.query(_select_entries, before=min(before or head + 1, head + 1), with_rounds=with_rounds)
     entries = [
         pb.AuditEntry(
             number=seq, unix_seconds=time, name=name, fields_json=text, truncated=bool(cut), sha256=sha256, actor=actor
@@ -196,7 +182,15 @@ def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.Audit
 
 
 def _read_account(store: Store, run: str) -> str:
-    rows = store.query("SELECT account FROM rounds WHERE run = ? AND account <> '' ORDER BY number DESC LIMIT 1", run)
+    rows = store.query(
+        lambda: (
+            select(_ROUND.account)
+            .where(matching(ROUNDS, "run"), _ROUND.account != "")
+            .order_by(_ROUND.number.desc())
+            .limit(1)
+        ),
+        run=run,
+    )
     return str(rows[0][0]) if rows else ""
 
 
@@ -204,8 +198,11 @@ def read_bounds(store: Store, run: Run) -> dict[str, tuple[float, float]]:
     """Return the widest bounds of each noisy metric, as the plan states them or the sites have chosen them."""
     privacy = run.plan.evaluation.privacy
     bounds = dict(privacy.bounds) if privacy else {}
-    sql = "SELECT DISTINCT privacy_json FROM participations WHERE run = ? AND privacy_json <> ''"
-    for (text,) in store.query(sql, run.id):
+    rows = store.query(
+        lambda: select(_PART.privacy_json).distinct().where(matching(PARTICIPATIONS, "run"), _PART.privacy_json != ""),
+        run=run.id,
+    )
+    for (text,) in rows:
         for name, (low, high) in json.loads(text)["bounds"].items():
             lowest, highest = bounds.get(name, (low, high))
             bounds[name] = min(low, lowest), max(high, highest)
@@ -216,20 +213,8 @@ def _read_errors(pooled: str) -> dict[str, float]:
     return dict((json.loads(pooled or "null") or {}).get("standard_errors", {}))
 
 
-def _read_ranges(store: Store, run: str, numbers: str, metric: str) -> dict[int, dict[str, float]]:
-    rows = store.query(
-        "SELECT round, min(CAST(m.value AS DOUBLE PRECISION)), max(CAST(m.value AS DOUBLE PRECISION)) "  # noqa: S608
-        f"FROM participations, json_each(metrics) AS m WHERE run = ? AND round IN ({numbers}) "
-        "AND phase = 'evaluate' AND verdict = 'accepted' AND privacy_json = '' AND m.key = ? GROUP BY round",
-        run,
-        metric,
-    )
-    return {number: {"lowest": lowest, "highest": highest} for number, lowest, highest in rows}
-
-
-def _sum_traffic(store: Store, run: str, key: str, condition: str = "") -> dict[int | str, pb.Traffic]:
-    sql = f"SELECT {key}, sum(download_bytes), sum(upload_bytes) FROM traffic WHERE run = ? {condition} GROUP BY {key}"  # noqa: S608
-    return {row[0]: pb.Traffic(download_bytes=row[1], upload_bytes=row[2]) for row in store.query(sql, run)}
+def _map_traffic(rows: Iterable[Row]) -> dict[int | str, pb.Traffic]:
+    return {row[0]: pb.Traffic(download_bytes=row[1], upload_bytes=row[2]) for row in rows}
 
 
 def _select(metrics: Mapping[str, float], names: Iterable[str]) -> dict[str, float]:
@@ -248,3 +233,83 @@ def _to_pb(row: Row, metrics: Mapping[str, float] | None = None) -> pb.Participa
         weight=row["weight"],
         score=row["score"],
     )
+
+
+def _sum_traffic(column: str) -> _Query:
+    key, sums = TRAFFIC.c[column], (func.sum(TRAFFIC.c.download_bytes), func.sum(TRAFFIC.c.upload_bytes))
+    return select(key, *sums).where(matching(TRAFFIC, "run")).group_by(key)
+
+
+def _select_numbers() -> Select[int]:
+    """Return a query for the round of each point: the last evaluated one of its stride, or else the last one."""
+    every = ROUNDS.alias("candidate")
+    last = func.max(every.c.number)
+    chosen = func.coalesce(last.filter(every.c.evaluation_metrics != "{}"), last)
+    return select(chosen).where(matching(every, "run")).group_by((every.c.number - 1) // bindparam("stride"))
+
+
+def _select_points() -> _Query:
+    epsilon = case((_ROUND.account != "", cast(json_value(_ROUND.account, "epsilon"), Double))).label("epsilon")
+    columns = _ROUND["number", "started", "finished", "training_metrics", "evaluation_metrics", "pooled"]
+    found = select(*columns, epsilon).where(matching(ROUNDS, "run"), _ROUND.number.in_(_select_numbers()))
+    return found.order_by(_ROUND.number)
+
+
+def _join_metric(table: FromClause, column: str) -> tuple[_Query, ColumnElement[float]]:
+    """Return a query without columns for a run's rows that have the parameter ``metric``, and that metric's value."""
+    metrics = json_members(table.c[column])
+    found = (
+        select().join_from(table, metrics, true()).where(matching(table, "run"), metrics.c.key == bindparam("metric"))
+    )
+    return found, cast(metrics.c.value, Double)
+
+
+def _select_ranges() -> _Query:
+    found, value = _join_metric(PARTICIPATIONS, "metrics")
+    is_exact = matching(PARTICIPATIONS, phase="evaluate", verdict="accepted", privacy_json="")
+    ranges = found.add_columns(_PART.round, func.min(value), func.max(value))
+    return ranges.where(is_exact, _PART.round.in_(_select_numbers())).group_by(_PART.round)
+
+
+def _select_extremes() -> _Query:
+    found, value = _join_metric(ROUNDS, "evaluation_metrics")
+    return found.add_columns(func.min(value), func.max(value))
+
+
+def _select_pooled() -> _Query:
+    found, value = _join_metric(ROUNDS, "evaluation_metrics")
+    return found.add_columns(_ROUND.pooled).where(value == bindparam("value")).order_by(_ROUND.number.desc()).limit(1)
+
+
+def _select_tallies() -> _Query:
+    tally = (
+        select(_PART.site, _PART.phase, func.count().label("count"), func.max(_PART.round).label("latest"))
+        .where(matching(PARTICIPATIONS, "run"))
+        .group_by(_PART.site, _PART.phase, _PART.verdict, _PART.code == EXCLUDED)
+        .subquery()
+    )
+    is_latest = matching(PARTICIPATIONS, "run", round=tally.c.latest, phase=tally.c.phase, site=tally.c.site)
+    found = select(*_SHOWN, tally.c["count"], tally.c.latest).join_from(tally, PARTICIPATIONS, is_latest)
+    return found.order_by(_PART.site, tally.c.latest, _PART.phase)
+
+
+def _select_work() -> _Query:
+    is_whole = bindparam("scores_only", type_=Integer) == 0
+    timeline = select(TIMELINES.c.activities).where(*(key == _PART[key.name] for key in TIMELINES.primary_key))
+    metrics = case((bindparam("with_metrics", type_=Integer) == 1, _PART.metrics)).label("metrics")
+    return (
+        select(_PART.round, *_SHOWN, metrics, case((is_whole, timeline.scalar_subquery())).label("activities"))
+        .where(matching(PARTICIPATIONS, "run"), _PART.round.between(bindparam("first"), bindparam("last")))
+        .where((_PART.phase == "train") | is_whole)
+        .order_by(_PART.round, _PART.site, _PART.phase)
+    )
+
+
+def _select_entries() -> _Query:
+    event = EVENTS.c
+    text, is_cut = func.substr(event.fields, 1, MAX_FIELDS_LENGTH), func.length(event.fields) > MAX_FIELDS_LENGTH
+    actor = func.coalesce(json_value(event.fields, "actor"), "")
+    names_suspects = func.replace(event.fields, '"suspects":["', "") != event.fields
+    is_wanted = or_(bindparam("with_rounds", type_=Integer) == 1, event.name.not_in(ROUTINE), names_suspects)
+    found = select(event.seq, event.unix_seconds, event.name, text, is_cut, event.digest, actor)
+    return found.where(event.seq < bindparam("before"), is_wanted).order_by(event.seq.desc()).limit(MAX_ENTRIES + 1)

@@ -10,17 +10,18 @@ import json
 import logging
 from collections import defaultdict
 
+from sqlalchemy import ColumnElement, bindparam, exists, select
+
 from ....core.clock import Clock
 from ....core.logs import log_event
 from ....errors import StoreError
 from ....protos.messages import Timeline, Work
-from ...storage.database import Store
+from ...storage.database import Store, Upsert, given, matching
+from ...storage.database.schema import PARTICIPATIONS, RUNS, TIMELINES, TRAFFIC
 
 log = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 2.0
-_IF_LISTED = "WHERE EXISTS (SELECT 1 FROM runs WHERE id = ?1 AND deletion = '')"
-_ASSIGNED = "EXISTS (SELECT 1 FROM participations WHERE run = ?1 AND round = ?2 AND phase = ?3 AND site = ?4)"
 
 
 class ActivityRecorder:
@@ -70,24 +71,15 @@ class ActivityRecorder:
         if self._timer is None:
             return
         self._timer.cancel()
-        timelines = [(*key, activities) for key, activities in self._timelines.items()]
-        traffic = [(*key, *counts) for key, counts in self._traffic.items()]
+        timelines = [dict(zip(TIMELINES.c.keys(), (*key, text), strict=True)) for key, text in self._timelines.items()]
+        traffic = [dict(zip(TRAFFIC.c.keys(), (*key, *counts), strict=True)) for key, counts in self._traffic.items()]
         self._timer = None
         self._timelines.clear()
         self._traffic.clear()
         try:
             with self._store.transaction("recording timelines and traffic") as db:
-                db.executemany(
-                    f"INSERT INTO timelines SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} AND {_ASSIGNED} "
-                    "ON CONFLICT (run, round, phase, site) DO UPDATE SET activities = ?5",
-                    timelines,
-                )
-                db.executemany(
-                    f"INSERT INTO traffic SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} ON CONFLICT (run, round, site) "
-                    "DO UPDATE SET download_bytes = traffic.download_bytes + ?4, "
-                    "upload_bytes = traffic.upload_bytes + ?5",
-                    traffic,
-                )
+                db.executemany(_upsert_timeline, timelines)
+                db.executemany(_upsert_traffic, traffic)
         except StoreError as error:
             log_event(log, "activity_not_recorded", logging.WARNING, reason=str(error))
         self.num_batches += 1
@@ -100,3 +92,20 @@ class ActivityRecorder:
     def _schedule(self) -> None:
         if self._timer is None and not self._closed:
             self._timer = asyncio.get_running_loop().call_later(FLUSH_SECONDS, self.flush)
+
+
+def _is_listed() -> ColumnElement[bool]:
+    return exists().where(matching(RUNS, id=bindparam("run"), deletion=""))
+
+
+def _upsert_timeline() -> Upsert:
+    is_assigned = exists().where(matching(PARTICIPATIONS, "run", "round", "phase", "site"))
+    row = select(*given(*TIMELINES.c.keys()).values()).where(_is_listed(), is_assigned)
+    return Upsert(TIMELINES, row, given("activities"))
+
+
+def _upsert_traffic() -> Upsert:
+    row = select(*given(*TRAFFIC.c.keys()).values()).where(_is_listed())
+    return Upsert(
+        TRAFFIC, row, {name: TRAFFIC.c[name] + bindparam(name) for name in ("download_bytes", "upload_bytes")}
+    )

@@ -6,10 +6,15 @@ An update counts in the round that aggregates it. That is a later round than its
 
 from __future__ import annotations
 
+from sqlalchemy import ColumnElement, Select, case, func, select
+
 from ....plan import Plan
 from ....protos.messages import Phase
-from ...storage.database import Store
+from ...storage.database import Store, matching
+from ...storage.database.schema import PARTICIPATIONS, ROUNDS
 from ...storage.records import Participation, Verdict
+
+_COMPLETED = ("committed", "evaluated")
 
 
 def find_counting_round(plan: Plan, number: int, part: Participation) -> int:
@@ -26,20 +31,27 @@ def find_counting_round(plan: Plan, number: int, part: Participation) -> int:
 def count_rounds(store: Store, run: str, plan: Plan) -> tuple[int, dict[str, int]]:
     """Return a run's number of completed rounds, and by site the number of those that aggregated its update."""
     ((num_rounds,),) = store.query(
-        "SELECT count(*) FROM rounds WHERE run = ? AND state IN ('committed', 'evaluated')", run
+        lambda: select(func.count()).where(matching(ROUNDS, "run", state=_COMPLETED)), run=run
     )
-    rows = store.query(
-        "SELECT site, count(*) FROM participations p JOIN rounds r ON r.run = p.run AND r.number = CASE "
-        "WHEN verdict = 'accepted' THEN CASE WHEN ?2 = 1 THEN combined_in ELSE round END "
-        "WHEN verdict = 'late' THEN coalesce(combined_in, CASE WHEN weight IS NOT NULL THEN round + 1 END) END "
-        "WHERE p.run = ?1 AND phase = 'train' AND (weight IS NULL OR weight <> 0) "
-        "AND r.state IN ('committed', 'evaluated') GROUP BY site",
-        run,
-        _buffers_updates(plan),
-    )
+    if _buffers_updates(plan):
+        rows = store.query(lambda: _select_counts(PARTICIPATIONS.c.combined_in), run=run)
+    else:
+        rows = store.query(lambda: _select_counts(PARTICIPATIONS.c.round), run=run)
     return num_rounds, {row[0]: row[1] for row in rows}
 
 
 def _buffers_updates(plan: Plan) -> bool:
     """Return whether accepted updates wait at the server. Under secure aggregation, they wait at the sites."""
     return plan.buffer is not None and not plan.mode.hides_updates
+
+
+def _select_counts(if_accepted: ColumnElement[int]) -> Select[str, int]:
+    part = PARTICIPATIONS.c
+    if_late = func.coalesce(part.combined_in, case((part.weight.is_not(None), part.round + 1)))
+    number = case((part.verdict == "accepted", if_accepted), (part.verdict == "late", if_late))
+    return (
+        select(part.site, func.count())
+        .join_from(PARTICIPATIONS, ROUNDS, matching(ROUNDS, run=part.run, number=number, state=_COMPLETED))
+        .where(matching(PARTICIPATIONS, "run", phase="train"), part.weight.is_(None) | (part.weight != 0))
+        .group_by(part.site)
+    )

@@ -20,6 +20,7 @@ from ....protos.messages import ModelPatch
 from ...federation import Federation
 from ...model_update.combine import StepFiles
 from ...storage.blobs import BlobPins, WrittenFile, hashed_file
+from ...storage.database.schema import MODEL_PATCHES
 from ...storage.records import Round, Run
 from .choices import adapt_downloads
 
@@ -59,18 +60,20 @@ async def compress_step(
     if patched.patch is not None and patched.residual is not None:
         num_bytes = patched.patch.path.stat().st_size
         await pins.add((patched.patch, patched.residual))
-        digests = (round.base_sha256, patched.model.sha256, patched.patch.sha256, patched.residual.sha256)
         with fed.runs.store.transaction(f"recording the patch of round {round.number} of run {run.id}") as db:
-            db.execute("DELETE FROM model_patches WHERE run = ? AND round = ?", (run.id, round.number))
-            db.execute(
-                "INSERT INTO model_patches VALUES (?, ?, ?, ?, ?, ?, ?)",
-                (run.id, round.number, *digests, num_bytes),
+            db.upsert(
+                MODEL_PATCHES,
+                run=run.id,
+                round=round.number,
+                base_sha256=round.base_sha256,
+                model_sha256=patched.model.sha256,
+                patch_sha256=patched.patch.sha256,
+                residual_sha256=patched.residual.sha256,
+                patch_bytes=num_bytes,
             )
-            db.execute(
-                "DELETE FROM model_patches WHERE run = ?1 AND round NOT IN "
-                "(SELECT round FROM model_patches WHERE run = ?1 ORDER BY round DESC LIMIT ?2)",
-                (run.id, 1 if residual is None else MAX_PATCHES),  # an exact model has ended the earlier chain
-            )
+            num_kept = 1 if residual is None else MAX_PATCHES  # an exact model has ended the earlier chain
+            for (number,) in fed.runs.store.select(MODEL_PATCHES, "round", run=run.id)[:-num_kept]:
+                db.delete(MODEL_PATCHES, run=run.id, round=number)
     return replace(step, model=patched.model)
 
 
@@ -119,7 +122,7 @@ def patch_model(
 
 def list_patches(fed: Federation, run: str, model_sha256: str) -> tuple[ModelPatch, ...]:
     """Return the chain of patches that ends at a model, oldest first. Together they are smaller than the model."""
-    rows = fed.runs.store.query("SELECT * FROM model_patches WHERE run = ? ORDER BY round DESC", run)
+    rows = fed.runs.store.select(MODEL_PATCHES, run=run)[::-1]
     chain: list[ModelPatch] = []
     budget = fed.blobs.path(model_sha256).stat().st_size if rows else 0
     for row in rows:
@@ -132,10 +135,7 @@ def list_patches(fed: Federation, run: str, model_sha256: str) -> tuple[ModelPat
 
 
 def _find_residual(fed: Federation, round: Round) -> str | None:
-    rows = fed.runs.store.query(
-        "SELECT residual_sha256 FROM model_patches JOIN rounds USING (run, model_sha256) WHERE run = ? "
-        "AND round = number AND number = (SELECT max(number) FROM rounds WHERE run = ? AND model_sha256 IS NOT NULL)",
-        round.run,
-        round.run,
-    )
+    if (last := fed.rounds.last_model(round.run)) is None:
+        return None
+    rows = fed.runs.store.select(MODEL_PATCHES, "residual_sha256", run=round.run, round=last[0], model_sha256=last[1])
     return str(rows[0][0]) if rows else None

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from ....errors import SchemaTooNew, StoreError
 from ..durability.group_commit import WriteAheadLog
+from .schema import VERSION
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -49,18 +50,23 @@ class Backend(ABC):
     Attributes:
         name: The database's path or URL, without credentials.
         read_only: Whether the connection refuses to write.
+        dialect, engine_url: SQLAlchemy's names for the kind of database, and for that with its driver.
+        connection: The driver's connection.
         driver_error: Base class of the errors that ``translate`` converts.
         on_lost: Called once when the connection is lost, just before the error is raised.
     """
 
     name: str
     read_only: bool
+    dialect: str
+    engine_url: str
+    connection: Any
     driver_error: type[Exception]
     on_lost: Callable[[StoreError], object] | None = None
 
     @abstractmethod
     def execute(self, sql: str, values: Sequence[object] = (), /) -> Cursor:
-        """Run a statement."""
+        """Run a statement in the database's own SQL."""
 
     @abstractmethod
     def executemany(self, sql: str, rows: Iterable[Sequence[object]], /) -> None:
@@ -84,23 +90,26 @@ class Backend(ABC):
 
     @abstractmethod
     def read_version(self) -> int:
-        """Return the number of migrations that have been applied."""
+        """Return the version of the schema, which is 0 for an empty database."""
 
     @abstractmethod
-    def reset_version(self) -> None:
-        """Record that no migration has been applied."""
+    def write_version(self, version: int) -> None:
+        """Record the version of the schema, in the transaction that changes it."""
 
     @abstractmethod
     def list_tables(self) -> list[str]:
         """Return the sorted names of the existing tables, including those of other applications."""
 
     @abstractmethod
-    def migrate(self, scripts: Sequence[str]) -> None:
-        """Apply the migrations that are missing, or raise SchemaTooNew. One that fails leaves no changes."""
-
-    @abstractmethod
     def open_reader(self) -> Backend:
         """Open another, read-only connection to the database, for use in the calling thread."""
+
+    def lock(self) -> None:  # noqa: B027  (the home's lock covers its file)
+        """Become the database's only writer until the session ends, or raise DatabaseInUse. The call is idempotent."""
+
+    def allow_long_statements(self) -> AbstractContextManager[None]:
+        """Return a context in which a statement may take as long as a migration needs."""
+        return nullcontext()
 
     def check_grants(self) -> None:  # noqa: B027  (a file has no roles)
         """Raise ConfigError unless the user may do all that an active server does."""
@@ -119,11 +128,11 @@ class Backend(ABC):
     def close(self) -> None:
         """Close the connection. The call is idempotent."""
 
-    def check_version(self, newest: int) -> int:
-        """Return the schema version, or raise SchemaTooNew if it exceeds ``newest``."""
-        if (version := self.read_version()) > newest:
+    def check_version(self) -> int:
+        """Return the schema version, or raise SchemaTooNew if a later release wrote it."""
+        if (version := self.read_version()) > VERSION:
             raise SchemaTooNew(
-                f"{self.name} has schema version {version}, but this foedus supports up to {newest}",
+                f"{self.name} has schema version {version}, but this foedus supports up to {VERSION}",
                 hint="start the foedus version that wrote it, or a newer one",
             )
         return version

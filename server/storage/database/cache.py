@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping
-from functools import lru_cache
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 
 MAX_ENTRIES = 20_000  # per table, because sites choose some of the keys
-
-_WRITE = re.compile(r"\s*(?:INSERT\s+INTO|UPDATE(?=\s+\w+\s+SET)|DELETE\s+FROM)\s+(\w+)\s", re.IGNORECASE)
-_READ = re.compile(r"\s*SELECT\s", re.IGNORECASE)
 
 
 class TableCache:
@@ -48,9 +43,8 @@ class TableCache:
                 entries.clear()
             entries.update(values)
 
-    def invalidate(self, sql: str, only: Hashable | None = None) -> None:
-        """Drop the values that a statement may change: those of its table, or ``only`` that key of it."""
-        table = _find_written_table(sql)
+    def invalidate(self, table: str | None, only: Hashable | None = None) -> None:
+        """Drop the values of a table that is being written, or ``only`` that key of it. None stands for any table."""
         if table is None:
             self.clear()
         elif only is None:
@@ -61,11 +55,3 @@ class TableCache:
     def clear(self) -> None:
         """Drop all values."""
         self._tables.clear()
-
-
-@lru_cache(maxsize=1024)
-def _find_written_table(sql: str) -> str | None:
-    """Return the table that a statement writes, "" for a plain query, or None if that is unknown."""
-    if write := _WRITE.match(sql):
-        return write[1].lower()
-    return "" if _READ.match(sql) else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, ClassVar, Final
@@ -23,13 +23,12 @@ from ....core.files import is_fsync_enabled
 from ....errors import ConfigError, Corrupt, DatabaseInUse, DatabaseUnavailable, DiskFull, StoreError
 from ..durability.postgres_log import PostgresLog
 from .backend import Backend, Row, replace_surrogates
-from .dialect import translate_migration, translate_statement
 from .postgres_checks import require_grants
-from .postgres_connection import connect
+from .postgres_connection import BoundedConnection, connect
 from .postgres_url import Address, parse_url
 
 WRITER_LOCK: Final = (0x666F6564, 1)  # key of the advisory lock
-SERVER_NAME: Final = "foedus server"  # application_name of a running server's writing session
+SERVER_NAME: Final = "foedus server"  # begins the application_name of a running server's writing session
 VERSION_TABLE: Final = "foedus_schema"
 _LOCK_WAIT: Final = "2s"  # a session releases its lock shortly after its client has disconnected
 _MIGRATION_SECONDS: Final = 3600.0
@@ -49,7 +48,7 @@ class _Statement:
     """A queued statement, and the cursor over its result."""
 
     def __init__(self, backend: PostgresBackend, sql: str, batch: list[list[object]]) -> None:
-        self._backend, self._sql, self.batch = backend, translate_statement(sql), batch
+        self._backend, self._sql, self.batch = backend, sql, batch
         self._rows: Iterator[Row] | None = None
         self._cursor: psycopg.RawCursor[Any] | None = None
 
@@ -92,7 +91,8 @@ class PostgresBackend(Backend):
         ConfigError, DatabaseUnavailable: See ``connect``. A writer also needs the grants of ``check_grants``.
     """
 
-    driver_error = psycopg.Error
+    dialect, engine_url, driver_error = "postgresql", "postgresql+psycopg://", psycopg.Error
+    connection: BoundedConnection
 
     def __init__(self, url: Address | str, *, read_only: bool = False, serving: bool = False) -> None:
         self.address = parse_url(url) if isinstance(url, str) else url
@@ -101,6 +101,7 @@ class PostgresBackend(Backend):
             self.address, check_pooling=isinstance(url, str), application_name=SERVER_NAME if serving else "foedus"
         )
         self._queue: list[_Statement] = []
+        self._num_queued = 0  # rows of values
         self._in_transaction = self._failed = self._ended = False
         try:
             self._configure()
@@ -113,20 +114,16 @@ class PostgresBackend(Backend):
 
     def execute(self, sql: str, values: Sequence[object] = (), /) -> _Statement:
         statement = _Statement(self, sql, [encode_values(values)])
-        self._queue.append(statement)
-        if not self._in_transaction:
-            self.send_queue()
+        self._enqueue(statement)
         return statement
 
     def executemany(self, sql: str, rows: Iterable[Sequence[object]], /) -> None:
         if batch := [encode_values(values) for values in rows]:
-            self._queue.append(_Statement(self, sql, batch))
-            if not self._in_transaction or sum(len(each.batch) for each in self._queue) >= _MAX_QUEUED_ROWS:
-                self.send_queue()
+            self._enqueue(_Statement(self, sql, batch))
 
     def send_queue(self) -> None:
         """Run the queued statements, and raise the first error."""
-        queue, self._queue = self._queue, []
+        queue, self._queue, self._num_queued = self._queue, [], 0
         if self._failed:
             raise psycopg.InterfaceError("an earlier statement of the transaction has failed")
         self._failed = self._in_transaction
@@ -143,12 +140,12 @@ class PostgresBackend(Backend):
         self.execute(f"BEGIN ISOLATION LEVEL {'REPEATABLE READ' if self.read_only else 'READ COMMITTED'}")
 
     def commit(self) -> None:
-        self.execute("COMMIT")
+        self._queue.append(_Statement(self, "COMMIT", [[]]))
         self.send_queue()
         self._in_transaction = False
 
     def rollback(self) -> None:
-        self._queue.clear()
+        self._queue, self._num_queued = [], 0
         self._in_transaction = self._failed = False
         if not self.connection.closed and self.connection.info.transaction_status != TransactionStatus.IDLE:
             self.connection.execute("ROLLBACK")
@@ -172,18 +169,22 @@ class PostgresBackend(Backend):
         return StoreError(f"{action}: {text}")
 
     def read_version(self) -> int:
-        if not self.execute("SELECT to_regclass(?) IS NOT NULL", (VERSION_TABLE,)).fetchall()[0][0]:
+        if not self.execute("SELECT to_regclass($1) IS NOT NULL", (VERSION_TABLE,)).fetchall()[0][0]:
             return 0
         return int(self.execute(f"SELECT version FROM {VERSION_TABLE}").fetchall()[0][0])  # noqa: S608
 
     def list_tables(self) -> list[str]:
         return sorted({name for (name,) in self.execute(_TABLES)} - {VERSION_TABLE})
 
-    def reset_version(self) -> None:
-        self.execute(f"DROP TABLE IF EXISTS {VERSION_TABLE}")
+    def write_version(self, version: int) -> None:
+        if not version:
+            self.execute(f"DROP TABLE IF EXISTS {VERSION_TABLE}")
+            return
+        self.execute(f"CREATE TABLE IF NOT EXISTS {VERSION_TABLE} (version BIGINT PRIMARY KEY)")
+        self.execute(f"DELETE FROM {VERSION_TABLE}")  # noqa: S608
+        self.execute(f"INSERT INTO {VERSION_TABLE} VALUES ($1)", (version,))  # noqa: S608
 
     def lock(self) -> None:
-        """Become the database's only writer until the session ends, or raise DatabaseInUse. The call is idempotent."""
         try:
             self.connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_WAIT}'; SELECT pg_advisory_lock{WRITER_LOCK}")
         except psycopg.errors.LockNotAvailable:
@@ -191,16 +192,10 @@ class PostgresBackend(Backend):
                 f"another foedus process is writing to {self.name}", hint="stop the servers that use this database"
             ) from None
 
-    def migrate(self, scripts: Sequence[str]) -> None:
-        self.lock()
-        if (version := self.check_version(len(scripts))) == len(scripts):
-            return
+    @contextmanager
+    def allow_long_statements(self) -> Iterator[None]:
         self.connection.set_timeout(max(_MIGRATION_SECONDS, self.address.timeout_seconds))
-        self.connection.execute(  # one message is one transaction
-            f"CREATE TABLE IF NOT EXISTS {VERSION_TABLE} (version BIGINT PRIMARY KEY); "  # noqa: S608
-            f"{' '.join(map(translate_migration, scripts[version:]))} "
-            f"DELETE FROM {VERSION_TABLE}; INSERT INTO {VERSION_TABLE} VALUES ({len(scripts)})"
-        )
+        yield
         self.connection.set_timeout(self.address.timeout_seconds)
 
     def check_grants(self) -> None:
@@ -238,6 +233,12 @@ class PostgresBackend(Backend):
             self.connection.execute("SET synchronous_commit = off")
         elif self.connection.execute("SHOW synchronous_commit").fetchall() == [("off",)]:
             self.connection.execute("SET synchronous_commit = on")
+
+    def _enqueue(self, statement: _Statement) -> None:
+        self._queue.append(statement)
+        self._num_queued += len(statement.batch)
+        if not self._in_transaction or self._num_queued >= _MAX_QUEUED_ROWS:
+            self.send_queue()
 
     def _send_pipeline(self, queue: Sequence[_Statement]) -> None:
         errors = []  # an error that left the pipeline's block would make psycopg log the later ones

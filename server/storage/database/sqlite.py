@@ -16,40 +16,41 @@ from .backend import Backend, Cursor, replace_surrogates
 class SQLiteBackend(Backend):
     """A connection to a SQLite file, which is created unless ``read_only`` is set."""
 
-    driver_error = sqlite3.Error
+    dialect, engine_url, driver_error = "sqlite", "sqlite://", sqlite3.Error
+    connection: sqlite3.Connection
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
         self.path, self.name, self.read_only = path, str(path), read_only
         uri = f"{path.absolute().as_uri()}?mode={'ro' if read_only else 'rwc'}"
         try:
-            self._connection = sqlite3.connect(uri, uri=True, isolation_level=None)
+            self.connection = sqlite3.connect(uri, uri=True, isolation_level=None)
             try:
                 self._configure()
             except BaseException:
-                self._connection.close()
+                self.connection.close()
                 raise
         except sqlite3.Error as error:
             raise self.translate(error, "opening the database") from error
 
     def execute(self, sql: str, values: Sequence[object] = (), /) -> Cursor:
         try:
-            return self._connection.execute(sql, values)
+            return self.connection.execute(sql, values)
         except UnicodeEncodeError:
-            return self._connection.execute(sql, [replace_surrogates(v) if isinstance(v, str) else v for v in values])
+            return self.connection.execute(sql, [replace_surrogates(v) if isinstance(v, str) else v for v in values])
 
     def executemany(self, sql: str, rows: Iterable[Sequence[object]], /) -> None:
         for values in rows:
             self.execute(sql, values)
 
     def begin(self) -> None:
-        self._connection.execute("BEGIN" if self.read_only else "BEGIN IMMEDIATE")
+        self.connection.execute("BEGIN" if self.read_only else "BEGIN IMMEDIATE")
 
     def commit(self) -> None:
-        self._connection.execute("COMMIT")
+        self.connection.execute("COMMIT")
 
     def rollback(self) -> None:
-        if self._connection.in_transaction:
-            self._connection.execute("ROLLBACK")
+        if self.connection.in_transaction:
+            self.connection.execute("ROLLBACK")
 
     def translate(self, error: Exception, action: str) -> Exception:
         text = str(error)
@@ -60,37 +61,32 @@ class SQLiteBackend(Backend):
         return StoreError(f"{action}: {text}")
 
     def read_version(self) -> int:
-        return int(self._connection.execute("PRAGMA user_version").fetchone()[0])
+        return int(self.connection.execute("PRAGMA user_version").fetchone()[0])
 
-    def reset_version(self) -> None:
-        self._connection.execute("PRAGMA user_version = 0")
+    def write_version(self, version: int) -> None:
+        self.connection.execute(f"PRAGMA user_version = {version}")
 
     def list_tables(self) -> list[str]:
         return sorted(name for (name,) in self.execute("SELECT name FROM sqlite_master WHERE type = 'table'"))
-
-    def migrate(self, scripts: Sequence[str]) -> None:
-        version = self.check_version(len(scripts))
-        for number, script in enumerate(scripts[version:], version + 1):
-            self._connection.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
 
     def open_reader(self) -> SQLiteBackend:
         return SQLiteBackend(self.path, read_only=True)
 
     def open_log(self, write_lock: AbstractContextManager[object]) -> SqliteLog:
-        return SqliteLog(self.path, self._connection, write_lock)
+        return SqliteLog(self.path, self.connection, write_lock)
 
     def close(self) -> None:
-        self._connection.close()
+        self.connection.close()
 
     def _configure(self) -> None:
-        self._connection.row_factory = sqlite3.Row
+        self.connection.row_factory = sqlite3.Row
         if self.read_only:
             return
         # Applies to a new database. A commit changes a few short rows, but writes whole pages.
-        self._connection.execute("PRAGMA page_size = 1024")
-        self._connection.execute("PRAGMA journal_mode = WAL")
-        self._connection.execute(f"PRAGMA synchronous = {'FULL' if is_fsync_enabled() else 'OFF'}")
-        self._connection.execute("PRAGMA fullfsync = ON")  # on macOS, also flush the drive's cache
-        self._connection.execute("PRAGMA foreign_keys = ON")
-        self._connection.execute("PRAGMA secure_delete = ON")
-        self._connection.execute("PRAGMA busy_timeout = 5000")
+        self.connection.execute("PRAGMA page_size = 1024")
+        self.connection.execute("PRAGMA journal_mode = WAL")
+        self.connection.execute(f"PRAGMA synchronous = {'FULL' if is_fsync_enabled() else 'OFF'}")
+        self.connection.execute("PRAGMA fullfsync = ON")  # on macOS, also flush the drive's cache
+        self.connection.execute("PRAGMA foreign_keys = ON")
+        self.connection.execute("PRAGMA secure_delete = ON")
+        self.connection.execute("PRAGMA busy_timeout = 5000")

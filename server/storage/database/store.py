@@ -5,27 +5,35 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
+from functools import cache
 from pathlib import Path
+from typing import Any
+
+from sqlalchemy import ColumnElement, Select, Table, bindparam, select
+from sqlalchemy.schema import CreateIndex, CreateTable
 
 from ....core.extras import explain_imports
 from ....core.files import is_fsync_enabled
-from ....errors import NotFound, StoreError
+from ....errors import Corrupt, NotFound, StoreError
 from ...config import ServerConfig, ServerHome
 from ..durability.group_commit import GroupCommit
-from . import migrations
 from .backend import Backend, Row
 from .cache import TableCache
 from .connection import Connection
+from .schema import METADATA, VERSION
 from .sqlite import SQLiteBackend
+from .statements import Sql, Statement, matching, prepare
+
+_OLDEST_VERSION = 9  # of the first release's schema
 
 
 class Store:
     """An open database. Use it only on the thread that opened it, and keep transactions short.
 
     Args:
-        path: Path of a SQLite file, or a back end, which the store then owns. The schema is migrated unless the
-            database is read-only.
+        path: Path of a SQLite file, or a back end, which the store then owns.
         read_only: Open the file without writing to it, which is safe while a server is running.
+        migrate: Create or migrate the schema, unless the database is read-only.
 
     Raises:
         SchemaTooNew: A newer version of foedus wrote the database.
@@ -33,14 +41,14 @@ class Store:
         DatabaseInUse: Another store is writing to the PostgreSQL database.
     """
 
-    def __init__(self, path: Path | Backend, *, read_only: bool = False) -> None:
+    def __init__(self, path: Path | Backend, *, read_only: bool = False, migrate: bool = True) -> None:
         self.backend = path if isinstance(path, Backend) else SQLiteBackend(path, read_only=read_only)
         self.cache = TableCache()
         self._commits, self._write_lock = GroupCommit(), threading.RLock()
         try:
-            if not self.backend.read_only:
+            if migrate and not self.backend.read_only:
                 with self._translate_errors("opening the database"):
-                    self.backend.migrate(migrations.MIGRATIONS)
+                    _migrate(self.backend)
         except BaseException:
             self.backend.close()
             raise
@@ -66,17 +74,22 @@ class Store:
         with self._translate_errors("reading the database"):
             return self.backend.list_tables()
 
-    def query(self, sql: str, *values: object) -> list[Row]:
-        """Return the rows of a SELECT statement."""
+    def query(self, statement: Statement, /, *values: object, **named: object) -> list[Row]:
+        """Return the rows of a SELECT statement. See ``statements`` for its forms."""
+        backend = self.backend
+        sql = prepare(statement, backend.dialect)
         try:
-            return self.backend.execute(sql, values).fetchall()
-        except self.backend.driver_error as error:
-            raise self.backend.translate(error, "reading the database") from error
+            return backend.execute(sql.text, sql.bind(named) or values).fetchall()
+        except backend.driver_error as error:
+            raise backend.translate(error, "reading the database") from error
 
-    def find_by_prefix(self, id: str, table: str, kind: str, hint: str) -> Row:
-        """Return the only row whose id starts with ``id``, or raise NotFound. ``kind`` names a row in the error."""
-        sql = f"SELECT * FROM {table} AS found WHERE substr(id, 1, length(?1)) = ?1"  # noqa: S608  (our own tables)
-        rows = self.query(sql, id) if id else []
+    def select(self, table: Table, /, *columns: str, **where: object) -> list[Row]:
+        """Return these columns, or all, of the rows that have the values of ``where``, sorted by primary key."""
+        return self.query(_prepare_select(table, columns, tuple(where), self.backend.dialect), **where)
+
+    def find_by_prefix(self, statement: Statement, id: str, kind: str, hint: str) -> Row:
+        """Return the only row that a ``select_by_prefix`` finds, or raise NotFound. ``kind`` names it in the error."""
+        rows = self.query(statement, prefix=id, end=f"{id}\U0010ffff") if id else []
         if len(rows) != 1:
             found = f"more than one {kind}" if rows else f"no {kind}"
             raise NotFound(f"{found} has an id beginning with {id[:64]!r}", hint=hint)
@@ -149,6 +162,44 @@ class Store:
             yield
         except self.backend.driver_error as error:
             raise self.backend.translate(error, action) from error
+
+
+def select_by_prefix(table: Table, *conditions: ColumnElement[bool]) -> Select[Any]:
+    """Return the statement of ``Store.find_by_prefix``. It asks for a range of ids, so that it can use the index."""
+    return select(table).where(table.c.id >= bindparam("prefix"), table.c.id < bindparam("end"), *conditions).limit(2)
+
+
+@cache
+def _prepare_select(table: Table, columns: tuple[str, ...], where: tuple[str, ...], dialect: str) -> Sql:
+    statement = select(*(table.c[name] for name in columns or table.c.keys())).order_by(*table.primary_key)
+    return prepare(statement.where(*(matching(table, name) for name in where)), dialect)
+
+
+@cache
+def _prepare_schema(dialect: str) -> list[Sql]:
+    tables = METADATA.sorted_tables
+    indexes = sorted((index for table in tables for index in table.indexes), key=lambda index: str(index.name))
+    return [prepare(statement, dialect) for statement in (*map(CreateTable, tables), *map(CreateIndex, indexes))]
+
+
+def _migrate(backend: Backend) -> None:
+    """Create or migrate the schema in one transaction. After an error, closing the back end rolls it back."""
+    backend.lock()
+    if (version := backend.check_version()) == VERSION:
+        return
+    if version == 0:
+        backend.begin()
+        for sql in _prepare_schema(backend.dialect):
+            backend.execute(sql.text)
+        backend.write_version(VERSION)
+        backend.commit()
+    elif version < _OLDEST_VERSION:
+        raise Corrupt(f"{backend.name} has schema version {version}, which no release wrote", hint="restore a backup")
+    else:
+        from .migrations import upgrade  # imports Alembic
+
+        with backend.allow_long_statements():
+            upgrade(backend, version)
 
 
 def open_backend(home: ServerHome, config: ServerConfig, *, read_only: bool = False, serving: bool = False) -> Backend:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from ..database import Store
+from ..database.schema import OBJECT_NAMESPACE, OBJECTS
 from .client import StoredObject
 
 
@@ -63,16 +64,15 @@ class Catalog:
 
     def start_generation(self) -> KeySequence:
         """Start a generation, and on first use the namespace. Its keys may be used once this commit is durable."""
-        rows = self.store.query("SELECT namespace, generation FROM object_namespace")
+        rows = self.store.select(OBJECT_NAMESPACE, "namespace", "generation")
         namespace, generation = (rows[0][0], rows[0][1] + 1) if rows else (secrets.token_hex(6), 1)
         with self.store.transaction("starting a generation of objects") as db:
-            db.execute("DELETE FROM object_namespace")
-            db.execute("INSERT INTO object_namespace VALUES (?, ?)", (namespace, generation))
+            db.upsert(OBJECT_NAMESPACE, namespace=namespace, generation=generation)
         return KeySequence(namespace, generation)
 
     def read(self) -> dict[str, Entry]:
         """Return every entry, by name."""
-        rows = self.store.query("SELECT name, object_key, num_bytes, sha256, content FROM objects")
+        rows = self.store.select(OBJECTS, "name", "object_key", "num_bytes", "sha256", "content")
         return {
             row[0]: InlineFile(bytes(row[4])) if row[1] is None else StoredObject(row[1], row[2], row[3])
             for row in rows
@@ -80,23 +80,21 @@ class Catalog:
 
     def record(self, entries: Mapping[str, Entry]) -> None:
         """Add or replace entries in one transaction."""
-        rows = [
-            (name, None, entry.num_bytes, entry.sha256, entry.content)
-            if isinstance(entry, InlineFile)
-            else (name, entry.key, entry.num_bytes, entry.sha256, None)
-            for name, entry in entries.items()
-        ]
         with self.store.transaction("recording stored objects") as db:
-            db.executemany("DELETE FROM objects WHERE name = ?", [(name,) for name in entries])
-            db.executemany("INSERT INTO objects VALUES (?, ?, ?, ?, ?)", rows)
+            for name, entry in entries.items():
+                key, content = (None, entry.content) if isinstance(entry, InlineFile) else (entry.key, None)
+                db.upsert(
+                    OBJECTS, name=name, object_key=key, num_bytes=entry.num_bytes, sha256=entry.sha256, content=content
+                )
 
     def remove(self, names: Iterable[str]) -> None:
         """Remove entries in one transaction."""
         with self.store.transaction("releasing stored objects") as db:
-            db.executemany("DELETE FROM objects WHERE name = ?", [(name,) for name in names])
+            for name in names:
+                db.delete(OBJECTS, name=name)
 
     def clear(self) -> None:
         """Detach a copy of a database from the original's objects, so that it can neither use nor delete them."""
         with self.store.transaction("clearing the catalog of objects") as db:
-            db.execute("DELETE FROM objects")
-            db.execute("DELETE FROM object_namespace")
+            db.delete(OBJECTS)
+            db.delete(OBJECT_NAMESPACE)

@@ -12,10 +12,13 @@ from foedus.privacy.events import NoiselessRelease
 from foedus.server.app import open_server
 from foedus.server.config import ServerHome
 from foedus.server.protection.session.queries import RECENT_QUERIES
-from foedus.server.storage.database import Store, migrations, open_store
+from foedus.server.storage.database import Store, open_store
 from foedus.server.storage.database.postgres import PostgresBackend
+from foedus.server.storage.database.schema import QUERIES
+from foedus.server.storage.database.sqlite import SQLiteBackend
 from foedus.server.storage.queries import QueryRecords
 from hosted_homes import init, server
+from old_schemas import create_old_schema
 
 pytestmark = pytest.mark.slow
 
@@ -43,18 +46,16 @@ def check_analyses(queries, running, finished):
 
 
 @pytest.mark.parametrize("backend", ["sqlite", "postgres"])
-def test_the_schema_upgrade_keeps_a_running_query(tmp_path, monkeypatch, request, backend):
+def test_the_schema_upgrade_keeps_a_running_query(tmp_path, request, backend):
     url = request.getfixturevalue("database_url") if backend == "postgres" else None
-    version = next(index for index, script in enumerate(migrations.MIGRATIONS) if "query_sums" in script)
 
-    def open_database():
-        return closing(Store(PostgresBackend(url) if url else tmp_path / "foedus.db"))
+    def connect():
+        return PostgresBackend(url) if url else SQLiteBackend(tmp_path / "foedus.db")
 
-    with monkeypatch.context() as patch:
-        patch.setattr(migrations, "MIGRATIONS", migrations.MIGRATIONS[:version])
-        with open_database() as store, store.transaction("creating a query") as db:
-            db.execute("INSERT INTO queries VALUES ('old', 'q', 'running', '', ?, 1, NULL, 1, '', '')", (OLD_QUERY,))
-    with open_database() as store:
+    with create_old_schema(connect(), 30) as store, store.transaction("creating a query") as db:
+        blank = {"reason": "", "created": 1.0, "answer_json": ""}
+        db.insert(QUERIES, id="old", name="q", state="running", query_json=OLD_QUERY, attempt=1, **blank)
+    with closing(Store(connect())) as store:
         queries = QueryRecords(store, SystemClock())
         old = queries.find("old")
         assert (old.work.round, old.attempt, old.step_json, old.cohort) == (1, 1, "", ())

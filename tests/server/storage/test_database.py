@@ -8,8 +8,8 @@ import pytest
 from foedus.core.clock import ManualClock
 from foedus.errors import Corrupt, SchemaTooNew, StoreError
 from foedus.server.storage.audit_log import append_event, verify_audit_log
-from foedus.server.storage.database import Store, migrations
-from foedus.server.storage.database.migrations import MIGRATIONS
+from foedus.server.storage.database import Store
+from foedus.server.storage.database.schema import VERSION
 
 pytestmark = pytest.mark.sqlite
 
@@ -28,7 +28,7 @@ def add(store, *names):
 
 
 def test_a_new_file_has_the_newest_schema(store):
-    assert store.query("PRAGMA user_version")[0][0] == len(MIGRATIONS)
+    assert store.query("PRAGMA user_version")[0][0] == VERSION
     assert store.query("PRAGMA journal_mode")[0][0] == "wal"
     assert store.query("PRAGMA synchronous")[0][0] == 2
 
@@ -42,28 +42,13 @@ def test_opening_again_keeps_what_is_there(tmp_path):
     second.close()
 
 
-def test_an_older_file_is_migrated_and_a_broken_migration_changes_nothing(tmp_path, monkeypatch):
-    path = tmp_path / "foedus.db"
-    Store(path).close()
-    newer = (*MIGRATIONS, "CREATE TABLE extra (x TEXT) STRICT;")
-    monkeypatch.setattr(migrations, "MIGRATIONS", (*newer, "CREATE TABLE half (x TEXT); THIS IS NOT SQL;"))
-    with pytest.raises(StoreError):
-        Store(path)
-    monkeypatch.setattr(migrations, "MIGRATIONS", newer)
-    store = Store(path)
-    assert store.query("SELECT * FROM extra") == []
-    assert store.query("SELECT name FROM sqlite_master WHERE name = 'half'") == []
-    assert store.query("PRAGMA user_version")[0][0] == len(newer)
-    store.close()
-
-
 def test_a_newer_file_is_refused_and_left_alone(tmp_path):
     path = tmp_path / "foedus.db"
     Store(path).close()
     with sqlite3.connect(path) as db:
-        db.execute(f"PRAGMA user_version = {len(MIGRATIONS) + 1}")
+        db.execute(f"PRAGMA user_version = {VERSION + 1}")
     db.close()
-    with pytest.raises(SchemaTooNew, match=f"version {len(MIGRATIONS) + 1}") as caught:
+    with pytest.raises(SchemaTooNew, match=f"version {VERSION + 1}") as caught:
         Store(path)
     assert caught.value.hint
 

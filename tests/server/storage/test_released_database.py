@@ -10,7 +10,7 @@ from foedus.core.clock import ManualClock
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
-from foedus.server.storage.database.migrations import MIGRATIONS
+from foedus.server.storage.database.schema import VERSION
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.queries import QueryRecords
 from foedus.server.storage.runs import RunRecords
@@ -30,7 +30,7 @@ def test_released_database_keeps_its_rows_and_their_meaning(tmp_path):
         before = {table: read_table(db.execute, table) for (table,) in tables}
 
     with closing(Store(path)) as store:
-        assert store.read_version() == len(MIGRATIONS)
+        assert store.read_version() == VERSION
         for table, rows in before.items():
             for old, new in zip(rows, read_table(store.query, table), strict=True):
                 assert old.items() <= new.items()

@@ -5,9 +5,12 @@ from contextlib import closing
 
 import pytest
 from foedus.plan import Cohort
-from foedus.server.storage.database import Store, migrations
+from foedus.server.storage.database import Store
 from foedus.server.storage.database.postgres import PostgresBackend
+from foedus.server.storage.database.schema import METADATA
+from foedus.server.storage.database.sqlite import SQLiteBackend
 from foedus.server.storage.run_sites import RunSiteRecords
+from old_schemas import create_old_schema
 from pydantic import ValidationError
 
 RELEASED_SCHEMA = 21
@@ -33,8 +36,7 @@ def test_contradictory_names_are_refused(values, text):
 
 
 def insert(db, table, **values):
-    columns, marks = ", ".join(values), ", ".join("?" * len(values))
-    db.execute(f"INSERT INTO {table} ({columns}) VALUES ({marks})", tuple(values.values()))  # noqa: S608
+    db.insert(METADATA.tables[table], **values)
 
 
 def write_released_run(db):
@@ -54,18 +56,16 @@ def write_released_run(db):
 
 @pytest.mark.sample("sqlite")
 @pytest.mark.parametrize("backend", ["sqlite", "postgres"])
-def test_released_run_gets_its_sites(backend, tmp_path, request, monkeypatch):
+def test_released_run_gets_its_sites(backend, tmp_path, request):
     url = request.getfixturevalue("postgres").create_database() if backend == "postgres" else None
 
-    def open_store():
-        return closing(Store(PostgresBackend(url) if url else tmp_path / "foedus.db"))
+    def connect():
+        return PostgresBackend(url) if url else SQLiteBackend(tmp_path / "foedus.db")
 
-    with monkeypatch.context() as patch:
-        patch.setattr(migrations, "MIGRATIONS", migrations.MIGRATIONS[:RELEASED_SCHEMA])
-        with open_store() as store, store.transaction("writing a run") as db:
-            assert "run_sites" not in store.list_tables()
-            write_released_run(db)
-    with open_store() as store:
+    with create_old_schema(connect(), RELEASED_SCHEMA) as store, store.transaction("writing a run") as db:
+        assert "run_sites" not in store.list_tables()
+        write_released_run(db)
+    with closing(Store(connect())) as store:
         found = {site: (r.status, r.first_round, r.offline) for site, r in RunSiteRecords(store).all("r").items()}
     assert found == {
         "an": ("member", 1, False),

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 from types import SimpleNamespace
 
 import pytest
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Phase, UploadHeader, Work
-from foedus.server.storage.database import Store, migrations
-from foedus.server.storage.database.migrations import MIGRATIONS
+from foedus.server.storage.database import Store
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.records import RoundState, Verdict
 from foedus.server.storage.registry import Registry
@@ -118,32 +116,3 @@ def test_the_rounds_in_a_row_before_one_that_were_spent(records):
     }
     assert found == {1: [], 2: [], 3: [2], 4: [3, 2]}
     assert "22" * 32 in records.runs.blobs_in_use()
-
-
-def test_rounds_of_an_older_file_have_the_protection_of_their_plan(tmp_path, monkeypatch):
-    path = tmp_path / "foedus.db"
-    monkeypatch.setattr(migrations, "MIGRATIONS", MIGRATIONS[:3])
-    Store(path).close()
-    run = "0123456789ab"
-    with sqlite3.connect(path) as db:
-        db.execute(
-            "INSERT INTO runs VALUES (?, 'toy', 'queued', '', ?, 0, ?, NULL, NULL)",
-            (run, plan(protection="masks").model_dump_json(), SHA),
-        )
-        db.execute(
-            "INSERT INTO rounds (run, number, state, reason, attempt, target, quorum, available, base_sha256, started, "
-            "training_metrics, evaluation_metrics) VALUES (?, 1, 'collecting', '', 1, 2, 2, '[]', ?, 0, '{}', '{}')",
-            (run, SHA),
-        )
-        db.execute(
-            "INSERT INTO participations (run, round, phase, site, verdict, code, reason, num_examples, num_steps, "
-            "metrics) VALUES (?, 1, 'train', 'a', 'asked', '', '', 0, 0, '{}')",
-            (run,),
-        )
-    db.close()
-    monkeypatch.setattr(migrations, "MIGRATIONS", MIGRATIONS)
-    store = Store(path)
-    assert RoundRecords(store, ManualClock()).last(run).protection == "masks"
-    (part,) = ParticipationRecords(store, ManualClock()).in_phase(run, 1, Phase.TRAIN)
-    assert not part.summed
-    store.close()

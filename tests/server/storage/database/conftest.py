@@ -5,12 +5,14 @@ from contextlib import closing
 import pytest
 from foedus.server.storage.database import Store
 from foedus.server.storage.database.postgres import PostgresBackend
-from foedus.server.storage.database.tables import list_schema
+from foedus.server.storage.database.schema import METADATA
+from foedus.server.storage.database.sqlite import SQLiteBackend
 
 
 @pytest.fixture(scope="session")
 def shared_database(postgres):
-    return postgres.create_database(), "; ".join(f"DELETE FROM {table.name}" for table in reversed(list_schema()))  # noqa: S608
+    emptying = "; ".join(str(table.delete()) for table in reversed(METADATA.sorted_tables))
+    return postgres.create_database(), emptying
 
 
 @pytest.fixture
@@ -25,3 +27,12 @@ def postgres_store(shared_database):
 def sqlite_store(tmp_path):
     with closing(Store(tmp_path / "foedus.db")) as store:
         yield store
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def connect(request, tmp_path):
+    """Return a function that connects to one new, empty database."""
+    if request.param == "sqlite":
+        return lambda: SQLiteBackend(tmp_path / "foedus.db")
+    url = request.getfixturevalue("database_url")
+    return lambda: PostgresBackend(url)

@@ -6,14 +6,15 @@ import pytest
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Phase, Work
 from foedus.server.storage.audit_log import append_event, read_head, verify_audit_log
-from foedus.server.storage.database import Store
+from foedus.server.storage.database import Store, Upsert
 from foedus.server.storage.database.cache import MAX_ENTRIES, TableCache
-from foedus.server.storage.database.migrations import MIGRATIONS
+from foedus.server.storage.database.schema import METADATA, ROUNDS, RUNS
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.records import RunState, UpdateScore, Verdict
 from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
 from plain_runs import plain_plan
+from sqlalchemy import select, text
 
 SITES, DIGEST, CLOCK = ["a", "b", "c"], "0" * 64, ManualClock()
 WORK = Work("r", 1, Phase.TRAIN)
@@ -93,23 +94,21 @@ def test_settling_a_site_reads_nothing(store, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("sql", "kept"),
+    ("statement", "kept"),
     [
-        ("SELECT * FROM runs", True),
-        ("UPDATE rounds SET state = (SELECT state FROM runs)", True),
-        ("\n  insert into RUNS VALUES (1)", False),
-        ("DELETE FROM runs", False),
-        ('UPDATE "runs" SET id = 1', False),
-        ("WITH x AS (SELECT 1) DELETE FROM runs WHERE 1", False),
-        ("UPDATE OR IGNORE runs SET id = 1", False),
+        (select(RUNS), True),
+        (ROUNDS.update().values(state=select(RUNS.c.state).scalar_subquery()), True),
+        (RUNS.update().values(reason="x"), False),
+        (Upsert(RUNS, select(RUNS).where(RUNS.c.id == "r"), {"reason": "x"}), False),
+        (text("UPDATE runs SET reason = 'x'"), False),
+        ("UPDATE runs SET reason = 'x'", False),
     ],
 )
-def test_unknown_statements_drop_everything(sql, kept):
-    cache = TableCache()
-    cache.enabled = True
-    cache.put("runs", {"key": "old"})
-    cache.invalidate(sql)
-    assert cache.get("runs", "key", lambda: "new") == ("old" if kept else "new")
+def test_a_statement_drops_the_values_that_it_may_change(store, statement, kept):
+    store.cache.put("runs", {"key": "old"})
+    with store.transaction("writing") as db:
+        db.execute(statement)
+    assert store.cache.get("runs", "key", lambda: "new") == ("old" if kept else "new")
 
 
 def test_cache_is_bounded():
@@ -121,5 +120,5 @@ def test_cache_is_bounded():
 
 
 def test_schema_has_no_indirect_writes():
-    schema = " ".join(MIGRATIONS).upper()
-    assert not [word for word in ("TRIGGER", "ON DELETE", "ON UPDATE") if word in schema]
+    keys = [key for table in METADATA.sorted_tables for key in table.foreign_key_constraints]
+    assert {(key.ondelete, key.onupdate) for key in keys} == {(None, None)}

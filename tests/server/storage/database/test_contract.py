@@ -7,15 +7,14 @@ from contextlib import closing, suppress
 
 import pytest
 from foedus.core.clock import ManualClock
-from foedus.errors import NotFound, RunStateError, SchemaTooNew, StoreError
+from foedus.errors import NotFound, RunStateError, StoreError
 from foedus.privacy.secrets import new_token, token_hash
 from foedus.protos.messages import Phase, Work
 from foedus.server.monitoring.activity.queries import read_audit_page
 from foedus.server.storage.audit_log import append_event, verify_audit_log
-from foedus.server.storage.database import Store, migrations
-from foedus.server.storage.database.postgres import PostgresBackend
-from foedus.server.storage.database.sqlite import SQLiteBackend
-from foedus.server.storage.database.tables import copy_tables, drop_tables, list_schema, read_rows
+from foedus.server.storage.database import Store, matching
+from foedus.server.storage.database.schema import EVENTS, METADATA, ROUNDS
+from foedus.server.storage.database.transfer import copy_tables, read_rows
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.records import Notice, RunState
 from foedus.server.storage.registry import Registry, update_reputations
@@ -23,6 +22,9 @@ from foedus.server.storage.retries import RetryState, list_culprits, load_retry_
 from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
 from loopback import plan
+from old_schemas import create_old_schema
+from on_postgres import accept_question_marks
+from sqlalchemy import select
 
 SHA = "ab" * 32
 BACK_ENDS = ["sqlite", "postgres"]
@@ -34,13 +36,9 @@ def store(request):
     return request.getfixturevalue(f"{request.param}_store")
 
 
-@pytest.fixture(params=BACK_ENDS)
-def connect(request, tmp_path):
-    """Return a function that connects to one new, empty database."""
-    if request.param == "sqlite":
-        return lambda: SQLiteBackend(tmp_path / "foedus.db")
-    url = request.getfixturevalue("database_url")
-    return lambda: PostgresBackend(url)
+@pytest.fixture(autouse=True)
+def question_marks(monkeypatch):
+    accept_question_marks(monkeypatch)
 
 
 def log(store, *names, **fields):
@@ -82,13 +80,20 @@ def test_values_keep_their_type_and_precision(store):
 
 
 def test_rows_are_indexed_by_name_and_position(store):
-    (row,) = store.query("SELECT ?2 AS b, ?1 AS a, '100% ?' AS literal, ? AS c", 1, 2, 3)
+    (row,) = store.query("SELECT ? AS b, ? AS a, '100% ?' AS literal, ? AS c", 2, 1, 3)
     assert (row["a"], row[0], row[-1], len(row)) == (1, 2, 3, 4)
     assert dict(row) == {"b": 2, "a": 1, "literal": "100% ?", "c": 3}
 
 
-def test_a_list_may_be_empty(store):
-    assert tuple(store.query("SELECT 'a' IN (), 1 NOT IN (), 'IN ()'")[0]) == (0, 1, "IN ()")
+def test_a_cached_statement_cannot_capture_a_value(store):
+    def find(name):
+        return store.query(lambda: select(EVENTS.c.seq).where(EVENTS.c.name == name))
+
+    log(store, "a", "b")
+    for seq, name in enumerate("ab", 1):
+        assert store.query(lambda: select(EVENTS.c.seq).where(matching(EVENTS, "name")), name=name)[0][0] == seq
+    with pytest.raises(TypeError, match="uses a local variable"):
+        find("a")
 
 
 def test_any_text_is_stored_and_sorted_by_code_point(store):
@@ -119,8 +124,8 @@ def test_json_queries_tolerate_any_text_in_the_document(store):
 
     run, rounds = open_rounds(store, 1, 2)
     with store.transaction("evaluating") as db:
-        sql = "UPDATE rounds SET evaluation_metrics = ? WHERE number = 2"
-        db.execute(sql, (r'{"loss": 2.5e-07, "\ud83d\ude00": 1, "a\\u0000": 2}',))
+        text = r'{"loss": 2.5e-07, "\ud83d\ude00": 1, "a\\u0000": 2}'
+        db.update(ROUNDS, {"number": 2}, evaluation_metrics=text)
     assert rounds.list_losses(run) == [2.5e-7]
     assert RunRecords(store, ManualClock()).list_metrics(run) == ["a\\u0000", "loss", "😀"]
 
@@ -246,40 +251,15 @@ def test_a_closed_store_refuses_work(store):
         log(store, "a")
 
 
-def test_migrations_keep_the_data_and_a_newer_schema_is_refused(connect, monkeypatch):
-    released = migrations.MIGRATIONS
-    newer = (*released, "CREATE TABLE extra (x TEXT PRIMARY KEY, y REAL) STRICT, WITHOUT ROWID;")
-    with closing(Store(connect())) as store:
-        log(store, "a")
-    monkeypatch.setattr(migrations, "MIGRATIONS", (*newer, "CREATE TABLE half (x TEXT); THIS IS NOT SQL;"))
-    with pytest.raises(StoreError, match="syntax error"):
-        Store(connect())
-    monkeypatch.setattr(migrations, "MIGRATIONS", newer)
-    with closing(Store(connect())) as store:
-        assert (store.read_version(), list_names(store)) == (len(newer), ["a"])
-        assert store.list_tables() == sorted(table.name for table in list_schema())
-        assert "extra" in store.list_tables()
-    monkeypatch.setattr(migrations, "MIGRATIONS", released)
-    with pytest.raises(SchemaTooNew, match=f"version {len(newer)}"):
-        Store(connect())
-    monkeypatch.setattr(migrations, "MIGRATIONS", newer)
-    with closing(Store(connect())) as store:
-        drop_tables(store)
-        assert (store.read_version(), store.list_tables()) == (0, [])
-
-
-def test_operators_and_invitations_from_before_roles_become_administrators(connect, monkeypatch):
-    current, clock, secret = migrations.MIGRATIONS, ManualClock(), new_token()
-    version = next(index for index, script in enumerate(current) if "operator_role" in script)
-    monkeypatch.setattr(migrations, "MIGRATIONS", current[:version])
-    with closing(Store(connect())) as store, store.transaction("an earlier release") as db:
+def test_operators_and_invitations_from_before_roles_become_administrators(connect):
+    clock, secret = ManualClock(), new_token()
+    with create_old_schema(connect(), 27) as store, store.transaction("an earlier release") as db:
         for role in ("site", "operator"):
             columns = "role, name, state, request_pem, key_sha256, origin"
             db.execute(f"INSERT INTO members ({columns}) VALUES (?, 'ada', 'active', '', '', '')", (role,))  # noqa: S608
         db.execute("INSERT INTO invitations VALUES (?, 'bob', 'operator', 1, 9e9, NULL)", (token_hash(secret),))
         digest = hashlib.sha256(f"{'0' * 64}\n1.5\noperator_added\n{{}}".encode()).hexdigest()
         db.execute("INSERT INTO events VALUES (1, 1.5, 'operator_added', '{}', ?)", (digest,))
-    monkeypatch.setattr(migrations, "MIGRATIONS", current)
     with closing(Store(connect())) as store:
         registry = Registry(store, clock)
         registry.redeem(secret, request_pem="", key_sha256="b", origin="")
@@ -302,7 +282,7 @@ def test_operators_and_invitations_from_before_roles_become_administrators(conne
 
 def test_tables_are_copied_in_both_directions(sqlite_store, postgres_store, tmp_path):
     def dump(store):
-        return {table.name: [tuple(row) for row in read_rows(store, table)] for table in list_schema()}
+        return {table.name: [tuple(row) for row in read_rows(store, table)] for table in METADATA.sorted_tables}
 
     run, rounds = open_rounds(sqlite_store, 1)
     rounds.ask(Work(run, 1, Phase.TRAIN), [f"{text}/{k}" for text in AWKWARD_TEXTS for k in range(40)])

@@ -14,11 +14,12 @@ import pytest
 from foedus.errors import ConfigError, DatabaseInUse, DatabaseUnavailable, StoreError
 from foedus.server.config import ServerConfig, ServerHome
 from foedus.server.storage.audit_log import append_event, verify_audit_log
-from foedus.server.storage.database import Store, open_store
-from foedus.server.storage.database.migrations import MIGRATIONS
+from foedus.server.storage.database import Store, json_value, open_store
 from foedus.server.storage.database.postgres import PostgresBackend
 from foedus.server.storage.database.postgres_connection import connect
+from foedus.server.storage.database.schema import EVENTS, VERSION
 from services import Postgres, reserve_port
+from sqlalchemy import select
 
 SECRET = "7f3a"  # a part of every password in this module
 
@@ -93,7 +94,7 @@ def test_a_password_may_have_special_characters(postgres, shared_database):
 def test_an_error_does_not_quote_a_row(postgres_store, caplog):
     def fail():
         with postgres_store.transaction("storing a seed") as db:
-            db.executemany("INSERT INTO noise_secrets VALUES ('run', NULL, ?)", [(bytes.fromhex(SECRET),)] * 3)
+            db.executemany("INSERT INTO noise_secrets VALUES ('run', NULL, $1)", [(bytes.fromhex(SECRET),)] * 3)
 
     with pytest.raises(StoreError, match="not-null") as caught:
         fail()
@@ -104,7 +105,7 @@ def test_an_error_does_not_quote_a_row(postgres_store, caplog):
 def test_json_queries_tolerate_non_finite_numbers(postgres_store):
     with postgres_store.transaction("logging") as db:
         append_event(db, 0.0, "a", {"run": "NaN", "scores": [float("nan"), float("inf")], "x": -float("inf")})
-    (row,) = postgres_store.query("SELECT json_extract(fields, '$.run'), json_extract(fields, '$.x') FROM events")
+    (row,) = postgres_store.query(select(json_value(EVENTS.c.fields, "run"), json_value(EVENTS.c.fields, "x")))
     assert tuple(row) == ("NaN", None)
 
 
@@ -113,7 +114,7 @@ def test_a_transaction_without_reads_takes_one_round_trip(postgres_store, tmp_pa
     with (tmp_path / "trace").open("w") as file:
         libpq.trace(file.fileno())
         with postgres_store.transaction("writing") as db:
-            db.executemany("INSERT INTO rosters VALUES (?, ?, NULL, NULL)", [(version, b"") for version in range(50)])
+            db.executemany("INSERT INTO rosters VALUES ($1, $2, NULL, NULL)", [(version, b"") for version in range(50)])
             db.execute("DELETE FROM rosters WHERE version = 0")
         libpq.untrace()
     assert (tmp_path / "trace").read_text().count("\tSync") == 1
@@ -133,7 +134,7 @@ def test_servers_that_start_together_create_one_schema_and_one_writes(database_u
             (writer,) = filter(None, pool.map(open_writer, [PostgresBackend(database_url) for _ in range(4)]))
         log(writer)
         writer.close()
-        assert (reader.read_version(), verify_audit_log(reader)[0]) == (len(MIGRATIONS), 1)
+        assert (reader.read_version(), verify_audit_log(reader)[0]) == (VERSION, 1)
     with open_url(database_url) as successor:
         log(successor)
 

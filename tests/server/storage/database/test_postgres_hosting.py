@@ -13,6 +13,7 @@ from foedus.server.hosting.standby.lease import Lease
 from foedus.server.storage.audit_log import append_event, verify_audit_log
 from foedus.server.storage.database import Store
 from foedus.server.storage.database.postgres import PostgresBackend
+from loopback import until
 from services import PgBouncer, Postgres, reserve_port
 
 pytestmark = pytest.mark.slow
@@ -79,6 +80,21 @@ async def test_session_pooler_keeps_one_writer_and_lets_a_successor_evict_it(pos
             assert verify_audit_log(session)[0] == 2
         with pytest.raises(ConfigError, match="authentication failed"):
             PostgresBackend(url.replace(postgres.PASSWORD, "wrong"))
+
+
+@pytest.mark.sample
+async def test_standby_evicts_a_frozen_server_whose_name_the_pooler_has_extended(postgres, database_url):
+    with PgBouncer(postgres, pool_mode="session", application_name_add_host=1) as pooler, ExitStack() as stack:
+        url = pooler.redirect(database_url)
+        assert Lease(stack.enter_context(open_url(url, read_only=True)), 1).try_acquire()  # and is never renewed
+        frozen = stack.enter_context(open_url(url, serving=True))
+        assert frozen.query("SHOW application_name")[0][0].startswith("foedus server - 127.0.0.1")
+        lease = Lease(stack.enter_context(open_url(url, read_only=True)), 60)
+        await until(lease.try_acquire)
+        with open_url(url, serving=True) as standby:
+            await log_durably(standby)
+        with pytest.raises(DatabaseUnavailable):
+            verify_audit_log(frozen)
 
 
 async def test_init_names_the_grants_that_suffice(postgres, database_url, tmp_path):

@@ -45,7 +45,7 @@ async def grouped(url, *, fails):
 
 def commit(store, number):
     with store.transaction("noting") as db:
-        db.execute("INSERT INTO notes VALUES (?)", (number,))
+        db.execute("INSERT INTO notes VALUES ($1)", (number,))
 
 
 def read_numbers(url):

@@ -1,16 +1,19 @@
-"""Schema of the server's database, as a sequence of migrations that serve both back ends.
+"""The schemas 1 to 42 of the server's database, as the scripts with which the releases up to 0.7.0 created them."""
 
-To change the schema, append a script. Write it for SQLite, with the types TEXT, INTEGER, REAL and BLOB and the portable
-SQL of ``dialect``, which translates it for PostgreSQL. Give each table a primary key, and create it after the tables
-that it refers to. PostgreSQL does not fill in an ``INTEGER PRIMARY KEY``, so each INSERT supplies it.
+import re
+from contextlib import closing, contextmanager
 
-``storage.records`` explains the columns of runs, rounds and participations. ``events`` is the audit log, ``verdict`` a
-participation status, ``words`` a masked vector, and ``peer_card`` a site's signed peer record for gossip.
-"""
+from foedus.server.storage.database import Store
 
-from __future__ import annotations
-
-MIGRATIONS: tuple[str, ...] = (
+POSTGRES_WORDS = {
+    r"\bTEXT\b": 'TEXT COLLATE "C"',
+    r"\bINTEGER\b": "BIGINT",
+    r"\bREAL\b": "DOUBLE PRECISION",
+    r"\bBLOB\b": "BYTEA",
+    r" STRICT\b|, WITHOUT ROWID\b": "",
+    r"json_extract\(.*?\)": "''",  # the tables are still empty
+}
+SCRIPTS = (
     """
     CREATE TABLE members (
         name TEXT NOT NULL,
@@ -453,3 +456,18 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE runs ADD COLUMN must_upgrade TEXT NOT NULL DEFAULT '[]';
     """,
 )
+
+
+@contextmanager
+def create_old_schema(backend, version):
+    """Yield a store on an empty back end, which has got the tables of an earlier schema."""
+    script = "".join(SCRIPTS[:version])
+    with closing(Store(backend, migrate=False)) as store:
+        if backend.dialect == "sqlite":
+            backend.connection.executescript(script)
+        else:
+            for word, replacement in POSTGRES_WORDS.items():
+                script = re.sub(word, replacement, script)
+            backend.connection.execute(script)
+        backend.write_version(version)
+        yield store
