@@ -5,7 +5,8 @@
 Four sites require secure aggregation, approve each study, and have a budget of ε = 8. Each system starts from the same
 model, with its processes running and connected. Flower gets the training rounds and steps that foedus has chosen, and
 needs the environment of `make flower`. Accuracy is exact, for the last model on all sites' held-out examples.
-The CPU time is that of the server and the sites, from their start to the verdict.
+The CPU time is that of the server and the sites, from their start to the verdict. With --tunnel, each study is repeated
+behind the nginx of `make services`, which ends TLS and counts towards the CPU time.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import os
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -61,11 +62,14 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=100, help="each site's bandwidth in each direction, in Mbit/s")
     parser.add_argument("--rtt-ms", type=float, default=40, help="round-trip time between a site and the server")
     parser.add_argument("--without-peer", action="store_true", help="skip Flower")
+    parser.add_argument("--tunnel", action="store_true", help="also run each study through a wss:// address")
     options = parser.parse_args()
     if not options.without_peer and find_binaries() is None:
         parser.error("Flower is not installed: run 'make flower', or pass --without-peer")
     os.environ["OMP_NUM_THREADS"] = "1"  # all sites share this machine
     rows = [measure_foedus(options, mode) for mode in options.modes]
+    if options.tunnel:
+        rows += [measure_foedus(options, mode, is_tunnelled=True) for mode in options.modes]
     if not options.without_peer:
         peer = measure_flower(options, rows[0]["rounds"], rows[0]["steps"])
         for row in rows:
@@ -87,13 +91,17 @@ def count_child_seconds() -> float:
     return float(seconds)
 
 
-def measure_foedus(options: argparse.Namespace, mode: str) -> dict[str, Any]:
+def measure_foedus(options: argparse.Namespace, mode: str, *, is_tunnelled: bool = False) -> dict[str, Any]:
     """Run the study in a new federation, since it spends the sites' whole budget."""
     links = SiteLinks(options.mbit, options.rtt_ms / 1000, SERVER_MBIT)
     earlier_seconds = count_child_seconds()
-    with tempfile.TemporaryDirectory(prefix="foedus-study-") as folder, LocalFederation(Path(folder)) as federation:
-        entry = write_task(federation.folder)
-        homes = start_federation(federation, links, entry)
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="foedus-study-"))
+        federation, tunnel_port = LocalFederation(Path(folder)), None
+        if is_tunnelled:
+            tunnel_port = start_ingress(stack, federation)
+        entry = write_task(stack.enter_context(federation).folder)
+        homes = start_federation(federation, links, entry, tunnel_port)
         task = load_task(entry, {}, federation.folder)
         plan = {"name": "study", "task": task.name, "privacy": {"target_epsilon": EPSILON}, **MODES[mode]}
         if options.rounds:
@@ -113,7 +121,7 @@ def measure_foedus(options: argparse.Namespace, mode: str) -> dict[str, Any]:
     accuracy = float((model(features).argmax(1) == labels).float().mean())
     schedule = {"rounds": run.plan["rounds"] - 1, "steps": run.plan["training"]["steps"]}
     outcome = {"accuracy": accuracy, "verdict": verdict, "cpu_seconds": cpu_seconds}
-    return summarise(f"foedus, {mode}", links, start, end, **outcome, **schedule)
+    return summarise(f"foedus, {mode}{', tunnel' * is_tunnelled}", links, start, end, **outcome, **schedule)
 
 
 def write_task(folder: Path) -> str:
@@ -122,13 +130,30 @@ def write_task(folder: Path) -> str:
     return f"{folder / 'task.py'}:make_task"
 
 
-def start_federation(federation: LocalFederation, links: SiteLinks, entry: str) -> list[SiteHome]:
+def start_ingress(stack: ExitStack, federation: LocalFederation) -> int:
+    """Put nginx, with the manual's settings, in front of a federation that has no home yet. Return its port."""
+    sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+    from https_proxies import HttpsIngress
+
+    ingress = stack.enter_context(HttpsIngress())
+    federation.settings = {"tunnel_listen": ingress.backend}
+    federation.environment = {"SSL_CERT_FILE": str(ingress.authority), "no_proxy": "localhost"}
+    return int(ingress.port)
+
+
+def start_federation(
+    federation: LocalFederation, links: SiteLinks, entry: str, tunnel_port: int | None
+) -> list[SiteHome]:
     """Start the server and the sites with the default policy, and wait until all are connected."""
     federation.start_server()
     homes = [federation.add_site(name, entry, {"site": number}) for number, name in enumerate(SITES)]
     federation.sign_roster(SITES, as_submitter=True)
     for name, home in zip(SITES, homes, strict=True):
-        reroute(federation, links, name, home.config, direct=False)
+        if tunnel_port is None:
+            reroute(federation, links, name, home.config, direct=False)
+        else:
+            address = f"wss://localhost:{links.add(SERVER, tunnel_port, lambda _, name=name: name)}/foedus"
+            home.config.write_text(home.config.read_text().replace(f"127.0.0.1:{federation.port}", address))
         federation.start_site(name)
     deadline = time.monotonic() + START_SECONDS
     while sum(site.connected for site in federation.client.sites()) < len(SITES):

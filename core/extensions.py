@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         slurm,
         split_learning,
         table_readers,
+        tunnel,
     )
 
 EXTENSIONS: Final = {
@@ -39,6 +40,7 @@ EXTENSIONS: Final = {
     "slurm": "Slurm",
     "split_learning": "split learning",
     "table_readers": "reading tables",
+    "tunnel": "wss:// addresses",
     "no_code": "no-code tabular models",
 }
 TABULAR_TASK: Final = "tabular"  # the task that ``no_code`` supplies

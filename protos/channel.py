@@ -6,7 +6,8 @@ from typing import Any, Final
 
 import grpc
 
-from .address import split_address
+from ..core import extensions
+from .address import get_host_and_port, is_tunnelled, split_address
 from .link import DOWNLOAD_WINDOW_BYTES, UPLOAD_WINDOW_BYTES
 from .server_name import SERVER_NAME as SERVER_NAME
 from .server_name import ServerChannel
@@ -82,9 +83,11 @@ def secure_channel(
     To reach the server through an ingress, pass the result to ``select_server_name``, as ``ServerLocator`` does.
 
     Raises:
-        ConfigError: The address is not ``host:port``.
+        ConfigError: The address is not ``host:port``, nor ``wss://host/path`` for the server.
     """
-    split_address(address)
+    (get_host_and_port if name == SERVER_NAME else split_address)(address)
+    # With an explicit scheme, a host such as "unix" cannot select another resolver.
+    target = f"unix:{extensions.tunnel.open_local_end(address)}" if is_tunnelled(address) else f"dns:///{address}"
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
     if call_credentials is not None:
         credentials = grpc.composite_channel_credentials(credentials, call_credentials)
@@ -95,8 +98,7 @@ def secure_channel(
             "grpc.ssl_target_name_override": sent_name,  # both sent as the SNI and required in the certificate
             "grpc.http2.lookahead_bytes": window_bytes,
         }
-        # With an explicit scheme, a host such as "unix" cannot select another resolver.
-        return grpc.aio.secure_channel(f"dns:///{address}", credentials, options=list(options.items()))
+        return grpc.aio.secure_channel(target, credentials, options=list(options.items()))
 
     if name == SERVER_NAME:
         return ServerChannel(address, open_connection)

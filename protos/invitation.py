@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from ..core.inputs import read_text
 from ..errors import ConfigError
-from .address import MAX_ADDRESSES, split_address
+from .address import MAX_ADDRESSES, get_host_and_port
 
 PREFIX: Final = "foedus1."
 MAX_TEXT_LENGTH: Final = 8 * 1024
@@ -86,7 +86,7 @@ class Invitation:
             raise ConfigError(f"this is not an invitation: it does not start with {PREFIX!r}", hint=_HINT)
         values = _unpack(text.removeprefix(PREFIX))
         for address in values["addresses"]:
-            split_address(address)
+            get_host_and_port(address)
         if values["role"] not in ("site", "operator"):
             raise ConfigError(f"the invitation is for the unknown role {values['role']!r:.80}", hint=_HINT)
         return Invitation(

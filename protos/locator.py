@@ -22,7 +22,7 @@ from ..core.files import storage_errors, write
 from ..core.inputs import read_text
 from ..core.logs import log_event
 from ..errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, ServerUnreachable, StoreError
-from .address import MAX_ADDRESSES, split_address
+from .address import MAX_ADDRESSES, get_host_and_port
 from .server_name import select_server_name
 from .status import from_rpc_error
 from .v1 import enrolment_pb2, enrolment_pb2_grpc
@@ -43,7 +43,7 @@ def read_addresses(file: Path) -> tuple[str, ...]:
     addresses = tuple(read_text(file).split()) if file.exists() else ()
     for address in addresses:
         try:
-            split_address(address)
+            get_host_and_port(address)
         except ConfigError as error:
             raise ConfigError(f"{file}: {error}", hint="delete the file; the server sends the list again") from None
     return addresses
@@ -215,7 +215,7 @@ async def _locate(channel: grpc.aio.Channel, seconds: float | None) -> enrolment
 
 def _is_valid(address: str) -> bool:
     try:
-        split_address(address)
+        get_host_and_port(address)
     except ConfigError:
         return False
     return True

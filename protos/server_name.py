@@ -1,7 +1,8 @@
 """Selection of the TLS server name (SNI) that leads to the server.
 
 An ingress or a firewall may admit only the host of the server's address, or only ``SERVER_NAME``. gRPC verifies the
-name that it sends, so the host also fails if the server's certificate lacks it, as with a tunnel. Clients try both.
+name that it sends, so the host also fails if the server's certificate lacks it, as with a forwarded port.
+Clients try both.
 
 Either name authenticates the server: the federation's CA gives no other member a DNS name outside ``PEER_SUFFIX``.
 """
@@ -17,7 +18,7 @@ from typing import Final
 
 import grpc
 
-from .address import split_address
+from .address import is_tunnelled, split_address
 from .link import AdaptiveChannel
 
 # These must match ``privacy/pki/certificates.py``.
@@ -32,6 +33,8 @@ _working_names: dict[str, str] = {}  # address -> the name with which this proce
 
 def list_server_names(address: str) -> tuple[str, ...]:
     """Return the names to try at an address, starting with the preferred one."""
+    if is_tunnelled(address):
+        return (SERVER_NAME,)  # no proxy sees the inner handshake
     host = split_address(address)[0].lower().removesuffix(".")
     if host.endswith(PEER_SUFFIX):
         return (SERVER_NAME,)  # a site's certificate could match this host
@@ -49,7 +52,7 @@ class ServerChannel(AdaptiveChannel):
     """A channel to the server, whose connections all send the same name.
 
     Args:
-        address: The server's ``HOST:PORT``.
+        address: The server's address.
         open_connection: Creates a channel with a connection of its own, given the name and its receive window.
         name: By default, the name that last worked at this address, or else ``SERVER_NAME``.
     """

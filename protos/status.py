@@ -9,6 +9,7 @@ from urllib.parse import quote, unquote
 
 import grpc
 
+from ..core import extensions
 from ..errors import (
     AccessDenied,
     ConnectionFailed,
@@ -25,7 +26,7 @@ from ..errors import (
     VersionMismatch,
     error_classes,
 )
-from .address import describe_ignored_proxy
+from .address import TUNNEL_FOLDER_PREFIX, describe_ignored_proxy
 
 CODE_KEY: Final = "foedus-code"
 HINT_KEY: Final = "foedus-hint"
@@ -34,7 +35,7 @@ MAX_MESSAGE_LENGTH: Final = 2000
 MAX_HINT_LENGTH: Final = 500
 TLS_PROXY_HINT: Final = (
     "the proxy must pass TLS through: use a TCP load balancer (nginx 'stream' or HAProxy 'mode tcp', both without "
-    "'ssl'), or exempt the server from TLS inspection"
+    "'ssl'), or exempt the server from TLS inspection; if neither is possible, the server needs a wss:// address"
 )
 
 _PRINTABLE = "".join(chr(c) for c in range(0x20, 0x7F) if chr(c) != "%")
@@ -79,6 +80,8 @@ def from_rpc_error(error: grpc.RpcError) -> FoedusError:
     hint = unquote(metadata.get(HINT_KEY, ""))
     if named is not None:
         return named(details, hint=hint)
+    if TUNNEL_FOLDER_PREFIX in details and (failure := extensions.tunnel.find_failure(details)):
+        return failure
     if status is grpc.StatusCode.UNAVAILABLE and _CERTIFICATE_FAILURE.search(details):
         return PeerUntrusted(
             f"the secure connection was refused: {details}",
@@ -105,7 +108,7 @@ def _unreachable_hint(details: str) -> str:
         hint = "the connection was closed at once: check whether this certificate is expired or revoked, and any proxy"
     else:
         hint = "check the server's address, the network and any proxy"
-    return "; ".join(filter(None, (hint, describe_ignored_proxy())))
+    return hint if TUNNEL_FOLDER_PREFIX in details else "; ".join(filter(None, (hint, describe_ignored_proxy())))
 
 
 def _unpack_error(error: Any) -> tuple[grpc.StatusCode, str, dict[str, str]]:

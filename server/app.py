@@ -200,6 +200,14 @@ async def _serving(
     await healthy.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(healthy, grpc_server)
     port = _bind(grpc_server, config.listen, authority)
+    tunnel = AsyncExitStack()
+    if config.relay_address:
+        target = config.listen.rpartition(":")[0].strip("[]"), port
+        await tunnel.enter_async_context(
+            extensions.tunnel.open_relay(
+                config.relay_address, *target, config.trusted_ingress, access.tunnelled_origins
+            )
+        )
     fed.metrics.active.set(1)
     standby_page, status.metrics = status.metrics, partial(metrics_page, fed, asyncio.get_running_loop())
     await grpc_server.start()
@@ -226,6 +234,7 @@ async def _serving(
         fed.sessions.end_all("the server is draining")
         fed.feed.close()
         await grpc_server.stop(config.drain_seconds)
+        await tunnel.aclose()
         fed.activity.close()
         status.metrics = standby_page
         log_event(log, "server_stopped")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
 from cryptography import x509
-from pydantic import Field, PositiveInt, SecretStr, field_validator, model_validator
+from pydantic import Field, IPvAnyNetwork, PositiveInt, SecretStr, field_validator, model_validator
 
 from ..core import extensions
 from ..core.configuration import Settings, load
@@ -18,9 +18,10 @@ from ..core.retired_keys import Retired
 from ..errors import AttestationFailed, ConfigError
 from ..plan import Decay, Name
 from ..privacy.attested_code import Reference
-from ..protos.address import MAX_ADDRESSES, split_address
+from ..protos.address import MAX_ADDRESSES, get_host_and_port, is_tunnelled, split_address
 
 DAY_SECONDS = 86_400.0
+TUNNEL_LISTEN = "127.0.0.1:8447"
 URL_VARIABLES = {"database": "FOEDUS_DATABASE_URL", "storage": "FOEDUS_STORAGE_URL"}  # by key of server.toml
 
 
@@ -114,8 +115,14 @@ class ServerConfig(Settings):
     Attributes:
         federation: Name of the federation, included in every certificate.
         listen: ``HOST:PORT`` that the gRPC server binds, for both sites and operators.
-        address: ``HOST:PORT`` that sites and users connect to, included in invitations.
-        other_addresses: ``HOST:PORT`` of each standby. Sites and users learn them from the server.
+        address: ``HOST:PORT`` that sites and users connect to, included in invitations. Behind a proxy that ends TLS,
+            it is ``wss://HOST/PATH``.
+        other_addresses: The address of each standby, and further addresses of this server. Sites and users learn them
+            from the server.
+        tunnel_listen: ``HOST:PORT`` to which the ingress forwards WebSockets, with plain HTTP. If unset, it is
+            ``127.0.0.1:8447`` for a server with a ``wss://`` address, and any other server accepts no WebSockets.
+        trusted_ingress: IP addresses or networks of the ingress. Only its ``X-Forwarded-For`` names a tunnelled caller
+            in rate limits and the audit log.
         hostnames: Additional DNS names or IP addresses for the server's certificate.
         web: ``HOST:PORT`` for ``/livez``, ``/readyz`` and ``/metrics``. These use plain HTTP, so keep it on loopback.
         certificate_seconds: Lifetime of site, operator and server certificates. They renew after two thirds of it.
@@ -136,6 +143,8 @@ class ServerConfig(Settings):
     listen: str = "0.0.0.0:8443"
     address: str
     other_addresses: tuple[str, ...] = ()
+    tunnel_listen: str | None = None
+    trusted_ingress: tuple[IPvAnyNetwork, ...] = ()
     hostnames: tuple[str, ...] = ()
     web: str = "127.0.0.1:8444"
     certificate_seconds: Annotated[float, Field(ge=2)] = 7 * DAY_SECONDS
@@ -159,10 +168,25 @@ class ServerConfig(Settings):
             raise ValueError(f"expected at most {MAX_ADDRESSES - 1} addresses, got {len(addresses)}")
         for address in addresses:
             try:
-                split_address(address)
+                get_host_and_port(address)
             except ConfigError as error:
                 raise ValueError(f"{error}; {error.hint}") from None
         return addresses
+
+    @field_validator("tunnel_listen")
+    @classmethod
+    def _check_tunnel_listen(cls, listen: str | None) -> str | None:
+        try:
+            split_address(listen or TUNNEL_LISTEN)
+        except ConfigError:
+            raise ValueError(f"expected HOST:PORT, such as {TUNNEL_LISTEN}, got {listen!r:.80}") from None
+        return listen
+
+    @property
+    def relay_address(self) -> str | None:
+        """Where the server accepts WebSockets, if it does."""
+        has_tunnel = any(map(is_tunnelled, (self.address, *self.other_addresses)))
+        return self.tunnel_listen or (TUNNEL_LISTEN if has_tunnel else None)
 
     @property
     def announced_addresses(self) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
@@ -13,20 +13,21 @@ from ...core.configuration import Settings, validate
 from ...core.retired_keys import Retired
 from ...errors import ConfigError
 from ...plan import Name
-from ...protos.address import split_address
+from ...protos.address import get_host_and_port, split_address
 from .cluster import ClusterSettings, LayoutChoice
 from .devices.choice import Devices, validate_devices
 
 
-def _validate_address(address: str) -> str:
+def _validate_address(address: str, parse: Callable[[str], object] = split_address) -> str:
     try:
-        split_address(address)
+        parse(address)
     except ConfigError as error:
         raise ValueError(f"{error}; {error.hint}") from None
     return address
 
 
-Address = Annotated[str, AfterValidator(_validate_address)]
+Address = Annotated[str, AfterValidator(lambda address: _validate_address(address))]
+ServerAddress = Annotated[str, AfterValidator(lambda address: _validate_address(address, get_host_and_port))]
 
 WORKER_IDLE_SECONDS = 600.0
 
@@ -138,7 +139,7 @@ class SiteConfig(Settings):
     Attributes:
         name: The site's name, as in its certificate.
         federation: The federation's name.
-        server: The server's ``host:port``.
+        server: The server's ``HOST:PORT`` or ``wss://HOST/PATH``.
         devices: The devices of the torch tasks that name none: "auto" for the GPUs if there are any, "cpu", or a
             list of GPU numbers from ``nvidia-smi``. New homes have "auto". If unset, such tasks run on the CPU.
         tasks: The installed tasks, by name. The policy must also allow them.
@@ -158,7 +159,7 @@ class SiteConfig(Settings):
 
     name: Name
     federation: Name
-    server: Address
+    server: ServerAddress
     devices: Annotated[Devices | None, BeforeValidator(validate_devices)] = None
     tasks: dict[Name, TaskEntry] = Field(default_factory=dict)
     records: RecordsEntry | None = None

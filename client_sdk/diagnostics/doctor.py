@@ -27,7 +27,7 @@ from ...privacy.committee.mpc.compiled import describe_missing_kernels
 from ...privacy.pki.anonymous import anonymous_certificate
 from ...privacy.pki.certificates import certifies, expires, read_identity, starts, verify_issued
 from ...privacy.secagg.crypto.signing import site_id
-from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set, split_address
+from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, find_proxy, is_tunnelled, split_address
 from ...protos.server_name import select_server_name
 from ...protos.status import TIME_KEY, TLS_PROXY_HINT
 from ...protos.versions import require_compatible
@@ -108,15 +108,12 @@ async def examine(home: SiteHome, clock: Clock, *, reads_data: bool = True) -> l
     ]
     if isinstance(policy, Policy):
         findings += await examine_peers(home, policy, config.peers, credentials)
-    if ignored := describe_ignored_proxy():
-        findings.append(Finding("proxy", True, f"warning: {ignored}"))
     try:
         address, servers = await find_active_server(home, config.server, credentials, clock)
     except FoedusError as error:
         return [*findings, fail_check("addresses", error)]
     findings += servers
-    if not is_proxy_set():
-        findings.append(await check_port(address))
+    findings += await examine_route(address)
     connection = await examine_connection(home, address, credentials, clock)
     if all(finding.ok for finding in connection):
         connection.append(await check_version(address, credentials))
@@ -181,6 +178,16 @@ async def find_active_server(
         await (await locator.connect(WAIT_SECONDS)).close(None)
     others = ", ".join(locator.addresses[1:])
     return locator.current, [Finding("addresses", True, f"checking {locator.current}; the site also tries {others}")]
+
+
+async def examine_route(address: str) -> list[Finding]:
+    """Say how the server is reached. ``examine_connection`` names a proxy or an ingress that fails."""
+    if is_tunnelled(address):
+        return [Finding("tunnel", True, extensions.tunnel.describe_route(address))]
+    if find_proxy(split_address(address)[0]):
+        return []
+    ignored = describe_ignored_proxy()
+    return [*([Finding("proxy", True, f"warning: {ignored}")] if ignored else []), await check_port(address)]
 
 
 async def examine_connection(home: SiteHome, address: str, credentials: Credentials, clock: Clock) -> list[Finding]:

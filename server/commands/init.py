@@ -16,7 +16,7 @@ from ...core.inputs import read_pem
 from ...errors import ConfigError
 from ...privacy.pki.certificates import certificate_key_sha256, expires, issue, new_authority, new_key_pem, new_request
 from ...privacy.pki.identity import Identity
-from ...protos.address import is_loopback, split_address
+from ...protos.address import get_host_and_port, is_loopback, is_tunnelled, split_address
 from ..api.credentials import OperatorHome
 from ..config import DAY_SECONDS, ServerConfig, ServerHome
 from ..hosting.binding import open_bound_store
@@ -52,10 +52,10 @@ def initialise(
     home = ServerHome(folder)
     if home.config.exists():
         raise ConfigError(f"{folder} is already a server home", hint="start it with 'foedus server up'")
-    _, port = split_address(address)
-    listen = listen or (address if is_loopback(address) else f"0.0.0.0:{port}")
-    for other in (listen, *other_addresses):
-        split_address(other)
+    listen = listen or _choose_listen(address)
+    split_address(listen)
+    for public in (address, *other_addresses):
+        get_host_and_port(public)
     values = {"federation": federation, "address": address, "listen": listen, "other_addresses": other_addresses}
     urls = {"database": database or None, "storage": storage or None}
     config = validate(ServerConfig, values | urls, "foedus server init")
@@ -78,6 +78,13 @@ def initialise(
         write(home.config, _format_config(config), mode=0o600 if database or storage else 0o644)
         undo.pop_all()
     return home
+
+
+def _choose_listen(address: str) -> str:
+    _, port = get_host_and_port(address)
+    if is_tunnelled(address):
+        return "127.0.0.1:8443"  # only the relay connects to it
+    return address if is_loopback(address) else f"0.0.0.0:{port}"
 
 
 def _plan_removal(home: ServerHome, undo: ExitStack) -> None:
@@ -161,6 +168,9 @@ def _format_config(config: ServerConfig) -> str:
         lines.append(f"{key} = {json.dumps(getattr(config, key))}\n")
     if config.other_addresses:
         lines.append(f"other_addresses = {json.dumps(config.other_addresses)}\n")
+    if config.relay_address:
+        lines.append(f"# tunnel_listen = {json.dumps(config.relay_address)}  # the ingress forwards WebSockets here\n")
+        lines.append('# trusted_ingress = ["127.0.0.1"]   # believe the X-Forwarded-For of these addresses\n')
     for key, url in (("database", config.database), ("storage", config.storage)):
         if url is not None:
             lines.append(f"{key} = {json.dumps(url.get_secret_value(), ensure_ascii=False)}\n")

@@ -69,8 +69,12 @@ server.add_command(migrate)
 @server.command()
 @home_argument
 @click.option("--federation", required=True, help="Name of the federation, included in every certificate.")
-@click.option("--address", required=True, help="HOST:PORT that sites connect to.")
-@click.option("--listen", help="HOST:PORT to bind. Default: a loopback --address, or else its port on all interfaces.")
+@click.option("--address", required=True, help="HOST:PORT or wss://HOST/PATH that sites connect to.")
+@click.option(
+    "--listen",
+    help="HOST:PORT to bind. Default: a loopback --address, 127.0.0.1:8443 for wss://, or else the port of --address "
+    "on all interfaces.",
+)
 @hosting_options
 @json_option
 def init(

@@ -22,7 +22,7 @@ from pydantic import SecretStr
 
 from ...core.clock import Clock
 from ...errors import ConfigError, Corrupt
-from ...protos.address import split_address
+from ...protos.address import get_host_and_port
 from ..config import URL_VARIABLES, ServerConfig, ServerHome
 from ..storage.audit_log import verify_audit_log
 from ..storage.database import Store, open_store
@@ -139,7 +139,7 @@ def _require_request(wanted: ServerConfig, other_addresses: Sequence[str]) -> No
     if other_addresses:
         require_shared_state(wanted.database, wanted.storage)
     for address in other_addresses:
-        split_address(address)
+        get_host_and_port(address)
 
 
 def _locate_state(home: ServerHome, current: ServerConfig, wanted: ServerConfig) -> tuple[ServerConfig, Binding | None]:

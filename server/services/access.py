@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 
 import grpc
 
@@ -92,6 +93,7 @@ class AccessControl:
     limits: Limits
     now: Callable[[], float] = time.time
     attestation: extensions.attestation.AttestationGate | None = None
+    tunnelled_origins: dict[str, str] = field(default_factory=dict)  # by the peer that gRPC sees, which is the relay
     _buckets: dict[str, TokenBucket] = field(default_factory=dict)
     _open: Counter[str] = field(default_factory=Counter)
     _refusing: Counter[str] = field(default_factory=Counter)
@@ -199,7 +201,8 @@ class AccessControl:
     def identify(self, context: Context) -> Caller:
         """Return the caller that the connection's client certificate names."""
         pems = list(context.auth_context().get("x509_pem_cert", []))
-        origin = context.peer() or ""
+        peer = context.peer() or ""
+        origin = self.tunnelled_origins.get(unquote(peer), peer)
         if len(pems) != 1:
             return Caller(ANONYMOUS, "", float("inf"), origin)
         identity, key, end = _read_certificate(pems[0], self.authority_pem)

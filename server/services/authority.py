@@ -13,7 +13,7 @@ from ...core.inputs import read_pem
 from ...privacy.pki.anonymous import anonymous_authority_pem
 from ...privacy.pki.certificates import expires, issue, new_key_pem, new_request, renew_at, request_key_sha256
 from ...privacy.pki.identity import Identity, Role
-from ...protos.address import split_address
+from ...protos.address import get_host_and_port
 from ..config import ServerConfig, ServerHome
 from ..monitoring.metrics import Metrics
 from ..storage.registry import Registry
@@ -75,7 +75,7 @@ class Authority:
     def _issue_server_certificate(self) -> tuple[bytes, bytes]:
         key_pem = new_key_pem()
         addresses = (self.config.address, *self.config.other_addresses)
-        hosts = dict.fromkeys([*(split_address(address)[0] for address in addresses), *self.config.hostnames])
+        hosts = dict.fromkeys([*(get_host_and_port(address)[0] for address in addresses), *self.config.hostnames])
         identity = Identity(self.config.federation, "server", "server")
         return key_pem, self._issue(identity, new_request(key_pem, "server"), tuple(hosts))
 

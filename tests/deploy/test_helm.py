@@ -15,7 +15,8 @@ import yaml
 from api_server import ApiServer, Etcd
 from foedus.server.config import ServerConfig
 from foedus.simulations.local import FOEDUS
-from services import find_program, reserve_port
+from https_proxies import is_listening, read_example, write_certificate
+from services import Service, find_program, reserve_port
 
 pytestmark = pytest.mark.middle
 
@@ -44,6 +45,8 @@ EVERYTHING = {
     "tolerations": [{"key": "dedicated", "operator": "Exists"}],
 }
 INTERNAL = {**REQUIRED, "service": {"type": "ClusterIP"}, "networkPolicy": {"enabled": False}, "user": "auto"}
+TUNNELLED = REQUIRED | yaml.safe_load(read_example("values.yaml"))
+MIXED = {**REQUIRED, "addresses": ["a.example.org:443", "wss://B.example.org:444"]}
 
 
 def run_template(values):
@@ -72,6 +75,22 @@ def test_each_address_leads_to_the_listening_port_of_its_own_pod(values):
         assert service["selector"].pop("statefulset.kubernetes.io/pod-name") == f"fed-{index}"
         assert service["selector"].items() <= pod["metadata"]["labels"].items()
         assert [(str(p["port"]), p["targetPort"]) for p in service["ports"]] == [(address.rpartition(":")[2], "grpc")]
+
+
+def test_each_wss_address_leads_through_the_ingress_to_the_relay_of_its_own_pod():
+    objects = render(TUNNELLED)
+    config = ServerConfig.model_validate(tomllib.loads(objects["ConfigMap", "fed"]["data"]["server.toml"]))
+    (container,) = objects["StatefulSet", "fed"]["spec"]["template"]["spec"]["containers"]
+    port = next(port["containerPort"] for port in container["ports"] if port["name"] == "tunnel")
+    assert (config.relay_address, list(map(str, config.trusted_ingress))) == (f"0.0.0.0:{port}", ["10.42.0.0/16"])
+    assert {"ports": [{"port": port}]} in objects["NetworkPolicy", "fed"]["spec"]["ingress"]
+    for index, rule in enumerate(objects["Ingress", "fed"]["spec"]["rules"]):
+        (path,) = rule["http"]["paths"]
+        service = objects["Service", path["backend"]["service"]["name"]]["spec"]
+        assert f"wss://{rule['host']}{path['path']}" == TUNNELLED["addresses"][index]
+        assert service["selector"]["statefulset.kubernetes.io/pod-name"] == f"fed-{index}"
+        assert (service["type"], service["ports"][0]["targetPort"]) == ("ClusterIP", "tunnel")
+    assert ("Ingress", "fed") not in render(REQUIRED)
 
 
 def test_by_default_only_the_mutual_tls_port_is_open():
@@ -115,7 +134,9 @@ def cluster():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "values"), [("required", REQUIRED), ("all", EVERYTHING), ("internal", INTERNAL)])
+@pytest.mark.parametrize(
+    ("name", "values"), [("required", REQUIRED), ("all", EVERYTHING), ("internal", INTERNAL), ("mixed", MIXED)]
+)
 def test_kubernetes_accepts_the_chart_under_the_restricted_policy(cluster, name, values):
     def run(*command, input=None):
         done = cluster.run(*command, f"--namespace={name}", input=input)
@@ -149,12 +170,13 @@ def test_the_validation_detects_a_broken_manifest(cluster, old, new, message):
     assert message in done.stderr
 
 
-def start_container(stack, objects, secret, root, address):
+def start_container(stack, objects, secret, root, address, tunnel_port=None):
     """Run the pod's command, environment and mounts as a process under ``root``. Return it and its web port."""
     pod, web_port = objects["StatefulSet", "fed"]["spec"]["template"]["spec"], reserve_port(stack)
     (container,), volumes = pod["containers"], {volume["name"]: volume for volume in pod["volumes"]}
     config = objects["ConfigMap", "fed"]["data"]["server.toml"]
     config = config.replace("0.0.0.0:8443", address).replace("0.0.0.0:8444", f"127.0.0.1:{web_port}")
+    config = config.replace("0.0.0.0:8447", f"127.0.0.1:{tunnel_port}")
     for mount in container["volumeMounts"]:
         path, volume = root / mount["mountPath"].lstrip("/"), volumes[mount["name"]]
         if "emptyDir" in volume:
@@ -199,3 +221,62 @@ def test_the_containers_form_a_pair_that_survives_a_rolling_update(tmp_path, dat
             wait_for_page(*pods[1 - index], "/readyz")
             pods[index] = start_container(stack, objects, secret, tmp_path / f"new-{index}", addresses[index])
             assert not foedus.connect(home / "operator").sites()  # reaches whichever server is active
+
+
+class Traefik(Service):
+    """An ingress controller for one namespace. Without nodes, its Services must name loopback as an external host."""
+
+    def __init__(self, cluster, namespace):
+        self.program = find_program("traefik")
+        super().__init__()
+        self.kubeconfig, self.namespace, self.port = cluster.folder / "kubeconfig", namespace, reserve_port(self.stack)
+
+    def start(self):
+        options = [
+            "--global.checkNewVersion=false",
+            "--global.sendAnonymousUsage=false",
+            f"--entryPoints.websecure.address=127.0.0.1:{self.port}",
+            "--entryPoints.websecure.http.tls=true",
+            f"--providers.kubernetesIngress.namespaces={self.namespace}",
+            "--providers.kubernetesIngress.allowExternalNameServices=true",
+        ]
+        self.launch([self.program, *options], lambda: is_listening(self.port), env={"KUBECONFIG": str(self.kubeconfig)})
+
+
+@pytest.mark.slow
+def test_traefik_leads_to_the_active_server(cluster, tmp_path, database_url, storage_url, monkeypatch):
+    def run(*arguments, input=None):
+        done = cluster.run("kubectl", *arguments, "--namespace=tunnelled", input=input)
+        assert done.returncode == 0, done.stderr
+
+    certificate = write_certificate(tmp_path / "ingress.pem", "localhost")
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    monkeypatch.setenv("no_proxy", "localhost")
+    traefik, home = Traefik(cluster, "tunnelled"), tmp_path / "foedus-server"
+    addresses = [address.replace("fed.example", f"localhost:{traefik.port}") for address in TUNNELLED["addresses"]]
+    objects, ports = render(TUNNELLED | {"addresses": addresses}), [reserve_port(traefik.stack) for _ in addresses]
+    run("create", "namespace", "tunnelled")
+    run("create", "secret", "tls", TUNNELLED["ingress"]["tlsSecret"], f"--cert={certificate}", f"--key={certificate}")
+    kind = {"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "traefik"}}
+    created = [kind | {"spec": {"controller": "traefik.io/ingress-controller"}}, objects["Ingress", "fed"]]
+    for index, port in enumerate(ports):
+        service = objects["Service", f"fed-{index}"]
+        named = [{"name": one["name"], "port": port} for one in service["spec"]["ports"]]
+        created.append(service | {"spec": {"type": "ExternalName", "externalName": "localhost", "ports": named}})
+    run("create", "--validate=strict", "--filename=-", input=yaml.safe_dump_all(created))
+
+    options = ["--federation", "hospitals", "--address", addresses[0], "--standby-address", addresses[1]]
+    urls = {"FOEDUS_DATABASE_URL": database_url, "FOEDUS_STORAGE_URL": storage_url}
+    subprocess.run([*FOEDUS, "server", "init", home, *options], env=os.environ | urls, check=True)
+    secret = {name: (home / name).read_text() for name in ("authority.key", "authority.pem")}
+    secret |= {"database-url": database_url, "storage-url": storage_url}
+    with traefik, ExitStack() as stack:
+        pods = []
+        for index, port in enumerate(ports):
+            listen = f"127.0.0.1:{reserve_port(stack)}"
+            pods.append(start_container(stack, objects, secret, tmp_path / f"pod-{index}", listen, port))
+            wait_for_page(*pods[0], "/readyz")
+        assert not foedus.connect(home / "operator").sites()
+        pods[0][0].terminate()
+        assert pods[0][0].wait(60) == 0
+        assert not foedus.connect(home / "operator").sites()  # from the standby, at the second address

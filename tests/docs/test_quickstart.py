@@ -10,6 +10,7 @@ import sys
 import time
 import tomllib
 import urllib.request
+from contextlib import ExitStack
 from pathlib import Path
 
 import foedus
@@ -18,6 +19,7 @@ import pytest
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.client_sdk.studies.overview import review_studies
 from foedus.examples.templates.cli import create_project
+from https_proxies import HttpsIngress, InspectingProxy
 from safetensors.torch import load_file
 from services import reserve_port
 from wheels import build_wheel
@@ -44,6 +46,7 @@ class Reader:
         port = str(reserve_port())
         self.remaining = [line.replace("8443", port) for line in commands()]
         self.processes = {}
+        self.variables = {}  # further environment variables of the commands that name a home
 
     def omit(self, sites):
         for site in sites:
@@ -60,9 +63,10 @@ class Reader:
         self._spawn(words, command or self.processes[words].args)
 
     def _spawn(self, words, command):
+        own = next((values for home, values in self.variables.items() if home in words.split()), {})
         with (self.logs / f"{words}.log").open("wb") as log:
             self.processes[words] = subprocess.Popen(
-                command, cwd=self.folder, env=self.environment, stdin=subprocess.PIPE, stdout=log, stderr=log
+                command, cwd=self.folder, env=self.environment | own, stdin=subprocess.PIPE, stdout=log, stderr=log
             )
 
     def read(self, words):
@@ -133,6 +137,23 @@ def kill_a_busy_rank(reader, site):
     reader.wait(words, lambda: reader.read(words).count("ranks_started") > 1)
 
 
+def put_behind_proxies(reader, stack):
+    """Serve only through nginx, which ends TLS, and put north behind an inspecting proxy. Return both."""
+    ingress = stack.enter_context(HttpsIngress())
+    proxy = stack.enter_context(InspectingProxy(ingress))
+    address = f"--address {ingress.address} --listen "
+    reader.remaining = [line.replace("--address ", address) for line in reader.remaining]
+    reader.environment |= {"SSL_CERT_FILE": str(ingress.authority), "https_proxy": "", "no_proxy": ""}
+    reader.variables["north"] = {"SSL_CERT_FILE": str(proxy.authority), "https_proxy": proxy.url}
+    return ingress, proxy
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
 def test_the_page_counts_its_commands():
     assert len(commands()) == 17
     assert "In 17 commands" in PAGE
@@ -155,15 +176,21 @@ def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
 @pytest.mark.slow
 @pytest.mark.no_fork
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("num_sites", "killed"), [(2, ""), (3, ""), (4, ""), (4, "parties"), (4, "rank")])
-def test_the_page_works(reader, num_sites, killed):
+@pytest.mark.parametrize(
+    ("num_sites", "killed"), [(2, ""), (3, ""), (4, ""), (4, "parties"), (4, "rank"), (4, "ingress")]
+)
+def test_the_page_works(stack, reader, num_sites, killed):
     sites, is_pair = SITES[:num_sites], num_sites == 2
     reader.omit(SITES[num_sites:])
+    if killed == "ingress":
+        ingress, proxy = put_behind_proxies(reader, stack)
     reader.run("new")
     reader.folder /= "study"
     reader.run("server init")
     settings = reader.folder / "foedus-server" / "server.toml"
     settings.write_text(settings.read_text() + f'web = "127.0.0.1:{reserve_port()}"\n')
+    if killed == "ingress":
+        settings.write_text(settings.read_text() + f'tunnel_listen = "{ingress.backend}"\n')
     reader.start("server up")
     reader.expect("server up", "server_started")
     reader.run("server invite")
@@ -190,6 +217,14 @@ def test_the_page_works(reader, num_sites, killed):
     if killed == "rank":
         reader.expect("server up", r"round_committed.*\bround\W+8\b")
         kill_a_busy_rank(reader, "north")
+    if killed == "ingress":
+        # Within a round, the sites first train, and then the committee computes.
+        for number, seconds, service in ((5, 0, ingress), (10, 0.3, ingress), (15, 0.6, ingress), (20, 0.4, proxy)):
+            reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
+            time.sleep(seconds)
+            service.kill()
+            time.sleep(2)
+            service.start()
     if killed == "parties":
         for words, number in (("server up", 8), ("site up --home south", 15)):
             reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
@@ -210,6 +245,10 @@ def test_the_page_works(reader, num_sites, killed):
     assert (run.plan["protection"], run.plan["aggregator"]["name"]) == (
         ("none", "mean") if is_pair else ("committee", "agreement")
     )
+    if killed == "ingress":
+        assert "round_failed" not in reader.read("server up")
+        assert [(one.number, one.num_sites) for one in run.rounds] == [(number, 4) for number in range(1, 32)]
+        assert "GET https://localhost" in proxy.read_requests()
     assert [number for number, _ in run.curve("accuracy")] == [1, 11, 22, 31]
     assert all(7.9 < run.privacy_by_site[site].training_epsilon <= 8 for site in sites)
     task = runpy.run_path(str(reader.folder / "task.py"))

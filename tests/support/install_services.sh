@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Install the programs that the tests of storage, monitoring, attestation, ingress and the Helm chart start. Existing
-# ones are left alone. PostgreSQL, PgBouncer, Prometheus, nginx and the TPM programs come from Debian, Azurite from npm
-# into build/azurite, and the others from conda-forge into build/services.
+# ones are left alone. PostgreSQL, PgBouncer, Prometheus, nginx, Squid and the TPM programs come from Debian, Azurite
+# from npm into build/azurite, and the others from conda-forge into build/services.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -61,6 +61,17 @@ if ! PATH=$PWD/build/nginx/usr/sbin:$PATH has nginx; then
     fi
 fi
 
+if [ ! -x build/squid/usr/sbin/squid ]; then
+    if can_use_apt; then
+        "${apt[@]}" update
+        mapfile -t libraries < <(apt-cache depends squid-openssl | awk '/ Depends: lib/ && !/perl/ { print $2 }')
+        "${apt[@]}" install --no-install-recommends "${libraries[@]}"
+        unpack build/squid squid-openssl
+    else
+        missing "Squid is missing. Put a build with OpenSSL on PATH."
+    fi
+fi
+
 if ! PATH=$PWD/build/prometheus/usr/bin:$PATH has promtool; then
     if can_use_apt; then
         "${apt[@]}" update
@@ -91,13 +102,13 @@ fi
 
 prefix=$PWD/build/services
 lacking=()
-for program in weed helm kubectl kube-apiserver etcd; do
+for program in weed helm kubectl kube-apiserver etcd traefik; do
     PATH=$prefix/bin:$PATH has $program || lacking+=("$program")
 done
 if [ ${#lacking[@]} != 0 ]; then
     if conda=$(command -v micromamba || command -v mamba || command -v conda); then
         "$conda" create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
-            'seaweedfs>=4.18' 'kubernetes-helm>=4' 'kubernetes-server>=1.34' 'kubernetes-client>=1.34' etcd
+            'seaweedfs>=4.18' 'kubernetes-helm>=4' 'kubernetes-server>=1.34' 'kubernetes-client>=1.34' etcd 'traefik>=3'
     else
         missing "Missing: ${lacking[*]}. Install micromamba, which fetches them, or put them on PATH."
     fi

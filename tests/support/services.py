@@ -29,13 +29,14 @@ INSTALLED = Path(__file__).parents[2] / "build" / "services" / "bin"
 FROM_NPM = INSTALLED.parents[1] / "azurite" / "node_modules" / ".bin"
 UNPACKED = INSTALLED.parents[1] / "prometheus" / "usr" / "bin"
 NGINX = INSTALLED.parents[1] / "nginx" / "usr" / "sbin"
+SQUID = INSTALLED.parents[1] / "squid" / "usr" / "sbin"
 START_SECONDS = 120
 
 
 def find_program(name):
     """Return the path of a program. Without it, skip the test, or fail it if REQUIRE_SERVICES is set."""
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True)
-    folders = [INSTALLED, FROM_NPM, UNPACKED, NGINX, *debian, os.environ.get("PATH", ""), "/usr/sbin"]
+    folders = [INSTALLED, FROM_NPM, UNPACKED, NGINX, SQUID, *debian, os.environ.get("PATH", ""), "/usr/sbin"]
     path = shutil.which(name, path=os.pathsep.join(map(str, folders)))
     if path is None:
         (pytest.fail if os.environ.get("REQUIRE_SERVICES") else pytest.skip)(f"{name} is missing: run make services")

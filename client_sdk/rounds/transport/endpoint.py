@@ -4,6 +4,7 @@ gRPC reports a proxy that terminates TLS, a wrong clock and a rejected certifica
 probe does not verify the endpoint, so it presents no certificate and the result is used only for error messages.
 
 If gRPC uses an HTTP proxy, the probe connects through it, which also explains why the proxy refuses a connection.
+At a ``wss://`` address, it first checks the hops of the tunnel, and then connects through it.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from urllib.parse import SplitResult, unquote
 
 from cryptography import x509
 
+from ....core import extensions
 from ....core.output import format_time
 from ....errors import ConnectionFailed, FoedusError, PeerUntrusted, ServerUnreachable
 from ....privacy.pki.certificates import expires, starts, verify_issued
-from ....protos.address import find_proxy, split_address
+from ....protos.address import HTTPS_PORT, describe_proxy_refusal, find_proxy, is_tunnelled, split_address
 from ....protos.server_name import SERVER_NAME, list_server_names
 from ....protos.status import TLS_PROXY_HINT
 
@@ -32,14 +34,13 @@ _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")  # the name depends on the OpenSSL version
 # gRPC's wording for a connection that was closed after the handshake, and for a proxy's HTTP error page.
 _REJECTED: Final = ("Socket closed", "reset by peer", "Broken pipe", "http2 header with status")
-HTTPS_PORT: Final = 443  # also gRPC's default for the proxy's own port
 
 
 @dataclass(frozen=True, slots=True)
 class Cause:
     """The diagnosed cause of a failed connection. ``check`` is its name in ``foedus site doctor``."""
 
-    check: Literal["proxy", "tls", "clock"]
+    check: Literal["proxy", "network", "ingress", "tls", "clock"]
     error: FoedusError
 
 
@@ -60,6 +61,8 @@ async def find_cause(failure: FoedusError, address: str, authority_pem: bytes, n
     """Return the cause of a failed call that used an anonymous certificate, if it is a proxy or the clock."""
     if not isinstance(failure, ConnectionFailed):
         return None
+    if is_tunnelled(address) and (failed := await extensions.tunnel.find_failed_hop(address)):
+        return Cause(failed.hop, failed.error)
     try:
         endpoint = await _probe_names(address, authority_pem)
     except ServerUnreachable as error:
@@ -74,8 +77,8 @@ async def find_first_cause(
 ) -> Cause | None:
     """Apply ``find_cause`` to the addresses of a server and its standbys, and return the first cause."""
     causes = await asyncio.gather(*(find_cause(failure, address, authority_pem, now) for address in addresses))
-    # A proxy also fails to reach a standby's closed port, so other causes come first.
-    return min(filter(None, causes), key=lambda cause: cause.check == "proxy", default=None)
+    # A proxy or an ingress also fails to reach a standby's closed port, so other causes come first.
+    return min(filter(None, causes), key=lambda cause: cause.check not in ("tls", "clock"), default=None)
 
 
 def diagnose(endpoint: Endpoint, failure: FoedusError, address: str, authority_pem: bytes, now: float) -> Cause | None:
@@ -187,6 +190,8 @@ async def open_connection(address: str) -> tuple[asyncio.StreamReader, asyncio.S
         ServerUnreachable: The proxy cannot be reached, or opens no tunnel.
         OSError, ValueError, EOFError, LimitOverrunError: The connection failed, or the response is malformed.
     """
+    if is_tunnelled(address):
+        return await asyncio.open_unix_connection(extensions.tunnel.open_local_end(address))
     host, port = split_address(address)
     proxy = find_proxy(host)
     if proxy is None:
@@ -201,7 +206,8 @@ async def open_connection(address: str) -> tuple[asyncio.StreamReader, asyncio.S
     try:
         writer.write(_format_request(proxy, address))
         _, status, *_ = (await reader.readuntil(b"\r\n\r\n")).split()
-        _require_tunnel(name, address, int(status))
+        if not HTTPStatus.OK <= int(status) < HTTPStatus.MULTIPLE_CHOICES:
+            raise describe_proxy_refusal(name, host, port, int(status))
     except BaseException:
         writer.transport.abort()
         raise
@@ -214,22 +220,3 @@ def _format_request(proxy: SplitResult, address: str) -> bytes:
         user = unquote(proxy.netloc.rpartition("@")[0])
         lines.append(f"Proxy-Authorization: Basic {base64.b64encode(user.encode()).decode()}")
     return "\r\n".join([*lines, "", ""]).encode()
-
-
-def _require_tunnel(proxy: str, address: str, status: int) -> None:
-    if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
-        return
-    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-        raise ServerUnreachable(
-            f"the proxy {proxy} requires a valid user and password (HTTP {status})",
-            hint=f"set https_proxy to http://USER:PASSWORD@{proxy}; only Basic authentication is supported",
-        )
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        raise ServerUnreachable(
-            f"the proxy {proxy} cannot reach {address} (HTTP {status})",
-            hint="check that the server is running, and that the proxy may connect to its port",
-        )
-    hint = f"ask the proxy's administrator to allow CONNECT to {address}"
-    if split_address(address)[1] != HTTPS_PORT:
-        hint = f"many proxies allow only port {HTTPS_PORT}: ask the server administrator to serve on it, or {hint}"
-    raise ServerUnreachable(f"the proxy {proxy} refuses connections to {address} (HTTP {status})", hint=hint)

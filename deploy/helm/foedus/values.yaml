@@ -2,7 +2,7 @@
 federation: ""
 
 # Required: HOST:PORT of the two servers as sites reach them. The first must lead to the Service RELEASE-0, the second
-# to RELEASE-1. Each Service listens on the port of its address.
+# to RELEASE-1. Each Service listens on the port of its address. For wss://HOST/PATH, the chart creates an Ingress.
 addresses: []
 
 # Required: an existing Secret with the keys authority.key, authority.pem, database-url and storage-url.
@@ -21,6 +21,15 @@ service:
   type: LoadBalancer
   # Annotations of the first and of the second Service.
   annotations: [{}, {}]
+
+# For wss:// addresses. The ingress ends the outer TLS, and must pass WebSockets. See docs/extensions/tunnel.md.
+ingress:
+  className: ""
+  annotations: {}
+  # The Secret with the hosts' certificate. By default, the controller's certificate is used.
+  tlsSecret: ""
+  # IP addresses or networks of the controller's pods, whose X-Forwarded-For names the caller.
+  trusted: []
 
 # Further lines of server.toml. See docs/reference/server-config.md.
 extraConfig: ""

@@ -22,14 +22,16 @@ def check_home(home: ServerHome, config: ServerConfig) -> None:
         )
     if not config.listen.endswith(":0") and not _can_bind(*split_address(config.listen)):
         raise describe_busy_port(config.listen)
+    if config.relay_address and not _can_bind(*split_address(config.relay_address)):
+        raise describe_busy_port(config.relay_address, "tunnel_listen")
     if config.storage is not None:
         with suppress(StorageUnavailable):  # the active server waits out an outage
             ObjectClient.from_url(config.storage.get_secret_value()).check()
 
 
-def describe_busy_port(listen: str) -> ConfigError:
-    """Return the error for a gRPC address that cannot be bound."""
-    hint = "stop the process that uses it, or change listen in server.toml"
+def describe_busy_port(listen: str, key: str = "listen") -> ConfigError:
+    """Return the error for an address of ``server.toml`` that cannot be bound."""
+    hint = f"stop the process that uses it, or change {key} in server.toml"
     if 0 < int(listen.rpartition(":")[2]) < 1024:
         hint = f"a port below 1024 needs the capability CAP_NET_BIND_SERVICE; grant it, {hint}"
     return ConfigError(f"cannot listen on {listen}", hint=hint)

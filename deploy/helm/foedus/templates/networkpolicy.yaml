@@ -10,6 +10,9 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: 8443}]
+    {{- if include "foedus.tunnelled" . }}
+    - ports: [{port: 8447}]
+    {{- end }}
     {{- with .Values.networkPolicy.metricsFrom }}
     - ports: [{port: 8444}]
       from: {{ toJson . }}

@@ -18,14 +18,19 @@ metadata:
   labels: {{- include "foedus.labels" $ | nindent 4 }}
   annotations: {{ index $.Values.service.annotations $index | toJson }}
 spec:
+  selector:
+    {{- include "foedus.selector" $ | nindent 4 }}
+    statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ $index }}
+  {{- if hasPrefix "wss://" $address }}
+  type: ClusterIP
+  ports:
+    - {name: tunnel, port: 8447, targetPort: tunnel}
+  {{- else }}
   type: {{ $.Values.service.type }}
   {{- if ne $.Values.service.type "ClusterIP" }}
   # Keeps the caller's IP address, by which enrolment is rate-limited.
   externalTrafficPolicy: Local
   {{- end }}
-  selector:
-    {{- include "foedus.selector" $ | nindent 4 }}
-    statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ $index }}
   ports:
     - name: grpc
       port: {{ splitList ":" $address | last }}
@@ -33,4 +38,5 @@ spec:
       {{- if eq $.Values.service.type "NodePort" }}
       nodePort: {{ splitList ":" $address | last }}
       {{- end }}
+  {{- end }}
 {{- end }}

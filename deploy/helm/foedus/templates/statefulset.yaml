@@ -58,6 +58,9 @@ spec:
           ports:
             - {name: grpc, containerPort: 8443}
             - {name: web, containerPort: 8444}
+            {{- if include "foedus.tunnelled" . }}
+            - {name: tunnel, containerPort: 8447}
+            {{- end }}
           startupProbe:
             httpGet: {path: /livez, port: web}
             periodSeconds: 2

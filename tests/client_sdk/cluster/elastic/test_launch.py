@@ -7,6 +7,7 @@ import signal
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
 from pathlib import Path
 
 import psutil
@@ -149,8 +150,8 @@ def test_ranks_that_hang_say_where_and_are_started_again(tmp_path: Path) -> None
     (dump,) = (tmp_path / "dumps").iterdir()
     assert "misbehave" in (dump / "rank-1.stacks").read_text()
     assert "all_reduce" in (dump / "rank-0.stacks").read_text()
-    collectives = json.loads((dump / "rank-0.collectives.json").read_text())
-    assert "entries" in collectives
+    if not version("torch").startswith("2.6."):  # whose gloo has no Flight Recorder
+        assert "entries" in json.loads((dump / "rank-0.collectives.json").read_text())
     assert not toy.orphans()
 
 
