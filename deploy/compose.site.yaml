@@ -42,6 +42,7 @@ services:
       FOEDUS_SITE: /var/lib/foedus
       https_proxy:
       no_proxy:
+      SSL_CERT_FILE:
     group_add: ["${FOEDUS_GROUP:-10001}"]
     # Keep the short syntax, which creates a missing folder. Docker does not retry a container that it fails to start.
     volumes:

@@ -22,7 +22,7 @@ from ..core.files import storage_errors, write
 from ..core.inputs import read_text
 from ..core.logs import log_event
 from ..errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, ServerUnreachable, StoreError
-from .address import MAX_ADDRESSES, get_host_and_port
+from .address import MAX_ADDRESSES, get_host_and_port, is_tunnelled
 from .server_name import select_server_name
 from .status import from_rpc_error
 from .v1 import enrolment_pb2, enrolment_pb2_grpc
@@ -183,6 +183,8 @@ class ServerLocator:
             if self._is_alone:
                 continue
             for address in self.addresses[1:] if self._instance else ():
+                if is_tunnelled(address) != is_tunnelled(self.current):  # this network may block the other kind
+                    continue
                 if address in aliases or isinstance(reply := await self._ask(address, WATCH_CALL_SECONDS), FoedusError):
                     continue
                 if reply.instance == self._instance:
@@ -222,7 +224,13 @@ def _is_valid(address: str) -> bool:
 
 
 def _combine(failures: dict[str, FoedusError]) -> FoedusError:
-    """Describe a failed search. Its class and hint come from the failure that is least like a standby's closed port."""
-    main = max(failures.values(), key=lambda error: (isinstance(error, PeerUntrusted), "refused" not in str(error)))
+    """Describe a failed search. Its class and hint come from the failure that is least like a standby's closed port.
+
+    A tunnel comes first, because a direct address is always untrusted behind an inspecting proxy.
+    """
+    tunnels = [error for address, error in failures.items() if is_tunnelled(address)]
+    main = max(
+        tunnels or failures.values(), key=lambda error: (isinstance(error, PeerUntrusted), "refused" not in str(error))
+    )
     causes = "; ".join(f"{address}: {error}" for address, error in failures.items())
     return type(main)(f"no server is active. {causes}", hint=main.hint or "check the servers and their database")

@@ -94,11 +94,11 @@ async def select_server_name(channel: grpc.aio.Channel, seconds: float = CONNECT
 
 
 async def is_misrouted(channel: grpc.aio.Channel) -> bool:
-    """Try the names on separate connections, and return whether a new channel would send another than ``channel``."""
+    """Try the names on separate connections, and return whether a new channel could work where this one fails."""
     if not isinstance(channel, ServerChannel):
         return False
     if len(list_server_names(channel.address)) == 1:
-        return False
+        return is_tunnelled(channel.address)  # its socket may have been deleted with other temporary files
     trial = await select_server_name(channel.with_name(channel.name))
     await trial.close(None)
     return _choose_name(channel.address) != channel.name

@@ -212,7 +212,7 @@ async def _serving(
     standby_page, status.metrics = status.metrics, partial(metrics_page, fed, asyncio.get_running_loop())
     await grpc_server.start()
     server = Server(fed, runs, port, status.port, draining)
-    warn_if_too_few_files(len(fed.registry.active_sites()))
+    warn_if_too_few_files(len(fed.registry.active_sites()), is_tunnelled=bool(config.relay_address))
     suspend_distrusted(fed)
     runs.recover()
     if fed.queries.recent(1):

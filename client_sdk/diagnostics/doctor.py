@@ -9,7 +9,6 @@ import shutil
 import socket
 import stat
 from collections.abc import Callable, Collection, Mapping, Sized
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -174,8 +173,10 @@ async def find_active_server(
     locator = home.locate(address, replace(credentials, certificate_pem=anonymous))
     if not locator.has_standby:
         return address, []
-    with suppress(ConnectionFailed):  # the later checks diagnose the preferred address
+    try:
         await (await locator.connect(WAIT_SECONDS)).close(None)
+    except ConnectionFailed:  # the later checks diagnose a tunnel, which passes more proxies, or the preferred address
+        locator.current = next(filter(is_tunnelled, locator.addresses), locator.current)
     others = ", ".join(locator.addresses[1:])
     return locator.current, [Finding("addresses", True, f"checking {locator.current}; the site also tries {others}")]
 

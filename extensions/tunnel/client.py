@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
+import shutil
+import tempfile
 import threading
 from contextlib import closing
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from ...core.files import storage_errors
-from ...errors import ConnectionFailed
+from ...errors import ConnectionFailed, ServerUnreachable
 from ...protos.address import TUNNEL_FOLDER_PREFIX
 from .pipe import CHUNK_BYTES, pipe, run_in_background
 from .route import HopFailed, open_websocket
@@ -27,10 +28,23 @@ class _LocalEnd:
         self.address = address
         self.failure: ConnectionFailed | None = None
         self._connections: set[asyncio.Task[None]] = set()  # the event loop holds only weak references
-        with storage_errors("creating the tunnel's socket in the temporary folder (TMPDIR)"):
-            self._folder = TemporaryDirectory(prefix=TUNNEL_FOLDER_PREFIX, ignore_cleanup_errors=True)
-            self.path = Path(self._folder.name) / "socket"
-            run_in_background(asyncio.start_unix_server(self._accept, self.path, limit=CHUNK_BYTES)).result()
+        self._server: asyncio.Server | None = None
+        try:
+            folder = tempfile.mkdtemp(prefix=TUNNEL_FOLDER_PREFIX)
+            atexit.register(_remove_folder, folder, os.getpid())
+            self.path = Path(folder) / "socket"
+            self._server = run_in_background(
+                asyncio.start_unix_server(self._accept, self.path, limit=CHUNK_BYTES)
+            ).result()
+        except OSError as error:  # calls fail as if the address were unreachable, so a client tries its others
+            self.path = Path(os.devnull) / TUNNEL_FOLDER_PREFIX / "socket"
+            message = f"the socket for {address} cannot be created in the temporary folder: {error.strerror or error}"
+            self.failure = ServerUnreachable(message, hint="set TMPDIR to a writable folder with a short path")
+
+    def close(self) -> None:
+        """Accept no further connections."""
+        if self._server is not None:
+            self._server.get_loop().call_soon_threadsafe(self._server.close)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(self._carry(reader, writer))
@@ -49,15 +63,22 @@ class _LocalEnd:
         await websocket.close()
 
 
+def _remove_folder(folder: str, owner: int) -> None:
+    if os.getpid() == owner:  # a forked child also runs this when it exits
+        shutil.rmtree(folder, ignore_errors=True)
+
+
 _lock = threading.Lock()
 _ends: dict[tuple[int, str], _LocalEnd] = {}  # by process and address
 
 
 def open_local_end(address: str) -> Path:
-    """Return the Unix socket that leads to the server at a ``wss://`` address. Raise StoreError if none can be made."""
+    """Return the Unix socket that leads to the server at a ``wss://`` address."""
     key = os.getpid(), address
     with _lock:
-        if key not in _ends or not _ends[key].path.exists():  # temporary files may have been cleaned up
+        if key in _ends and not _ends[key].path.exists():  # temporary files may have been cleaned up
+            _ends.pop(key).close()
+        if key not in _ends:
             _ends[key] = _LocalEnd(address)
         return _ends[key].path
 
@@ -65,5 +86,5 @@ def open_local_end(address: str) -> Path:
 def find_failure(details: str) -> ConnectionFailed | None:
     """Return why the tunnel whose socket the details of a gRPC error name did not open, or None if it did."""
     with _lock:
-        failure = next((end.failure for end in _ends.values() if end.path.parent.name in details), None)
+        failure = next((end.failure for end in _ends.values() if str(end.path) in details), None)
     return failure and type(failure)(str(failure), hint=failure.hint)

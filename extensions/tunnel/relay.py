@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
+from typing import Final
 from urllib.parse import urlsplit
 
 from websockets.asyncio.server import Server, ServerConnection, serve
@@ -13,6 +14,8 @@ from websockets.asyncio.server import Server, ServerConnection, serve
 from ...protos.address import split_address
 from ...server.hosting.standby.preflight import describe_busy_port
 from .pipe import CHUNK_BYTES, OPTIONS, pipe, run_in_background
+
+CLOSE_SECONDS: Final = 2.0
 
 Networks = Sequence[IPv4Network | IPv6Network]
 
@@ -49,9 +52,11 @@ async def open_relay(
         return await serve(accept, *split_address(listen), ping_interval=None, server_header=None, **OPTIONS)
 
     async def stop() -> None:
-        server.close()
-        with suppress(TimeoutError):  # a caller that does not answer must not delay a shutdown
-            await asyncio.wait_for(server.wait_closed(), 1.0)
+        server.close(close_connections=False)  # gRPC has closed its ends, so they deliver their last bytes and close
+        with suppress(TimeoutError):
+            await asyncio.wait_for(server.wait_closed(), CLOSE_SECONDS)
+        for websocket in server.connections:
+            websocket.transport.abort()
 
     try:
         server = await asyncio.wrap_future(run_in_background(start()))

@@ -21,7 +21,7 @@ def hosting_options(command: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option(
         "--standby-address",
         multiple=True,
-        metavar="HOST:PORT",
+        metavar="ADDRESS",
         help="Address of a standby server, which needs --database and --storage. Repeatable.",
     )(command)
     for name, text in (

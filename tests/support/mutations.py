@@ -48,6 +48,15 @@ class Mutation:
 
 
 MUTATIONS = {
+    "any-peer-names-the-caller": Mutation(
+        "relay.find_caller", "test_only_the_ingress_can_name_the_caller", "address in network", "True"
+    ),
+    "tunnel-buffers-without-limit": Mutation(
+        "pipe.pipe",
+        "test_a_stalled_receiver_stops_the_sender_and_then_loses_its_connection",
+        "await writer.drain()",
+        "pass",
+    ),
     "page-shows-unsigned-names": Mutation(
         "members.save_members",
         "test_only_current_signed_names_are_shown_and_they_change_no_digest",

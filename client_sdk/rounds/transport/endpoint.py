@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import ssl
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final, Literal
@@ -73,10 +73,11 @@ async def find_cause(failure: FoedusError, address: str, authority_pem: bytes, n
 
 
 async def find_first_cause(
-    failure: FoedusError, addresses: Iterable[str], authority_pem: bytes, now: float
+    failure: FoedusError, addresses: Sequence[str], authority_pem: bytes, now: float
 ) -> Cause | None:
     """Apply ``find_cause`` to the addresses of a server and its standbys, and return the first cause."""
-    causes = await asyncio.gather(*(find_cause(failure, address, authority_pem, now) for address in addresses))
+    examined = [address for address in addresses if is_tunnelled(address)] or addresses  # a proxy may block the others
+    causes = await asyncio.gather(*(find_cause(failure, address, authority_pem, now) for address in examined))
     # A proxy or an ingress also fails to reach a standby's closed port, so other causes come first.
     return min(filter(None, causes), key=lambda cause: cause.check not in ("tls", "clock"), default=None)
 

@@ -111,6 +111,37 @@ async def test_one_server_serves_direct_and_tunnelled_sites(tmp_path, monkeypatc
                 assert [site.connected for site in await list_sites(local)] == [True, True]
 
 
+@pytest.mark.slow
+async def test_the_tunnel_explains_the_failure_where_the_direct_address_is_inspected(tmp_path, monkeypatch):
+    with HttpsIngress() as ingress, HttpsIngress() as inspecting:
+        settings = {"address": f"localhost:{inspecting.port}", "other_addresses": [ingress.address]}
+        async with behind(ingress, tmp_path, monkeypatch, **settings) as local:
+            home = await enrol(local)
+            assert all(finding.ok for finding in await examine(home, SystemClock()))
+        with pytest.raises(ServerUnreachable, match="HTTP 502"):  # which clients retry, unlike PeerUntrusted
+            await home.locate(settings["address"], home.credentials()).connect(3)
+        assert (await find_failure(home))[0] == "ingress"
+
+
+async def test_a_site_reconnects_after_its_socket_was_deleted(tmp_path, monkeypatch):
+    with HttpsIngress() as ingress:
+        async with behind(ingress, tmp_path, monkeypatch) as local, serving(local, await enrol(local)):
+            first = local.fed.sessions.get("anna")
+            open_local_end(ingress.address).unlink()
+            ingress.kill()
+            ingress.start()
+            await until(lambda: local.fed.sessions.get("anna") not in (None, first))
+
+
+async def test_an_unusable_temporary_folder_is_named(tmp_path, monkeypatch):
+    (folder := tmp_path / ("long" * 30)).mkdir()
+    with HttpsIngress() as ingress:
+        async with behind(ingress, tmp_path, monkeypatch) as local:
+            monkeypatch.setattr("tempfile.tempdir", str(folder))
+            with pytest.raises(ServerUnreachable, match="cannot be created in the temporary folder"):
+                await list_sites(local)
+
+
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
