@@ -137,13 +137,15 @@ def kill_a_busy_rank(reader, site):
     reader.wait(words, lambda: reader.read(words).count("ranks_started") > 1)
 
 
-def put_behind_proxies(reader, stack):
+def put_behind_proxies(reader, stack, monkeypatch):
     """Serve only through nginx, which ends TLS, and put north behind an inspecting proxy. Return both."""
     ingress = stack.enter_context(HttpsIngress())
     proxy = stack.enter_context(InspectingProxy(ingress))
     address = f"--address {ingress.address} --listen "
     reader.remaining = [line.replace("--address ", address) for line in reader.remaining]
-    reader.environment |= {"SSL_CERT_FILE": str(ingress.authority), "https_proxy": "", "no_proxy": ""}
+    for name, value in {"SSL_CERT_FILE": str(ingress.authority), "https_proxy": "", "no_proxy": ""}.items():
+        reader.environment[name] = value
+        monkeypatch.setenv(name, value)
     reader.variables["north"] = {"SSL_CERT_FILE": str(proxy.authority), "https_proxy": proxy.url}
     return ingress, proxy
 
@@ -179,11 +181,11 @@ def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
 @pytest.mark.parametrize(
     ("num_sites", "killed"), [(2, ""), (3, ""), (4, ""), (4, "parties"), (4, "rank"), (4, "ingress")]
 )
-def test_the_page_works(stack, reader, num_sites, killed):
+def test_the_page_works(stack, reader, monkeypatch, num_sites, killed):
     sites, is_pair = SITES[:num_sites], num_sites == 2
     reader.omit(SITES[num_sites:])
     if killed == "ingress":
-        ingress, proxy = put_behind_proxies(reader, stack)
+        ingress, proxy = put_behind_proxies(reader, stack, monkeypatch)
     reader.run("new")
     reader.folder /= "study"
     reader.run("server init")
@@ -218,10 +220,9 @@ def test_the_page_works(stack, reader, num_sites, killed):
         reader.expect("server up", r"round_committed.*\bround\W+8\b")
         kill_a_busy_rank(reader, "north")
     if killed == "ingress":
-        # Within a round, the sites first train, and then the committee computes.
-        for number, seconds, service in ((5, 0, ingress), (10, 0.3, ingress), (15, 0.6, ingress), (20, 0.4, proxy)):
-            reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
-            time.sleep(seconds)
+        restarts = ("round_opened", 5, ingress), ("committee_started", 10, ingress), ("committee_started", 15, proxy)
+        for event, number, service in restarts:
+            reader.expect("server up", rf"{event}.*\bround\W+{number}\b")
             service.kill()
             time.sleep(2)
             service.start()

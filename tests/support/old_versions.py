@@ -22,6 +22,16 @@ SKIPPED = {
     "test_the_commands_measure_choose_and_record": "foedus refuses FSDP on torch 2.6",
     "test_rounding_to_the_models_own_dtype_is_no_update[shards": "foedus refuses FSDP on torch 2.6",
     "test_float32_weights_go_back_where_products": "foedus refuses FSDP on torch 2.6",
+    **dict.fromkeys(
+        [
+            f"{test}[{case}"
+            for test in ("test_a_resumed_job_ends_in_the_same_bits", "test_every_way_to_spread_a_model_gives_it_back")
+            for case in ("shards", "tensor", "replicas-tensor", "pipeline-shards")
+        ],
+        "foedus refuses FSDP and tensor parallelism on torch 2.6",
+    ),
+    "test_other_ranks_and_layouts_go_on_with_the_same_bits": "foedus refuses FSDP on torch 2.6",
+    "test_no_rank_ever_holds_a_second_model[shards": "foedus refuses FSDP on torch 2.6",
     "test_boxes_tile_a_tensor_that_two_axes": "foedus refuses FSDP on torch 2.6",
 }
 

@@ -25,28 +25,23 @@ def _shaped_link():
 
 
 def run_site(home, kind):
-    """Return the site's rounds, and the log lines about the interconnect."""
+    """Return the site's rounds, and the logged events about the interconnect."""
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
     with (home / "log").open("w") as log:
         command = [*UNSHARE, sys.executable, SITE, home, kind]
         ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment)
     text = (home / "log").read_text()
     assert ran.returncode == 0, text
-    return [json.loads(line) for line in ran.stdout.splitlines()], re.findall(r"interconnect_\w+.*", text)
+    events = re.findall(r"^.*interconnect_.*$", text, re.MULTILINE)
+    return list(map(json.loads, ran.stdout.splitlines())), list(map(json.loads, events))
 
 
-@pytest.mark.parametrize(
-    ("kind", "expected"),
-    [
-        ("dp", ["once_per_step=False keep_weights=False compress=True", "interconnect_recovered"]),
-        ("shard", ["once_per_step=True keep_weights=True compress=True", "interconnect_recovered"]),
-    ],
-    ids=["dp", "shard"],
-)
-def test_ranks_adapt_to_congestion_and_return_to_full_precision(tmp_path, kind, expected):
+@pytest.mark.parametrize("kind", ["dp", "shard"])
+def test_ranks_adapt_to_congestion_and_return_to_full_precision(tmp_path, kind):
     rounds, events = run_site(tmp_path, kind)
-    assert len(events) == len(expected), events
-    assert all(text.lower() in event.lower() for text, event in zip(expected, events, strict=True)), events
+    assert [event["event"] for event in events] == ["interconnect_congested", "interconnect_recovered"]
+    measures = [events[0][name] for name in ("once_per_step", "keep_weights", "compress")]
+    assert measures == [kind == "shard", kind == "shard", True]
     assert all(each["counts"] == [[2, 64], [2, 64]] for each in rounds)
     assert max(each["error"] for each in rounds) < BFLOAT16
     congested = [each["error"] for each in rounds if each["phase"] == "congested"]
