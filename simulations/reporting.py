@@ -132,7 +132,7 @@ class _PrivateExecutor(TaskExecutor):
                 self.charged[site].charge_evaluation(self._choose_settings(number), self.plan.rounds)
             if number in ledger.models:
                 results[site] = self._evaluate_kept(site, number)
-        metrics = self._combine(number, results)[0] if results else {}
+        metrics = self._combine(number, results)[0].metrics if results else {}
         site_metrics = self.site_metrics.get(number, {})
         return replace(round, metrics=metrics, site_metrics=site_metrics, pooled=self.pooled.get(number))
 

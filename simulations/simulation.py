@@ -296,7 +296,7 @@ def run_untimed(
 def run_executor(executor: SynchronousExecutor | GossipExecutor) -> History:
     """Run the rounds of an executor's plan."""
     plan = executor.plan
-    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target, executor.ends_after)
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.ends_after)
 
     def complete(round: Round) -> Round:
         (up, down), site_metrics = executor.traffic.get(round.number, (0, 0)), executor.site_metrics

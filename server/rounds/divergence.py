@@ -6,8 +6,9 @@ Shape suffix: N sites.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from ...core.notice import Notice
@@ -22,6 +23,7 @@ SIGNIFICANT = 3.0  # standard errors
 OMITTED_SCORE = 4.0  # the standard errors that a site's omission of its loss counts for
 NUM_RECENT = 2  # the evaluations in a row that must show it
 FEW_EVALUATIONS = 5  # with so few, waiting for a second one would spend half of the budget or more
+MAX_SEARCHED = 8  # of the latest rounds with an evaluation, since an asynchronous run's may still be open
 _ALL_SITES = ""  # stands for the sites of a masked sum
 
 
@@ -69,6 +71,20 @@ def estimate_planned_errors(plan: Plan, counts: Mapping[str, int], num_sites: in
         return {}
     noise = compute_total_noise(privacy)
     return {name: noise[name] * math.sqrt(num_sites) / counts[name] for name in noise if counts.get(name, 0) > 0}
+
+
+def find_divergence(plan: Plan, last: int, read: Callable[[int], Readings]) -> Notice | None:
+    """Return a warning if a run with DP-SGD has diverged by round ``last``. ``read`` returns a round's readings."""
+
+    def read_due(numbers: Iterable[int]) -> Iterator[Readings]:
+        due = (number for number in numbers if plan.evaluation.due(number, plan.rounds))
+        return filter(None, map(read, islice(due, MAX_SEARCHED)))
+
+    if plan.example_privacy is None or not plan.evaluation.every:
+        return None
+    if (first := next(read_due(range(1, last + 1)), None)) is None:
+        return None
+    return check_divergence(plan, first, list(islice(read_due(range(last, 0, -1)), NUM_RECENT))[::-1])
 
 
 def check_divergence(plan: Plan, first: Readings, recent: Sequence[Readings]) -> Notice | None:

@@ -18,7 +18,6 @@ from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
 from ..studies.review import list_not_evaluating
 from .buffer import list_aggregated, list_busy
-from .convergence import read_losses
 from .evaluation_retries import is_awaited, retry_failures
 from .metrics import combine_answers
 from .model_selection import follow_losses
@@ -132,8 +131,7 @@ def _finish(
     best, selection = None, ""
     if by_all:
         step = judge_evaluation(fed, run, round, score, parts, {part.site for part in answers})
-        reports = [(part.site, part.num_examples, part.metrics) for part in answers]
-        step = follow_losses(run.plan, step, round.number, read_losses(run.plan, metrics, reports))
+        step = follow_losses(run.plan, step, outcome, answers)
         for notice in step.notices:
             record_notice(fed, run.id, notice, round.number)
         selection = step.selection.to_json()

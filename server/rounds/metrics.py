@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 from ...errors import NotFound
@@ -16,8 +16,8 @@ from ..federation import Federation
 from ..monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_training_complete
 from ..notices import record_notice
 from ..storage.records import Participation, Run
-from .pooling.outcome import EvaluationOutcome, combine_reports
-from .pooling.private import combine_private, list_by_site, read_choices
+from .pooling.answers import combine_unmasked, limit_combined
+from .pooling.outcome import EvaluationOutcome
 from .sampling import aggregate_metrics, weighted_mean
 from .selection_state import drop_departed, load_selection
 
@@ -43,25 +43,14 @@ def combine_training(fed: Federation, run: Run, round: int, reports: Iterable[Re
     for notice in check_training_complete(reports):
         record_notice(fed, run.id, notice, round)
     means = weighted_mean([(count, metrics) for _, count, metrics in reports], run.plan.aggregator.max_examples)
-    return _limit(run, means, reports)
+    return limit_combined(run.plan, means, reports)
 
 
 def combine_answers(fed: Federation, run: Run, round: int, answers: Sequence[Participation]) -> EvaluationOutcome:
-    """Combine the sites' unmasked evaluation metrics and counts.
-
-    Exact metrics are not mixed with the private ones that sites have chosen, which count only if there are no others.
-    """
-    choices, counts = read_choices(run.plan, answers), {part.site: part.counts for part in answers}
-    reports: list[Report] = [(p.site, p.num_examples, p.metrics) for p in answers if p.site not in choices]
-    if choices and not any(count for _, count, _ in reports) and not _awaits_exact(fed, run, choices):
-        reports = [(p.site, p.num_examples, p.metrics) for p in answers if p.site in choices]
-        outcome = combine_private(run.plan, round, choices, reports, counts, _list_vanished(fed, run, reports))
-    else:
-        outcome = combine_reports(run.plan, round, reports, counts, _list_vanished(fed, run, reports))
-        if choices:
-            outcome = list_by_site(run.plan, outcome, choices, {part.site: part.metrics for part in answers})
-    pooled = outcome.pooled["metrics"] if outcome.pooled else ()
-    return replace(outcome, metrics=_limit(run, outcome.metrics, reports, pooled))
+    """Call ``combine_unmasked`` with what the run's earlier evaluations show."""
+    return combine_unmasked(
+        run.plan, round, answers, partial(_awaits_exact, fed, run), partial(_list_vanished, fed, run)
+    )
 
 
 def combine_evaluation(
@@ -76,7 +65,7 @@ def combine_evaluation(
     expected = [name for name in _list_vanished(fed, run, reports) if name not in metrics]
     for notice in check_evaluation_complete(run.plan, reports, expected):
         record_notice(fed, run.id, notice, round)
-    return _limit(run, metrics, reports)
+    return limit_combined(run.plan, metrics, reports)
 
 
 def _awaits_exact(fed: Federation, run: Run, private: Collection[str]) -> bool:
@@ -93,10 +82,3 @@ def _list_vanished(fed: Federation, run: Run, reports: Sequence[Report]) -> list
     metric, evaluated = run.plan.evaluation.metric, [values for _, count, values in reports if count]
     is_absent = bool(evaluated) and all(metric not in values for values in evaluated)
     return [metric] if is_absent and metric in fed.runs.list_metrics(run.id) else []
-
-
-def _limit(
-    run: Run, metrics: Mapping[str, float], reports: Iterable[Report], keep: Iterable[str] = ()
-) -> dict[str, float]:
-    num_sites = Counter(name for _, _, values in reports for name in values)
-    return limit_metrics(metrics, [run.plan.evaluation.metric, *keep], num_sites)

@@ -15,7 +15,10 @@ from ...plan import Plan
 from ...planning.rule_choice import distrusts_metrics
 from ..monitoring.notice_sources import comparability as notices
 from .comparison import Comparison, Score, bound_median, compare_scores, find_stated_f, is_within_noise, resolve_f
-from .convergence import Convergence, Losses, describe_end, update_convergence
+from .convergence import Convergence, describe_end, read_losses, update_convergence
+from .pooling.answers import list_reports
+from .pooling.outcome import EvaluationOutcome
+from .pooling.private import Answers
 
 PATIENCE = 3
 
@@ -134,8 +137,9 @@ def update_selection(
     return _warn_at_end(plan, step, score) if is_last else step
 
 
-def follow_losses(plan: Plan, step: SelectionStep, number: int, losses: Losses) -> SelectionStep:
+def follow_losses(plan: Plan, step: SelectionStep, outcome: EvaluationOutcome, answers: Answers) -> SelectionStep:
     """Add an evaluation's validation losses to the result of ``update_selection``."""
+    number, losses = outcome.score.round, read_losses(plan, outcome.metrics, list_reports(answers))
     state = update_convergence(step.selection.convergence, number, losses, resolve_f(plan, len(losses)))
     selection = replace(step.selection, convergence=state)
     return SelectionStep(selection, step.is_best, (*step.notices, *describe_end(plan, state, number)))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterable
+from functools import partial
 
 from ...core.notice import Notice
 from ...plan import Plan
@@ -14,12 +14,11 @@ from ..model_update.algorithm_step import ALGORITHM_ALARM
 from ..model_update.scale import SCALE_ALARM
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
-from .divergence import LOSS_DIVERGED, NUM_RECENT, Readings, check_divergence, read_reports, read_sum
-from .pooling.private import read_choices
+from .divergence import LOSS_DIVERGED, Readings, find_divergence
+from .pooling.answers import read_noisy
 from .sampling import uses_median
 
 PAUSED = "run_paused"  # the code of the notice that records the pauses, followed by that of the cause
-MAX_SEARCHED = 8  # of the latest rounds with an evaluation, since an asynchronous run's may still be open
 
 
 def find_cause(plan: Plan, notices: Iterable[Notice]) -> Notice | None:
@@ -68,34 +67,19 @@ def pause_if_futile(fed: Federation, run: Run, last: Round) -> bool:
 
 def warn_of_divergence(fed: Federation, run: Run, last: Round) -> None:
     """Record a warning if the private loss of a run with DP-SGD has diverged."""
-    if run.plan.example_privacy is None or not run.plan.evaluation.every or fed.runs.has_notice(run.id, LOSS_DIVERGED):
+    if run.plan.example_privacy is None or fed.runs.has_notice(run.id, LOSS_DIVERGED):
         return
-    numbers = range(1, last.number + 1)
-    first = next(_read_due(fed, run, numbers), None)
-    if first is None:
-        return
-    recent = list(islice(_read_due(fed, run, reversed(numbers)), NUM_RECENT))
-    recent.reverse()
-    if notice := check_divergence(run.plan, first, recent):
+    if notice := find_divergence(run.plan, last.number, partial(_read, fed, run)):
         record_notice(fed, run.id, notice, last.number)
-
-
-def _read_due(fed: Federation, run: Run, numbers: Iterable[int]) -> Iterator[Readings]:
-    """Return the results of the first ``MAX_SEARCHED`` evaluations that are due in these rounds."""
-    due = (number for number in numbers if run.plan.evaluation.due(number, run.plan.rounds))
-    return filter(None, (_read(fed, run, number) for number in islice(due, MAX_SEARCHED)))
 
 
 def _read(fed: Federation, run: Run, number: int) -> Readings:
     round = fed.rounds.find(run.id, number)
     if round is None or round.state is not RoundState.EVALUATED:
         return {}
-    if run.plan.evaluation.is_pooled:
-        return read_sum(round.evaluation_metrics, json.loads(round.pooled or "null"))
     parts = fed.participations.in_phase(run.id, number, Phase.EVALUATE)
     if run.plan.gossip is not None:
         merged = fed.participations.in_phase(run.id, number, Phase.UNITE)
         parts = merged or fed.participations.in_phase(run.id, number, Phase.MIX)
     answers = [part for part in parts if part.verdict is Verdict.ACCEPTED]
-    reports = [(part.site, part.num_examples, part.metrics) for part in answers]
-    return read_reports(run.plan, reports, read_choices(run.plan, answers))
+    return read_noisy(run.plan, round.evaluation_metrics, json.loads(round.pooled or "null"), answers)

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from ...plan import Plan
 from ...privacy.accounting.run_account import read_account
 from ..storage.records import Round, Run
 from .convergence import Convergence
-from .model_selection import Selection
+from .model_selection import Selection, has_reached_target
 
 
 def is_last_round(run: Run, round: Round) -> bool:
     """Return whether the run ends after this committed round."""
     if round.number <= run.extended_after:
         return False
-    ends_by_itself = run.plan.has_auto_schedule and not run.extended_after
-    if ends_by_itself and read_convergence(run).has_ended(run.plan, round.number):
-        return True
-    evaluation = run.plan.evaluation
-    reached = evaluation.target is not None and any(map(evaluation.reached, list_attained(run)))
-    return round.number >= run.plan.rounds or reached or bool(check_privacy_budget(round))
+    # Parsing the selection takes time with many sites, and most plans need none.
+    is_needed = run.selection and (run.plan.has_auto_schedule or run.plan.evaluation.target is not None)
+    selection = Selection.from_json(run.selection) if is_needed else Selection()
+    ends = has_ended(run.plan, round.number, selection, is_extended=bool(run.extended_after))
+    return ends or bool(check_privacy_budget(round))
+
+
+def has_ended(plan: Plan, number: int, selection: Selection, *, is_extended: bool = False) -> bool:
+    """Return whether a run has had all its rounds, has reached its target or has converged."""
+    has_converged = plan.has_auto_schedule and not is_extended and selection.convergence.has_ended(plan, number)
+    return number >= plan.rounds or has_converged or has_reached_target(plan, selection)
 
 
 def read_convergence(run: Run) -> Convergence:

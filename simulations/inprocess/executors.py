@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -20,20 +20,19 @@ from ...core.parameters import use_parameters
 from ...metrics.layout import Counts
 from ...models.modelfile import Model
 from ...models.site_state import NoSiteState, SiteState
-from ...plan import AGREEMENT, Evaluation, EvaluationPrivacy, Plan
-from ...privacy.evaluation import decode_counts, encode_metrics, split_sum
+from ...plan import AGREEMENT, Evaluation, Plan
+from ...privacy.evaluation import encode_metrics
 from ...server.model_update.optimizers import build_optimizer
 from ...server.monitoring.notice_sources.private_metrics import warn_of_omitted
 from ...server.monitoring.notice_sources.sites import check_exclusions, warn_of_overlap
 from ...server.monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
-from ...server.rounds.comparison import Score
-from ...server.rounds.convergence import Losses, read_losses
-from ...server.rounds.divergence import NUM_RECENT, Readings, check_divergence, read_reports, read_sum
-from ...server.rounds.model_selection import Attendance, Selection, follow_losses, has_reached_target, update_selection
+from ...server.rounds.divergence import LOSS_DIVERGED, Readings, find_divergence
+from ...server.rounds.model_selection import Attendance, Selection, follow_losses, update_selection
 from ...server.rounds.pausing import describe_pause, find_cause
-from ...server.rounds.pooling.counts import choose_layout
-from ...server.rounds.pooling.outcome import combine_reports, combine_sum
-from ...server.rounds.pooling.private import apply_choices, combine_private, estimate_sum_errors, label_private
+from ...server.rounds.pooling.answers import choose_sum_layout, combine_unmasked, decode_sum, read_noisy
+from ...server.rounds.pooling.outcome import EvaluationOutcome
+from ...server.rounds.pooling.private import Answer
+from ...server.rounds.stopping import has_ended
 from ...server.storage.records import Notice
 from ..ledger import SimulatedLedger
 from .cohort import make_job, sample_cohort
@@ -68,6 +67,16 @@ def evaluate_site(
     )
 
 
+def _sum_answers(plan: Plan, number: int, answers: list[Answer]) -> EvaluationOutcome:
+    """Return the outcome of masked metrics. Masks cancel exactly, so only the encoding is simulated."""
+    layout, lacking = choose_sum_layout(plan, answers)
+    has_counts, sum_K = layout is not None and not lacking, np.zeros(1, np.int64)
+    for one in answers:
+        counts = Counts.from_text(one.counts) if has_counts else None
+        sum_K = sum_K + encode_metrics(one.num_examples, one.metrics, plan.evaluation.pooled_metrics, counts)
+    return decode_sum(plan, number, sum_K, answers, has_counts=has_counts)
+
+
 class TaskExecutor:
     """Base executor that trains and evaluates one task per site. Subclasses add ``aggregate``.
 
@@ -92,8 +101,7 @@ class TaskExecutor:
         self._num_excluded: Counter[str] = Counter()
         self._weights: list[tuple[int, str, float | None]] = []
         self._selection = Selection()
-        self._losses: Losses = {}
-        self._readings: list[Readings] = []
+        self._readings: defaultdict[int, Readings] = defaultdict(dict)
         self._splits = {site: SplitHistory() for site in tasks}
         self._staged: dict[str, SiteState] = {}
         self._broadcast: Tensors = {}
@@ -109,27 +117,22 @@ class TaskExecutor:
 
     def evaluate(self, number: int) -> dict[str, float]:
         """Evaluate each site's model on its own data, and combine and judge the metrics as the server does."""
-        metrics, score = self._evaluate_sites(number)
-        self._judge(score)
-        return metrics
-
-    def has_reached_target(self) -> bool:
-        """Return whether a comparable evaluation has met the plan's target."""
-        return has_reached_target(self.plan, self._selection)
+        outcome, answers = self._evaluate_sites(number)
+        attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))
+        is_last = has_ended(self.plan, number, self._selection)
+        step = update_selection(self.plan, self._selection, outcome.score, attendance, is_last=is_last)
+        step = follow_losses(self.plan, step, outcome, answers)
+        self._selection = step.selection
+        self._record(step.notices, number)
+        return outcome.metrics
 
     def ends_after(self, number: int) -> bool:
-        """Return whether a server would pause the run after this round, or end it because it has converged."""
-        if self.plan.has_auto_schedule and self._selection.convergence.has_ended(self.plan, number):
+        """Return whether a server would end or pause the run after this round, and record a pause."""
+        if has_ended(self.plan, number, self._selection):
             return True
-        return self.pauses_after(number)
-
-    def pauses_after(self, number: int) -> bool:
-        """Return whether a server would pause the run after this round, and record that."""
-        cause = find_cause(self.plan, self.notices.values())
-        if cause is None or number == self.plan.rounds:
-            return False
-        self._record([describe_pause(cause, number)], number)
-        return True
+        if cause := find_cause(self.plan, self.notices.values()):
+            self._record([describe_pause(cause, number)], number)
+        return cause is not None
 
     def list_notices(self) -> Iterator[Notice]:
         """Yield the notices of a finished run."""
@@ -139,14 +142,7 @@ class TaskExecutor:
             window = count_recent_rounds(self.plan.aggregator)
             yield from check_weights(relate_weights(self._weights), last=self._weights[-1][0], window=window)
 
-    def _judge(self, score: Score) -> None:
-        attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))
-        step = update_selection(self.plan, self._selection, score, attendance, is_last=score.round == self.plan.rounds)
-        step = follow_losses(self.plan, step, score.round, self._losses)
-        self._selection = step.selection
-        self._record(step.notices, score.round)
-
-    def _evaluate_sites(self, number: int) -> tuple[dict[str, float], Score]:
+    def _evaluate_sites(self, number: int) -> tuple[EvaluationOutcome, list[Answer]]:
         plan, models = self.plan, self.get_site_models()
         for site in models:
             self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
@@ -157,48 +153,25 @@ class TaskExecutor:
                 self.ledgers[site].keep_model(number, models[site], self.states[site])
         return self._combine(number, results)
 
-    def _combine(self, number: int, results: Mapping[str, Measurement]) -> tuple[dict[str, float], Score]:
+    def _combine(self, number: int, results: Mapping[str, Measurement]) -> tuple[EvaluationOutcome, list[Answer]]:
         plan = self.plan
-        reports, counts, overlapping, choices = [], {}, [], {}
-        omissions: dict[str, Notice] = {}
-        for site, result in results.items():
-            if result.privacy_json:
-                choices[site] = EvaluationPrivacy.model_validate_json(result.privacy_json)
-            reports.append((site, result.num_examples, result.metrics))
-            counts[site] = result.counts
-            omissions = {one.code: one for one in warn_of_omitted(site, result.omitted)} | omissions
-            overlapping += [site] if result.overlaps else []
-        self._record(omissions.values(), number)
-        if overlapping:
+        answers = [Answer(site, r.num_examples, r.metrics, r.counts, r.privacy_json) for site, r in results.items()]
+        omissions = (one for site, result in results.items() for one in warn_of_omitted(site, result.omitted))
+        self._record({one.code: one for one in reversed([*omissions])}.values(), number)
+        if overlapping := [site for site, result in results.items() if result.overlaps]:
             self._record(warn_of_overlap(plan, overlapping[0]), number)
-        if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated
-            applied = apply_choices(plan, choices)
-            layout, lacking = choose_layout(applied.evaluation, counts)
-            layout = None if lacking else layout
-            sum_K = np.zeros(1, np.int64)
-            for site, count, values in reports:
-                own = None if layout is None else Counts.from_text(counts[site])
-                sum_K = sum_K + encode_metrics(count, values, names, own)
-            outcome = combine_sum(applied, number, sum_K, results, layout, lacking, names)
-            if choices:
-                errors = estimate_sum_errors(choices, decode_counts(split_sum(sum_K, names, layout)[0], names))
-                outcome = label_private(applied, number, outcome, choices, errors)
-            readings = read_sum(outcome.metrics, outcome.pooled)
+        if plan.evaluation.is_pooled:
+            outcome = _sum_answers(plan, number, answers)
         else:
-            if choices:
-                outcome = combine_private(plan, number, choices, reports, counts)
-            else:
-                outcome = combine_reports(plan, number, reports, counts)
-            self.site_metrics[number] = {site: values for site, _, values in reports if values}
-            readings = read_reports(plan, reports, choices)
-        if readings and plan.example_privacy is not None:
-            self._readings.append(readings)
-            if notice := check_divergence(plan, self._readings[0], self._readings[-NUM_RECENT:]):
-                self._record([notice], number)
+            outcome = combine_unmasked(plan, number, answers)
+            self.site_metrics[number] = {one.site: one.metrics for one in answers if one.metrics}
         self.pooled[number] = outcome.pooled
-        self._losses = read_losses(plan, outcome.metrics, reports)
         self._record(outcome.notices, number)
-        return outcome.metrics, outcome.score
+        if plan.example_privacy is not None and LOSS_DIVERGED not in self.notices:
+            self._readings[number] = read_noisy(plan, outcome.metrics, outcome.pooled, answers)
+            if notice := find_divergence(plan, number, self._readings.__getitem__):
+                self._record([notice], number)
+        return outcome, answers
 
     def _run_evaluations(self, models: Mapping[str, Model], number: int) -> dict[str, Measurement]:
         return {

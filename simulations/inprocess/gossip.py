@@ -44,11 +44,11 @@ class GossipExecutor(TaskExecutor):
         """Evaluate the sites' models. Under "cyclic", only an evaluation by all sites counts towards the target."""
         if self._settings.topology != "cyclic" or self._merged:
             return super().evaluate(number)
-        metrics, score = self._evaluate_sites(number)  # at the one site that holds the model
-        if score.value is not None and self.plan.evaluation.reached(score.value):
+        outcome, _ = self._evaluate_sites(number)  # at the one site that holds the model
+        if outcome.score.value is not None and self.plan.evaluation.reached(outcome.score.value):
             self._merged = True
             return super().evaluate(number)
-        return metrics
+        return outcome.metrics
 
     def train(self, number: int) -> dict[str, LocalResult]:
         """Train each site's own model."""

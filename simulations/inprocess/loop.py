@@ -32,14 +32,9 @@ def run_rounds(
     executor: RoundExecutor[Updates],
     num_rounds: int,
     evaluation: Evaluation = NO_EVALUATION,
-    has_reached_target: Callable[[], bool] | None = None,
-    pauses_after: Callable[[int], bool] = lambda _number: False,
+    ends_after: Callable[[int], bool] = lambda _number: False,
 ) -> tuple[Round, ...]:
-    """Run ``num_rounds`` rounds, evaluating on schedule and stopping early at the evaluation target.
-
-    An executor that knows each site's metrics supplies ``has_reached_target``, so that only comparable evaluations end
-    the run. Otherwise every evaluation counts. The run also ends where a server would pause it.
-    """
+    """Run up to ``num_rounds`` rounds, and evaluate on schedule."""
     rounds = []
     for number in range(1, num_rounds + 1):
         show_round(number, num_rounds)
@@ -47,9 +42,6 @@ def run_rounds(
             executor.aggregate(number, executor.train(number))
             metrics = executor.evaluate(number) if evaluation.due(number, num_rounds) else {}
         rounds.append(Round(number=number, metrics=metrics))
-        value = metrics.get(evaluation.metric)
-        if has_reached_target() if has_reached_target else value is not None and evaluation.reached(value):
-            break
-        if pauses_after(number):
+        if ends_after(number):
             break
     return tuple(rounds)

@@ -12,14 +12,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-import numpy as np
-import numpy.typing as npt
-
 from ....errors import ConfigError, SecureSumFailed
-from ....metrics.layout import CountLayout
-from ....plan import Plan
 from ....planning.outline import choose_metrics_parameters
-from ....privacy.evaluation import WITH_COUNTS, decode_counts, session_fields, split_sum
+from ....privacy.evaluation import WITH_COUNTS, session_fields
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ....protos.config_digest import evaluation_sha256
@@ -29,9 +24,9 @@ from ...monitoring.notice_sources.private_metrics import describe_mixed
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
 from ...rounds.evaluation_retries import is_awaited
-from ...rounds.pooling.counts import choose_layout
+from ...rounds.pooling.answers import choose_sum_layout, decode_sum
 from ...rounds.pooling.outcome import EvaluationOutcome, combine_sum
-from ...rounds.pooling.private import apply_choices, estimate_sum_errors, label_private, read_choices
+from ...rounds.pooling.private import read_choices
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import diagnose
 from ...rounds.site_states import list_required
@@ -93,23 +88,10 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> EvaluationOutco
     left_out = read_choices(run.plan, answers).keys() - session.names.values()
     _exclude(fed, evaluation, {part.site for part in answers} - session.masked - left_out)
     summed = [part for part in answers if part.site in session.masked]
-    outcome = _decode_sum(run.plan, round, total.sum_D, summed, has_counts=_has_counts(session))
+    outcome = decode_sum(run.plan, round.number, total.sum_D, summed, has_counts=_has_counts(session))
     if not left_out:
         return outcome
     return replace(outcome, notices=(*outcome.notices, describe_mixed(run.plan, left_out)))
-
-
-def _decode_sum(
-    plan: Plan, round: Round, sum_K: npt.NDArray[np.int64], summed: Sequence[Participation], *, has_counts: bool
-) -> EvaluationOutcome:
-    names, choices = plan.evaluation.pooled_metrics, read_choices(plan, summed)
-    layout, lacking = _choose_layout(plan, summed)
-    layout, applied = layout if has_counts else None, apply_choices(plan, choices)
-    outcome = combine_sum(applied, round.number, sum_K, {part.site for part in summed}, layout, lacking, names)
-    if not choices:
-        return outcome
-    counts = decode_counts(split_sum(sum_K, names, layout)[0], names)
-    return label_private(applied, round.number, outcome, choices, estimate_sum_errors(choices, counts))
 
 
 async def _run_phases(
@@ -147,11 +129,6 @@ def _list_answers(fed: Federation, round: Round) -> list[Participation]:
     return [part for part in parts if part.verdict is Verdict.ACCEPTED]
 
 
-def _choose_layout(plan: Plan, answers: Sequence[Participation]) -> tuple[CountLayout | None, set[str]]:
-    evaluation = apply_choices(plan, read_choices(plan, answers)).evaluation
-    return choose_layout(evaluation, {part.site: part.counts for part in answers})
-
-
 def _has_counts(session: SecAggSession) -> bool:
     return session.descriptor.config_digest != session.descriptor.model_digest  # see ``session_fields``
 
@@ -183,7 +160,7 @@ def _open_among(
     plan = raise_colluders(fed, run, plan, sites, roster, len(ready))
     colluders, masking = choose_metrics_parameters(plan, len(ready))
     request_sha256 = evaluation_sha256(build_assignment(fed, run, round, Phase.EVALUATE))
-    layout, lacking = _choose_layout(plan, answers)
+    layout, lacking = choose_sum_layout(plan, answers)
     fields = session_fields(plan.evaluation.pooled_metrics, request_sha256, None if lacking else layout)
     descriptor = build_integer_descriptor(
         work, attempt, roster, ready, masking, colluders, masking.min_survivors, plan.cohort.deadline_seconds, fields

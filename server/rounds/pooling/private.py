@@ -9,7 +9,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from ....core.metric_direction import POOLED_PREFIX
 from ....metrics.layout import COUNTED_NAMES
@@ -32,7 +32,21 @@ Choices = Mapping[str, EvaluationPrivacy]  # by site
 MAX_SITES_LISTED = 20  # the values of further sites are only in their participations
 
 
-def read_choices(plan: Plan, answers: Iterable[Participation]) -> dict[str, EvaluationPrivacy]:
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A simulated site's evaluation, with the fields of a ``Participation``."""
+
+    site: str
+    num_examples: int
+    metrics: Mapping[str, float]
+    counts: str
+    privacy_json: str
+
+
+Answers = Sequence[Answer | Participation]
+
+
+def read_choices(plan: Plan, answers: Iterable[Answer | Participation]) -> dict[str, EvaluationPrivacy]:
     """Return the private evaluation of each site that has chosen one. A plan with its own leaves no choice."""
     if plan.evaluation.privacy is not None:
         return {}

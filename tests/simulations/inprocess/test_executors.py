@@ -32,9 +32,9 @@ def make_plan(**keys):
     return plain_plan(name="test", task="synthetic", rounds=3, training=TRAINING, seed=5, **keys)
 
 
-@pytest.mark.parametrize(("target", "totals"), [(None, [None, 3, None, 10, 15]), (5, [None, 3, None, 10])])
-def test_loop_evaluates_on_schedule_and_stops_at_target(target, totals):
-    rounds = run_rounds(SummingExecutor(), 5, Evaluation(every=2, metric="total", goal="max", target=target))
+@pytest.mark.parametrize(("last", "totals"), [(None, [None, 3, None, 10, 15]), (4, [None, 3, None, 10])])
+def test_loop_evaluates_on_schedule_and_ends_when_told(last, totals):
+    rounds = run_rounds(SummingExecutor(), 5, Evaluation(every=2), lambda number: number == last)
     assert [round.metrics.get("total") for round in rounds] == totals
 
 
