@@ -36,8 +36,6 @@ from ..studies.review import REVIEWED, list_reviewing, list_reviews
 from .asynchronous import cancel_outdated
 from .cohort import Pool, describe_shortage, explain_ineligible, find_pool, sample_cohort
 
-FIRST_REVIEW_SECONDS = 10.0  # blocked sites review the run again at growing intervals, to notice a repair
-MAX_REVIEW_SECONDS = 300.0  # a review may read all records
 _SITE_EVENTS = (
     "site_connected",
     "site_disconnected",
@@ -118,13 +116,10 @@ async def _wait_for_cohort(fed: Federation, run_id: str, attempt: Attempt) -> tu
     The plan and the sites are read again after every change, since an operator may amend them.
     """
     clock, began, outage = WaitClock(), fed.clock.monotonic(), _find_outage(fed, fed.runs.find(run_id))
-    next_review, skips, has_warned = FIRST_REVIEW_SECONDS, False, False
+    skips = has_warned = False
     while True:
         run, now = fed.runs.find(run_id), fed.clock.monotonic()
-        if starting := is_starting(fed, run):
-            restore_run(fed, run_id)
-        if not (list_unapproved(fed, run_id) and observe_sites(fed, run).select(Cause.APPROVAL)):
-            update_review_sizes(fed, run, is_starting=starting)
+        _update_reviews(fed, run)
         situation = replace(observe_sites(fed, run), is_retry=attempt.failed is not None, outage_seconds=now - outage)
         clock.restart_reviews(situation)
         decision = decide(situation, clock)
@@ -146,12 +141,7 @@ async def _wait_for_cohort(fed: Federation, run_id: str, attempt: Attempt) -> tu
         cause, seconds = decision.cause, decision.seconds
         assert cause is not None  # noqa: S101  (a wait has one)
         if cause is Cause.FAULT:
-            if starting:
-                postpone_runs(fed, run_id, list_later_runs(fed, run))
-            if (waited := clock.seconds[cause]) >= next_review - 1:  # a timer can be slightly early
-                next_review = waited + min(FIRST_REVIEW_SECONDS + waited, MAX_REVIEW_SECONDS)
-                repeat_review(fed, run_id, decision.sites.keys() - list_reviewing(fed, run_id))
-            seconds = min(seconds, next_review - waited)
+            seconds = min(seconds, _unblock_sites(fed, run, decision, clock))
         if cause in (Cause.REVIEW, Cause.LATECOMER) and now < began + REVIEW_SECONDS:  # too short to announce
             seconds = min(seconds, began + REVIEW_SECONDS - now)
         else:
@@ -160,7 +150,24 @@ async def _wait_for_cohort(fed: Federation, run_id: str, attempt: Attempt) -> tu
         clock.add(situation, cause, fed.clock.monotonic() - now)
         skips = is_resumed and cause is Cause.OFFLINE
         if is_resumed:
-            next_review = 0.0
+            clock.next_review = 0.0
+
+
+def _update_reviews(fed: Federation, run: Run) -> None:
+    """Propose a postponed run again, and once it has its approvals, renew the reviews that are outdated."""
+    if starting := is_starting(fed, run):
+        restore_run(fed, run.id)
+    if not (list_unapproved(fed, run.id) and observe_sites(fed, run).select(Cause.APPROVAL)):
+        update_review_sizes(fed, run, is_starting=starting)
+
+
+def _unblock_sites(fed: Federation, run: Run, decision: Decision, clock: WaitClock) -> float:
+    """Free the budgets that later runs reserve, and look for repairs. Return the seconds until the next look."""
+    if is_starting(fed, run):
+        postpone_runs(fed, run.id, list_later_runs(fed, run))
+    if clock.take_review():
+        repeat_review(fed, run.id, decision.sites.keys() - list_reviewing(fed, run.id))
+    return clock.next_review - clock.seconds[Cause.FAULT]
 
 
 def _find_outage(fed: Federation, run: Run) -> float:

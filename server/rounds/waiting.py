@@ -16,6 +16,8 @@ from ..cluster_queue import choose_queue_seconds
 PATIENCE_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 UNATTENDED_SECONDS = 600.0  # where no administrator approves studies, a script may be all that watches the run
 REVIEW_SECONDS = 3.0  # most reviews take less
+FIRST_REVIEW_SECONDS = 10.0  # blocked sites review the run again at growing intervals, to notice a repair
+MAX_REVIEW_SECONDS = 300.0  # a review may read all records
 FIRST_DELAY_SECONDS = 0.5  # before a retry; it doubles with each one
 RECONNECT_DEADLINES = 5  # the default of cohort.reconnect_seconds, in deadlines: ten minutes
 _ROUNDING_SECONDS = 1e-6  # a shorter wait might not advance the clock
@@ -106,6 +108,14 @@ class WaitClock:
     seconds: dict[Cause, float] = field(default_factory=lambda: defaultdict(float))
     fewest_reviewing: float = math.inf
     has_lacked_half: bool = False  # the wait for half of the sites lasts until all are back
+    next_review: float = FIRST_REVIEW_SECONDS
+
+    def take_review(self) -> bool:
+        """Return whether the blocked sites should review the run again, and if so schedule the next review."""
+        waited = self.seconds[Cause.FAULT]
+        if is_due := self.next_review - waited <= _ROUNDING_SECONDS:
+            self.next_review = waited + min(FIRST_REVIEW_SECONDS + waited, MAX_REVIEW_SECONDS)
+        return is_due
 
     def restart_reviews(self, situation: Situation) -> None:
         """Start that limit anew once all reviews have arrived, and before round 1 with each further one."""

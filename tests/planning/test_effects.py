@@ -100,7 +100,7 @@ RUN_CHANGES = {
     "cohort.sites": change(SITES[1:]),
     "cohort.exclude": change(SITES[:1]),
     "cohort.reconnect_seconds": change(50.0, {}, "leaves"),
-    "cohort.wait_for": change("quorum", {}, "leaves"),
+    "cohort.wait_for": change("all", {}, "offline"),
     "buffer.size": change(3),
     "buffer.algorithm": change("fedasync", STALE),
     "buffer.mixing": change(0.3, {"buffer.algorithm": "fedasync"}),
