@@ -165,7 +165,7 @@ def time_median_round(federation: LocalFederation, plan: dict[str, Any], initial
     list(federation.client.watch(run))  # unlike polling, this takes no CPU time from the rounds
     done = federation.show(run)
     assert done.state == "finished", done.reason
-    spans = [(round.started_unix_seconds, round.finished_unix_seconds) for round in done.rounds]
+    spans = [(round.started, round.finished) for round in done.rounds]
     spans = sorted(spans[1:] or spans, key=lambda span: span[1] - span[0])
     return spans[(len(spans) - 1) // 2]
 

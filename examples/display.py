@@ -20,6 +20,7 @@ from ..errors import ConfigError, RoundFailed
 from ..protos.v1 import operations_pb2
 from ..server.api.credentials import OperatorHome
 from ..server.api.operator import operations
+from ..server.api.results import Event, RunSummary
 
 MAX_FAILURES = 4  # consecutive failed attempts after which a demo gives up; a deployed run would wait for days
 MAX_LINES = 3  # of progress, when the output is not a terminal
@@ -47,7 +48,7 @@ class RunDisplay:
     def __post_init__(self) -> None:
         self.sites = dict.fromkeys(self.names, "starting")
 
-    def update(self, event: operations_pb2.RunEvent) -> None:
+    def update(self, event: Event) -> None:
         """Apply one event."""
         self.round = max(self.round, event.round)
         match event.name:
@@ -84,14 +85,13 @@ class RunDisplay:
         return Group(head, bar, sites)
 
 
-async def watch(operator: Path, id: str, progress: RunDisplay, console: Console) -> operations_pb2.Run:
+async def watch(operator: Path, id: str, progress: RunDisplay, console: Console) -> RunSummary:
     """Display a run until it ends and return its final state. Raises ``RoundFailed`` unless it finished."""
-    last, failures, num_lines = operations_pb2.Run(), 0, 0
+    failures, num_lines = 0, 0
     async with operations(OperatorHome(operator)) as stub:
         with Live(console=console, auto_refresh=False, transient=True) as live:
             async for event in stub.WatchRun(operations_pb2.RunRequest(run=id)):
                 progress.update(event)
-                last = event.run
                 failures = 0 if event.name == "round_closed" else failures + ("; retry " in event.detail)
                 if failures >= MAX_FAILURES:
                     raise RoundFailed(f"the run keeps failing: {event.detail}")
@@ -101,8 +101,7 @@ async def watch(operator: Path, id: str, progress: RunDisplay, console: Console)
                 elif event.name == "round_evaluated" and event.metrics and due > num_lines:
                     console.print(f"round {event.round}/{progress.rounds}  {_format_metrics(event.metrics)}")
                     num_lines = due
-        final: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
-    finished = final if final.id else last
+        finished = await stub.ShowRun(operations_pb2.RunRequest(run=id))
     if finished.state != "finished":
         raise RoundFailed(f"the run {finished.state}: {finished.reason}")
     return finished

@@ -1,7 +1,8 @@
 """Encoding and decoding of chunk messages without protobuf's copies.
 
-The protobuf library takes about 2 ms to serialise a 1 MiB chunk, as long as encrypting and sending it. Prepending the
-field headers directly takes 30 µs and gives identical bytes. Decoding returns views into the received buffer.
+Prepending the field headers directly gives identical bytes, and decoding returns views into the received buffer. With
+the protobuf library instead, a round of ``benchmarks/transport.py`` with 2 sites and 25 MB takes about a quarter more
+CPU time (0.98 s against 0.77 s).
 """
 
 from __future__ import annotations

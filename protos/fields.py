@@ -37,10 +37,13 @@ class Codec:
     name: str = ""
 
 
+Conversion = tuple[str, str, Codec, bool]  # a field's two names, its codec, and whether it may be unset
+
+
 def to_pb(message: Any) -> Any:
     """Encode a message."""
-    kind, columns = _describe(type(message))
-    values = ((name, codec, getattr(message, key)) for key, name, codec, _ in columns)
+    kind, conversions = _describe(type(message))
+    values = ((name, codec, getattr(message, key)) for key, name, codec, _ in conversions)
     return kind(**{name: codec.write(value) for name, codec, value in values if value is not None})
 
 
@@ -48,26 +51,28 @@ def from_pb(kind: type[T], message: Any) -> T:
     """Decode a message. Raise ``ProtocolError`` if a field is out of bounds, and no other exception for any input."""
     values = {
         key: None if is_optional and not message.HasField(name) else codec.read(getattr(message, name), key)
-        for key, name, codec, is_optional in _describe(kind)[1]  # type: ignore[arg-type]  # a class has a hash
+        for key, name, codec, is_optional in _describe(kind)[1]
     }
     decoded = kind(**values)
     return decoded.sanitise() if hasattr(decoded, "sanitise") else decoded
 
 
-@cache
-def _describe(kind: type[Any]) -> tuple[type[Any], list[tuple[str, str, Codec, bool]]]:
-    """Return the protobuf class, and each field's two names, its codec and whether it may be unset."""
+def _list_fields(kind: type[Any]) -> tuple[type[Any], list[Conversion]]:
+    """Return the protobuf class, and the conversion of each field."""
     from .v1 import common_pb2, session_pb2, transfer_pb2  # the trainer imports this module, and needs no protobuf
 
     wire_kind = (vars(common_pb2) | vars(transfer_pb2) | vars(session_pb2))[kind.__name__]
-    hints, columns = get_type_hints(kind, include_extras=True), []
+    hints, conversions = get_type_hints(kind, include_extras=True), []
     for field in fields(kind):
         hint = hints[field.name]
         is_optional = get_origin(hint) in (Union, UnionType)
         descriptor = wire_kind.DESCRIPTOR.fields_by_name.get(field.name)
         codec = _find_codec(get_args(hint)[0] if is_optional else hint, descriptor and descriptor.enum_type)
-        columns.append((field.name, codec.name or field.name, codec, is_optional))
-    return wire_kind, columns
+        conversions.append((field.name, codec.name or field.name, codec, is_optional))
+    return wire_kind, conversions
+
+
+_describe: Callable[[type[Any]], tuple[type[Any], list[Conversion]]] = cache(_list_fields)
 
 
 def _find_codec(hint: Any, numbers: Any = None) -> Codec:

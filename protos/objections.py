@@ -37,12 +37,12 @@ def hash_review(plan_json: str, num_sites: int) -> str:
     return hashlib.sha256(f"{num_sites} {plan_json}".encode()).hexdigest()
 
 
-def write_objections(objections: Sequence[Objection]) -> list[dict[str, Any]]:
+def _write_objections(objections: Sequence[Objection]) -> list[dict[str, Any]]:
     """Encode objections. Those to the study come first, so that the limit on their number cannot hide them."""
-    return list(map(asdict, sanitise_objections(sorted(objections, key=lambda one: one.scope != "study"))))
+    return list(map(asdict, _sanitise(sorted(objections, key=lambda one: one.scope != "study"))))
 
 
-def sanitise_objections(objections: Sequence[Any], _what: str = "") -> tuple[Objection, ...]:
+def _sanitise(objections: Sequence[Any], _what: str = "") -> tuple[Objection, ...]:
     """Accept any objections, or their protobuf messages. An unknown remedy or scope gets the most cautious meaning."""
     return tuple(
         Objection(
@@ -59,7 +59,7 @@ def sanitise_objections(objections: Sequence[Any], _what: str = "") -> tuple[Obj
     )
 
 
-Objections = Annotated[tuple[Objection, ...], Codec(sanitise_objections, write_objections)]
+Objections = Annotated[tuple[Objection, ...], Codec(_sanitise, _write_objections)]
 
 
 def find_best_numbering(numberings: Iterable[str]) -> str:

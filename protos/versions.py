@@ -7,6 +7,8 @@ import re
 from .. import __version__
 from ..errors import UpgradeRequired
 
+VERSION_KEY = "foedus-version"  # the metadata in which a researcher's client states its version
+
 _VERSION = re.compile(r"([0-9]{1,4})\.([0-9]{1,4})\.[0-9A-Za-z.+-]{1,32}")
 
 

@@ -52,6 +52,3 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
         return PublishedRoster(require_size(message.roster, MAX_SECURE_BYTES, "the roster"))
     decoded: ServerMessage = from_pb(_SERVER_KINDS[body], getattr(message, body))
     return decoded
-
-
-receipt_to_pb = to_pb

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import math
 from typing import Any
 
 from sqlalchemy import Select, and_, func, select
 
-from ..protos.assignments import PHASES
 from ..protos.messages import Phase, Work
-from ..protos.v1 import operations_pb2 as pb
+from .api.messages import RunDetails, RunProgress, SiteProgress
 from .collection import Collection
 from .federation import Federation
-from .monitoring.activity.queries import parse_activities
 from .rounds.assignments import list_open_work
 from .rounds.buffer import list_training, make_training_work
 from .rounds.queued_sites import select_queued
@@ -26,28 +25,21 @@ STATES = {"download": "downloading", "train": "training", "evaluate": "evaluatin
 _ORDER = (Phase.PREPARE, Phase.TRAIN, Phase.MIX, Phase.UNITE, Phase.EVALUATE)  # of the phases within a round
 
 
-def describe_progress(fed: Federation, run: Run) -> pb.RunProgress:
-    """Return a run's progress, without the field ``run``. See ``RunProgress`` in ``operations.proto``."""
+def describe_progress(fed: Federation, run: Run, details: RunDetails) -> RunProgress:
+    """Return a run's progress."""
     fed.activity.flush()
     store, round = fed.runs.store, fed.rounds.last(run.id)
     ((timed,),) = store.query(lambda: select(func.max(TIMELINES.c.round)).where(matching(TIMELINES, "run")), run=run.id)
     revision = f"{fed.started}/{read_head(store)[0]}/{fed.activity.num_batches}"
-    progress = pb.RunProgress(unix_seconds=fed.clock.now(), timed_round=timed, revision=revision)
+    progress = RunProgress(run=details, time=fed.clock.now(), timed_round=timed or 0, revision=revision)
     if round is None:
         return progress
-    progress.round.CopyFrom(
-        pb.Round(
-            number=round.number,
-            state=round.state,
-            reason=round.reason,
-            started_unix_seconds=round.started,
-            finished_unix_seconds=round.finished,
-        )
-    )
+    progress.round, progress.round_state = round.number, round.state
+    progress.started, progress.finished = round.started, round.finished or 0.0
     rows = _list_latest_work(fed, run, round)
     awaited = {site for site, row in rows.items() if row["verdict"] == Verdict.ASKED and not run.state.terminal}
     if run.state is RunState.RUNNING and (work := _find_open_work(fed, run, round)):
-        progress.phase = PHASES[work.phase]
+        progress.phase = work.phase
         progress.num_accepted = sum(
             row["phase"] == work.phase and row["verdict"] == "accepted" for row in rows.values()
         )
@@ -62,7 +54,7 @@ def describe_progress(fed: Federation, run: Run) -> pb.RunProgress:
                 progress.seconds_left = max(0.0, collection.ends - fed.clock.monotonic())
         elif work.phase is Phase.TRAIN and (session := fed.secagg.find(work)) and session.attempt == round.attempt:
             awaited &= session.waiting  # between retries, sites that are ready to mask have not uploaded either
-    progress.sites.extend(
+    progress.sites = tuple(
         _describe_site(fed, run, row, site in awaited) for site, row in sorted(rows.items())[:MAX_SITES]
     )
     return progress
@@ -102,22 +94,21 @@ def _select_work(*filters: str) -> Select[*tuple[Any, ...]]:
     )
 
 
-def _describe_site(fed: Federation, run: Run, row: Row, awaited: bool) -> pb.SiteProgress:
-    site = pb.SiteProgress(site=row["site"], awaited=awaited)
-    activities = parse_activities(row["activities"])
+def _describe_site(fed: Federation, run: Run, row: Row, awaited: bool) -> SiteProgress:
+    site, since = row["site"], 0.0
+    kind, started, ended = next(reversed(json.loads(row["activities"] or "[]")), ("", 0.0, None))
     if row["verdict"] != Verdict.ASKED:
-        done = row["verdict"] == Verdict.ACCEPTED or row["code"] == EXCLUDED
-        site.state = "done" if done else row["verdict"]
+        state = "done" if row["verdict"] == Verdict.ACCEPTED or row["code"] == EXCLUDED else row["verdict"]
     elif run.state.terminal:
-        site.state = Verdict.ABSENT
-    elif fed.sessions.get(site.site) is None:
-        site.state = "offline"
-    elif select_queued(fed, [site.site]):
-        site.state = "queued"
-    elif not activities:
-        site.state = "working"
-    elif activities[-1].ended_unix_seconds:
-        site.state = "waiting"
+        state = Verdict.ABSENT
+    elif fed.sessions.get(site) is None:
+        state = "offline"
+    elif select_queued(fed, [site]):
+        state = "queued"
+    elif not kind:
+        state = "working"
+    elif ended:
+        state = "waiting"
     else:
-        site.state, site.since_unix_seconds = STATES[activities[-1].kind], activities[-1].started_unix_seconds
-    return site
+        state, since = STATES[kind], started
+    return SiteProgress(site=site, state=state, since=since, awaited=awaited)

@@ -14,6 +14,7 @@ from ..core.output import echo, rank_metrics
 from ..errors import ConfigError
 from ..protos.v1 import operations_pb2 as pb
 from ..server.api.privacy import PrivacyLoss
+from ..server.api.results import RunSummary
 from .history import History
 
 with explain_imports():
@@ -86,10 +87,18 @@ def _make_row(number: int, name: object, history: History) -> Row:
     if reported and plan["evaluation"]["metric"] not in reported:  # a simulation need not name its metric
         plan["evaluation"] |= {"metric": reported[0], "goal": None}
     values = [value for _, value in history.curve(plan["evaluation"]["metric"])]
-    run = pb.Run(
+    run = RunSummary(
         id=str(number),
         name=str(name) or plan["name"],
+        state="finished",
+        reason="",
         round=len(history.rounds),
+        created=0.0,
+        initial_sha256="",
+        last_sha256="",
+        best_sha256=None,
+        plan=plan,
+        notices=(),
     )
     return Row(
         run, plan, (min if is_minimised(plan) else max)(values, default=None), history.privacy_loss or PrivacyLoss()

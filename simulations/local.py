@@ -35,10 +35,13 @@ from ..models.modelfile import Model, write_model
 from ..plan import PROTECTIONS, Plan
 from ..privacy.committee.proposal import Request
 from ..privacy.submitters.members import Role
-from ..protos.v1 import operations_pb2, operations_pb2_grpc
+from ..protos.v1 import operations_pb2
 from ..server.api.client import Client
 from ..server.api.credentials import OperatorHome
-from ..server.api.operator import ask, ask_query, fetch_with_card, invite, show, submit
+from ..server.api.download import fetch_with_card
+from ..server.api.operator import ask, invite, show, submit
+from ..server.api.results import Run
+from ..server.api.stub import OperationsStub
 from ..server.commands.init import initialise
 from ..server.commands.roster_signing import (
     Draft,
@@ -247,7 +250,7 @@ class LocalFederation:
         key, home = read_roster_key(self.roster_key), OperatorHome(self.operator)
         write(home.pinned_roster_key, f"{key.public_key().public_bytes_raw().hex()}\n")
 
-        async def sign(stub: operations_pb2_grpc.OperationsStub) -> int:
+        async def sign(stub: OperationsStub) -> int:
             roster = await draft(stub, home, key.public_key().public_bytes_raw())
             roster = assign_roles(roster, self._find_roles(roster))
             roster = add_committee(roster, key, Request(tuple(members), tuple(substitutes)))
@@ -302,20 +305,18 @@ class LocalFederation:
         path = initial if isinstance(initial, Path) else write_model(self.folder / "initial.safetensors", initial).path
         return ask(self.operator, lambda stub: submit(stub, plan, path)).id
 
-    def show(self, run: str) -> operations_pb2.Run:
+    def show(self, run: str) -> Run:
         """Return the current state of a run and its rounds."""
         return ask(self.operator, lambda stub: show(stub, run))
 
-    def wait(
-        self, run: str, until: Callable[[operations_pb2.Run], bool] | None = None, seconds: float = 120.0
-    ) -> operations_pb2.Run:
+    def wait(self, run: str, until: Callable[[Run], bool] | None = None, seconds: float = 120.0) -> Run:
         """Wait until ``until(run)`` is true or, by default, until the run ends.
 
         Raises:
             RoundFailed: The timeout of ``seconds`` expired. The message includes the server log.
         """
         deadline = time.monotonic() + seconds
-        status: operations_pb2.Run | None = None
+        status: Run | None = None
         while time.monotonic() < deadline:
             with suppress(ConnectionFailed):
                 status = self.show(run)
@@ -351,7 +352,7 @@ class LocalFederation:
 
     def ask(self, query: extensions.analytics.Query) -> extensions.analytics.Answers:
         """Run an analytics query on the sites in the roster. Raises ``RoundFailed`` or ``PolicyRefused`` on failure."""
-        return ask(self.operator, lambda stub: ask_query(stub, query))
+        return self.client.query(query)
 
     def fetch(self, run: str, which: str, path: Path, *, overwrite: bool = False) -> str:
         """Download a model of a run, such as "last", with its card, and return its SHA-256. See ``Client.fetch``."""

@@ -116,7 +116,7 @@ def time_foedus_rounds(
         assert done.state == "finished", done.reason
         num_later = max(1, rounds - 1)
         return RoundTimes(
-            [r.finished_unix_seconds - r.started_unix_seconds for r in done.rounds],
+            [r.finished - r.started for r in done.rounds],
             cpu_seconds=(_cpu_seconds(federation) - started) / num_later,
             peak_mb=status_mb(pid, "VmHWM"),
             idle_mb=idle,

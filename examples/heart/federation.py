@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,10 +11,7 @@ from ...client_sdk.storage.home import SiteHome
 from ...models.modelfile import ModelFile, write_model
 from ...plan import Plan
 from ...privacy.guarantee import Guarantee
-from ...protos.v1 import common_pb2, operations_pb2
-from ...researcher.commands.run_format import describe_run
-from ...server.api.credentials import OperatorHome
-from ...server.api.operator import operations
+from ...server.api.results import Run
 from ...simulations.local import LocalFederation
 from .baseline import Quality, evaluate_model
 from .budget import make_policy, read_epsilon, read_guarantee
@@ -82,10 +78,11 @@ def read_outcome(federation: LocalFederation, plan: Plan, id: str, split: int) -
         sha256 = write_model(path, federation.own_model(HOSPITALS[0], id)).digest()
     else:
         sha256 = federation.fetch(id, "last", path)
-    accepted, excluded = asyncio.run(_count_updates(federation, id))
+    run = federation.show(id)
+    accepted, excluded = _count_updates(run)
     homes = {hospital: SiteHome(federation.folder / hospital) for hospital in HOSPITALS} if plan.example_privacy else {}
     return Outcome(
-        run=describe_run(federation.show(id)),
+        run=run.to_json(),
         quality=evaluate_model(ModelFile.open(path).read(), split),
         sha256=sha256,
         accepted=accepted,
@@ -95,14 +92,13 @@ def read_outcome(federation: LocalFederation, plan: Plan, id: str, split: int) -
     )
 
 
-async def _count_updates(federation: LocalFederation, id: str) -> tuple[dict[str, int], dict[str, list[int]]]:
+def _count_updates(run: Run) -> tuple[dict[str, int], dict[str, list[int]]]:
     """Return each site's number of accepted updates, and the rounds in which its update was excluded."""
     accepted: Counter[str] = Counter()
     excluded: dict[str, list[int]] = {}
-    async with operations(OperatorHome(federation.operator)) as stub:
-        async for round in stub.ListRounds(operations_pb2.RunRequest(run=id)):
-            for part in round.participations:
-                if part.phase == common_pb2.PHASE_TRAIN and part.verdict == "rejected":
-                    excluded.setdefault(part.site, []).append(round.number)
-                accepted[part.site] += part.phase == common_pb2.PHASE_TRAIN and part.verdict == "accepted"
+    for round in run.rounds:
+        for part in round.participations:
+            if part.phase == "train" and part.verdict == "rejected":
+                excluded.setdefault(part.site, []).append(round.number)
+            accepted[part.site] += part.phase == "train" and part.verdict == "accepted"
     return dict(sorted(accepted.items())), excluded

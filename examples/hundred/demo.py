@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import signal
 import sys
@@ -32,6 +33,7 @@ from ...privacy.committee.limits import RULES, count_fewest_sites
 from ...protos.v1 import operations_pb2
 from ...server.api.credentials import OperatorHome
 from ...server.api.operator import operations
+from ...server.api.results import Round
 from ...simulations.local import OPEN_POLICY, LocalFederation
 from ..display import MAX_FAILURES, open_demo_folder
 from .baselines import NUM_ALONE, encode, measure_accuracy, measure_baselines
@@ -104,7 +106,7 @@ def run(
     result = {
         "accuracy": accuracy,
         "num_test": len(test),
-        "epsilon": max(report.training_epsilon for report in finished.privacy_reports.values()),
+        "epsilon": max(one.training_epsilon if one else math.inf for one in finished.privacy_by_site.values()),
         "delta": plan.privacy and plan.privacy.delta,
         "protection": resolved.protection,
         "aggregator": resolved.aggregator.name,
@@ -250,13 +252,13 @@ async def _follow_rounds(federation: LocalFederation, id: str, meter: Meter, con
             for name, process in federation.processes.items():
                 if name not in ("server", "dashboard"):
                     process.send_signal(signal.SIGUSR1)
-        final: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
+        final = await stub.ShowRun(operations_pb2.RunRequest(run=id))
     if final.state != "finished":
         raise RoundFailed(f"the run {final.state}: {final.reason}")
     return costs
 
 
-def _describe_round(round: operations_pb2.Round, cost: RoundCost) -> dict[str, Any]:
+def _describe_round(round: Round, cost: RoundCost) -> dict[str, Any]:
     counted = {part.site for part in round.participations if part.verdict == "accepted"}
     missing = {part.site for part in round.participations} - counted
     return {"round": round.number, "num_updates": len(counted), "missing": sorted(missing), **asdict(cost)}

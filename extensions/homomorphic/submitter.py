@@ -21,9 +21,9 @@ from ...privacy.submitters.members import MemberRoster, Role
 from ...privacy.submitters.roster import SubmitterRoster
 from ...privacy.submitters.sealed_keys import SealedKey, seal_key
 from ...protos.v1 import operations_pb2
-from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ...server.api.credentials import OperatorHome
 from ...server.api.known_members import read_known_members, read_pinned_roster_key, remember_members
+from ...server.api.stub import OperationsStub
 from .cipher import require_installed
 from .files import EncryptedHeader
 from .key_holder import decrypt_model
@@ -83,7 +83,7 @@ async def _list_receivers(
 ) -> list[bytes]:
     """Return the keys of the admitted sites. The server can remove keys but never add one."""
     roster, members = await _fetch_verified_roster(home, stub)
-    reported = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+    reported = await stub.ListSites(operations_pb2.ListSitesRequest())
     sites = [one for one in reported if (one.role, one.state) == ("site", "active") and admits(one.name)]
     sites = [one for one in sites if not one.without_data and one.signing_key in roster.public_keys]
     owners, receivers = {member.signing_key: member for member in members.members}, []

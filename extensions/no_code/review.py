@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 from ...core.configuration import validate
 from ...errors import PolicyRefused
 from ...plan import Plan
-from ...protos.v1 import operations_pb2
-from ...protos.v1.operations_pb2_grpc import OperationsStub
-from ...server.api.results import RunReview
-from ...server.api.review import ask_for_review, build_review_request, read_review
+from ...server.api.results import Notice, RunReview
+from ...server.api.review import ask_for_review, build_review_request
+from ...server.api.stub import OperationsStub
 from .model import Dimensions
 from .plan import TabularPlan
 from .recipe import draft_plan
 from .submission import find_tabular_sites, list_pending_queries
 
-_DRAFT_NOTICE = operations_pb2.Notice(
+_DRAFT_NOTICE = Notice(
     code="tabular_draft",
     level="info",
     text="The sites reviewed the run with placeholder statistics. 'foedus site data check' checks their tables.",
+    round=0,
+    num_rounds=0,
 )
 
 
@@ -43,12 +45,10 @@ async def _review_among(stub: OperationsStub, plan: TabularPlan, sites: list[str
     draft = validate(Plan, values, f"the plan {plan.name!r}")
     request = build_review_request(draft, Dimensions.from_parameters(draft.training.parameters).layout)
     request.queries_json.extend(query.model_dump_json() for query in await list_pending_queries(stub, plan, sites))
-    message = await ask_for_review(stub, request)
-    kept = [notice for notice in message.notices if notice.code != "evaluation_private"]  # its bounds are placeholders
-    del message.notices[:]
-    message.notices.extend([_DRAFT_NOTICE, *kept])
-    privacy = ""
+    review = await ask_for_review(stub, request)
+    kept = [notice for notice in review.notices if notice.code != "evaluation_private"]  # its bounds are placeholders
+    privacy = review.privacy
     if plan.privacy is not None:
         target = f"ε = {plan.privacy.target_epsilon:g} at δ = {plan.privacy.delta:g}"
         privacy = f"planned: {target} for the statistics, DP-SGD and evaluation together"
-    return read_review(message, privacy)
+    return replace(review, privacy=privacy, notices=(_DRAFT_NOTICE, *kept))

@@ -6,10 +6,12 @@ A submission keeps no state. Repeating it finds its queries and its run on the s
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 from ...core.configuration import validate
@@ -22,10 +24,13 @@ from ...plan import MIN_MASKED_SITES, Cohort, Plan
 from ...planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.resolver import resolve
-from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ...protos.v1 import operations_pb2
 from ...server.api import operator
 from ...server.api.initial_model import CONNECT_SECONDS, POLL_SECONDS
-from ...server.api.versions import require_same_version
+from ...server.api.messages import QueryDetails, RunDetails
+from ...server.api.queries import read_answers, run_query, show_query, wait_for_query
+from ...server.api.results import QuerySummary
+from ...server.api.stub import OperationsStub, require_same_version
 from ...stored_plans import read_stored_plan
 from ..analytics.query import Query
 from .conventions import Conventions, compare_conventions
@@ -45,7 +50,6 @@ log = logging.getLogger(__name__)
 _JOIN = "each site runs 'foedus site data add FILE' and 'foedus site up'"
 _FEWER_SITES = "add a site, or train a task with code, which also works with two sites: see 'foedus new'"
 
-Stub = operations_pb2_grpc.OperationsStub
 Report = Callable[[str], None]
 
 
@@ -64,14 +68,14 @@ def check_tabular_plan(plan: TabularPlan, num_sites: int) -> None:
 
 
 async def submit_tabular(
-    stub: Stub,
+    stub: OperationsStub,
     plan: TabularPlan,
     *,
     wait_seconds: float = CONNECT_SECONDS,
     warn: Report = log.warning,
     note: Report = log.info,
-    review: Callable[[Stub, TabularPlan, list[str]], Awaitable[None]] | None = None,
-) -> operations_pb2.Run:
+    review: Callable[[OperationsStub, TabularPlan, list[str]], Awaitable[None]] | None = None,
+) -> RunDetails:
     """Gather the plan's statistics from all sites with a registered table, then start its run and return it.
 
     If the same private run is unfinished, return that one instead, and resume it if it has failed.
@@ -108,12 +112,13 @@ async def submit_tabular(
         if earlier := await find_unfinished(stub, fitted.plan):
             warn(f"run {earlier.id} has the same plan and is {earlier.state}, so it continues in place of a new run")
             if earlier.state in ("failed", "paused"):
-                earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
+                resumed = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
+                return replace(earlier, **vars(resumed))
             return earlier
         await _require_no_other_run(stub, plan, query_ids[0])
         if reused:  # no query has asked whether the sites' budgets still cover the training
             check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
-            operator.read_answers(check)
+            read_answers(check)
             check_ids.append(check.id)
     training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids])
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
@@ -121,7 +126,7 @@ async def submit_tabular(
         return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
 
 
-async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
+async def find_tabular_sites(stub: OperationsStub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
     """Return the sites that take part in a tabular plan, or raise ConfigError or TooFewSites if it cannot run."""
     await require_same_version(stub)
     sites = await _wait_for_sites(stub, plan, wait_seconds, warn)
@@ -129,7 +134,7 @@ async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float,
     return sites
 
 
-async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[Query]:
+async def list_pending_queries(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> list[Query]:
     """Return what a submission would ask the sites, as far as that is known without asking them."""
     earlier = [one for one in await _list_reusable(stub, plan, sites) if one.state == "answered"]
     if await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is None:
@@ -139,26 +144,22 @@ async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) 
     try:
         query = next(survey)
         while id := await find_same_query(stub, query, earlier):
-            query = survey.send(operator.read_answers(await operator.show_query(stub, id)))
+            query = survey.send(read_answers(await show_query(stub, id)))
     except StopIteration as finished:
         return [build_budget_check(plan, sites, finished.value)] if plan.privacy else []
     return [query]
 
 
-async def _list_reusable(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[operations_pb2.Query]:
+async def _list_reusable(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> list[QuerySummary]:
     """Return the queries since a site last replaced a table, and those by which an unfinished run is recognised."""
     if not plan.tabular.reuse_statistics:
         return []
-    members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
-    since = max((one.tables_replaced_unix_seconds for one in members if one.name in sites), default=0.0)
-    plans = [read_stored_plan(run.plan_json) for run in await _list_unfinished(stub, plan.name)]
+    members = await stub.ListSites(operations_pb2.ListSitesRequest())
+    since = max((one.tables_replaced for one in members if one.name in sites), default=0.0)
+    plans = [read_stored_plan(json.dumps(run.plan)) for run in await _list_unfinished(stub, plan.name)]
     used = {id for one in plans if one.privacy for id in one.training.parameters.get(STATISTICS, ())}
-    listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
-    return [
-        one
-        for one in reversed(listed)
-        if one.state != "failed" and (one.created_unix_seconds > since or one.id in used)
-    ]
+    listed = await stub.ListQueries(operations_pb2.ListQueriesRequest())
+    return [one for one in reversed(listed) if one.state != "failed" and (one.created > since or one.id in used)]
 
 
 def _read_names(plan: TabularPlan) -> Cohort:
@@ -167,11 +168,11 @@ def _read_names(plan: TabularPlan) -> Cohort:
     return validate(Cohort, names, f"[cohort] of the plan {plan.name!r}")
 
 
-async def _wait_for_sites(stub: Stub, plan: TabularPlan, seconds: float, warn: Report) -> list[str]:
+async def _wait_for_sites(stub: OperationsStub, plan: TabularPlan, seconds: float, warn: Report) -> list[str]:
     """Return the plan's connected sites that offer the task, once all are connected or the time is up."""
     cohort, deadline = _read_names(plan), time.monotonic() + seconds
     while True:
-        members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+        members = await stub.ListSites(operations_pb2.ListSitesRequest())
         known = {member.name: member for member in members if member.role == "site"}
         require_known_sites("cohort.sites", cohort.sites, known)  # before any statistic spends privacy budget
         require_known_sites("cohort.exclude", cohort.exclude, known)
@@ -206,7 +207,7 @@ async def _wait_for_sites(stub: Stub, plan: TabularPlan, seconds: float, warn: R
 
 
 async def _compare_sites(
-    stub: Stub, plan: TabularPlan, sites: list[str], earlier: list[operations_pb2.Query], note: Report
+    stub: OperationsStub, plan: TabularPlan, sites: list[str], earlier: list[QuerySummary], note: Report
 ) -> tuple[Conventions, list[str]]:
     """Return the sites' conventions and the IDs of their queries. Reused statistics keep their earlier comparison."""
     is_repeated = await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is not None
@@ -218,17 +219,17 @@ async def _compare_sites(
             if earlier_id is None:
                 return Conventions(), []
         shown = await _ask(stub, plan, query, earlier_id, note)
-        answered.append((query, operator.read_answers(shown)))
+        answered.append((query, read_answers(shown)))
         ids.append(shown.id)
     return compare_conventions(plan, answered), ids
 
 
 async def _gather(
-    stub: Stub,
+    stub: OperationsStub,
     plan: TabularPlan,
     sites: list[str],
     conventions: Conventions,
-    earlier: list[operations_pb2.Query],
+    earlier: list[QuerySummary],
     note: Report,
 ) -> tuple[Statistics, list[str], bool]:
     """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
@@ -240,7 +241,7 @@ async def _gather(
             if ids and not earlier_id and plan.privacy is not None:  # refuse before this query is charged
                 await _require_no_other_run(stub, plan, ids[0])
             shown = await _ask(stub, plan, query, earlier_id, note)
-            answers = operator.read_answers(shown)
+            answers = read_answers(shown)
             reused = " (reused at no cost)" if earlier_id else ""
             num_columns = len({question.column for question in query.questions})
             note(f"statistics of {num_columns} columns at {answers.num_sites} sites: query {shown.id}{reused}")
@@ -250,21 +251,21 @@ async def _gather(
         return finished.value, ids, set(ids) <= {one.id for one in earlier}
 
 
-async def find_same_query(stub: Stub, query: Query, earlier: list[operations_pb2.Query]) -> str | None:
+async def find_same_query(stub: OperationsStub, query: Query, earlier: list[QuerySummary]) -> str | None:
     """Return the ID of the first of ``earlier`` that asks the same. Any researcher can give a query any name."""
     for id in (one.id for one in earlier if one.name == query.name):
-        stored = Query.model_validate_json((await operator.show_query(stub, id)).query_json)
+        stored = Query.model_validate_json((await show_query(stub, id)).query_json)
         if stored.model_copy(update={"reserve": query.reserve}).digest == query.digest:
             return id
     return None
 
 
 async def _ask(
-    stub: Stub, plan: TabularPlan, query: Query, earlier_id: str | None, note: Report
-) -> operations_pb2.Query:
+    stub: OperationsStub, plan: TabularPlan, query: Query, earlier_id: str | None, note: Report
+) -> QueryDetails:
     if earlier_id is None:
-        return await operator.run_query(stub, query, tabular_json=_dump(plan), note=note)
-    return await operator.wait_for_query(stub, await operator.show_query(stub, earlier_id, 0.0), note)
+        return await run_query(stub, query, tabular_json=_dump(plan), note=note)
+    return await wait_for_query(stub, await show_query(stub, earlier_id, 0.0), note)
 
 
 def _dump(plan: TabularPlan) -> str:
@@ -275,17 +276,17 @@ def _dump(plan: TabularPlan) -> str:
     return plan.model_dump_json(exclude_defaults=True)
 
 
-async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
+async def find_unfinished(stub: OperationsStub, plan: Plan) -> RunDetails | None:
     """Return a run that was submitted with this plan and has neither finished nor been stopped, if any."""
     return next((run for run in await _list_unfinished(stub, plan.name) if _has_plan(run, plan)), None)
 
 
-async def _require_no_other_run(stub: Stub, plan: TabularPlan, query_id: str) -> None:
+async def _require_no_other_run(stub: OperationsStub, plan: TabularPlan, query_id: str) -> None:
     """Raise ConfigError if a run with the plan's name uses this query and can continue."""
     for run in await _list_unfinished(stub, plan.name):
         if run.state == "failed" and RESTART_HINT in run.reason:
             continue
-        if query_id in read_stored_plan(run.plan_json).training.parameters.get(STATISTICS, ()):
+        if query_id in read_stored_plan(json.dumps(run.plan)).training.parameters.get(STATISTICS, ()):
             raise ConfigError(
                 f"run {run.id} is {run.state}, and has the same name and statistics but other settings; "
                 "a second run would spend the privacy budget again",
@@ -294,16 +295,16 @@ async def _require_no_other_run(stub: Stub, plan: TabularPlan, query_id: str) ->
             )
 
 
-async def _list_unfinished(stub: Stub, name: str) -> list[operations_pb2.Run]:
-    runs = reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs)
+async def _list_unfinished(stub: OperationsStub, name: str) -> list[RunDetails]:
+    runs = reversed(await stub.ListRuns(operations_pb2.ListRunsRequest()))
     ids = [run.id for run in runs if run.state not in ("finished", "stopped") and run.name == name]
     return [await stub.ShowRun(operations_pb2.RunRequest(run=id)) for id in ids]
 
 
-def _has_plan(run: operations_pb2.Run, plan: Plan) -> bool:
+def _has_plan(run: RunDetails, plan: Plan) -> bool:
     # An amended run is still the same run, and starting another would spend the privacy budget twice.
     amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in run.notices)
     ignored = set(AMENDED_TABLES) if amended else None
-    stored, wanted = (one.model_dump(exclude=ignored) for one in (read_stored_plan(run.plan_json), plan))
+    stored, wanted = (one.model_dump(exclude=ignored) for one in (read_stored_plan(json.dumps(run.plan)), plan))
     asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
     return stored == wanted and asked >= needed  # the run may also list checks

@@ -7,7 +7,8 @@ from foedus.protos.v1 import operations_pb2 as foedus_dot_protos_dot_v1_dot_oper
 
 
 class OperationsStub(object):
-    """For operators only. server/services/permissions.py lists the roles that may call each method.
+    """For operators only. server/services/permissions.py lists the roles that may call each method, and
+    server/api/stub.py the class of each JsonResult.
     """
 
     def __init__(self, channel):
@@ -19,67 +20,67 @@ class OperationsStub(object):
         self.SubmitRun = channel.stream_unary(
                 '/foedus.v1.Operations/SubmitRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitMessage.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ReviewRun = channel.unary_stream(
                 '/foedus.v1.Operations/ReviewRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ReviewRunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunReview.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.DescribeTask = channel.unary_stream(
                 '/foedus.v1.Operations/DescribeTask',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.DescribeTaskRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteSchema.FromString,
                 )
-        self.ListRuns = channel.unary_unary(
+        self.ListRuns = channel.unary_stream(
                 '/foedus.v1.Operations/ListRuns',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListRunsRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListRunsReply.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
-        self.ShowRun = channel.unary_unary(
+        self.ShowRun = channel.unary_stream(
                 '/foedus.v1.Operations/ShowRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ListRounds = channel.unary_stream(
                 '/foedus.v1.Operations/ListRounds',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Round.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.WatchRun = channel.unary_stream(
                 '/foedus.v1.Operations/WatchRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunEvent.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ChangeRun = channel.unary_unary(
                 '/foedus.v1.Operations/ChangeRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ChangeRunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ExtendRun = channel.unary_unary(
                 '/foedus.v1.Operations/ExtendRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ExtendRunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.AmendRun = channel.unary_unary(
                 '/foedus.v1.Operations/AmendRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunReply.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.DeleteRun = channel.unary_unary(
                 '/foedus.v1.Operations/DeleteRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.DeleteRunReply.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.FetchModel = channel.unary_stream(
                 '/foedus.v1.Operations/FetchModel',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.FetchModelRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_common__pb2.Chunk.FromString,
                 )
-        self.ShowProgress = channel.unary_unary(
+        self.ShowProgress = channel.unary_stream(
                 '/foedus.v1.Operations/ShowProgress',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunProgress.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ShowCurves = channel.unary_unary(
                 '/foedus.v1.Operations/ShowCurves',
@@ -89,57 +90,57 @@ class OperationsStub(object):
         self.ListSiteTotals = channel.unary_stream(
                 '/foedus.v1.Operations/ListSiteTotals',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteTotalsBatch.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ListSiteWork = channel.unary_stream(
                 '/foedus.v1.Operations/ListSiteWork',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkBatch.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.SummariseRuns = channel.unary_stream(
                 '/foedus.v1.Operations/SummariseRuns',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SummariseRunsRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
-        self.ListAuditEntries = channel.unary_unary(
+        self.ListAuditEntries = channel.unary_stream(
                 '/foedus.v1.Operations/ListAuditEntries',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AuditRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AuditPage.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.SubmitQuery = channel.unary_unary(
                 '/foedus.v1.Operations/SubmitQuery',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitQueryRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ShowQuery = channel.unary_stream(
                 '/foedus.v1.Operations/ShowQuery',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
-        self.ListQueries = channel.unary_unary(
+        self.ListQueries = channel.unary_stream(
                 '/foedus.v1.Operations/ListQueries',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesReply.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.CancelQuery = channel.unary_unary(
                 '/foedus.v1.Operations/CancelQuery',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.Invite = channel.unary_unary(
                 '/foedus.v1.Operations/Invite',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.InviteRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.InviteReply.FromString,
                 )
-        self.ListSites = channel.unary_unary(
+        self.ListSites = channel.unary_stream(
                 '/foedus.v1.Operations/ListSites',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListSitesRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListSitesReply.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ChangeSite = channel.unary_unary(
                 '/foedus.v1.Operations/ChangeSite',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ChangeSiteRequest.SerializeToString,
-                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Site.FromString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
                 )
         self.ShowRoster = channel.unary_unary(
                 '/foedus.v1.Operations/ShowRoster',
@@ -164,7 +165,8 @@ class OperationsStub(object):
 
 
 class OperationsServicer(object):
-    """For operators only. server/services/permissions.py lists the roles that may call each method.
+    """For operators only. server/services/permissions.py lists the roles that may call each method, and
+    server/api/stub.py the class of each JsonResult.
     """
 
     def SubmitRun(self, request_iterator, context):
@@ -174,7 +176,7 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReviewRun(self, request, context):
-        """A dry run: the sites review a plan, and nothing is stored. The client merges the messages.
+        """A dry run: the sites review a plan, and nothing is stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -194,15 +196,14 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ShowRun(self, request, context):
-        """Returns the run without its rounds, which may not fit into one message.
+        """Returns the run without its rounds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRounds(self, request, context):
-        """Streams a run's rounds in order, with their participations. A large round is split into several messages with the
-        same number, which the client merges.
+        """Streams a run's rounds in order, with their participations.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -263,29 +264,27 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListSiteTotals(self, request, context):
-        """Streams each site's totals over a run.
-        """
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSiteWork(self, request, context):
-        """Streams the sites' work in at most 50 consecutive rounds, ordered by round and site.
+        """The sites' work in at most 50 consecutive rounds, ordered by round and site.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SummariseRuns(self, request, context):
-        """Streams what a table of runs needs: each run's id, plan, best value and privacy reports. Its rounds hold only the
-        latest privacy account and, if there are reports, each site's latest participations. Unknown runs are left out.
+        """What a table of runs needs. Unknown runs are left out.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAuditEntries(self, request, context):
-        """A page of the audit log, newest first.
+        """A page of the audit log, with at most 100 entries.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,8 +298,7 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ShowQuery(self, request, context):
-        """Streams the query with its answer. Further messages continue the sites and the results, which the client merges.
-        """
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -367,67 +365,67 @@ def add_OperationsServicer_to_server(servicer, server):
             'SubmitRun': grpc.stream_unary_rpc_method_handler(
                     servicer.SubmitRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitMessage.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ReviewRun': grpc.unary_stream_rpc_method_handler(
                     servicer.ReviewRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ReviewRunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunReview.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'DescribeTask': grpc.unary_stream_rpc_method_handler(
                     servicer.DescribeTask,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.DescribeTaskRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteSchema.SerializeToString,
             ),
-            'ListRuns': grpc.unary_unary_rpc_method_handler(
+            'ListRuns': grpc.unary_stream_rpc_method_handler(
                     servicer.ListRuns,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListRunsRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListRunsReply.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
-            'ShowRun': grpc.unary_unary_rpc_method_handler(
+            'ShowRun': grpc.unary_stream_rpc_method_handler(
                     servicer.ShowRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ListRounds': grpc.unary_stream_rpc_method_handler(
                     servicer.ListRounds,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Round.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'WatchRun': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunEvent.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ChangeRun': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ChangeRunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ExtendRun': grpc.unary_unary_rpc_method_handler(
                     servicer.ExtendRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ExtendRunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'AmendRun': grpc.unary_unary_rpc_method_handler(
                     servicer.AmendRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunReply.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'DeleteRun': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.DeleteRunReply.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'FetchModel': grpc.unary_stream_rpc_method_handler(
                     servicer.FetchModel,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.FetchModelRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_common__pb2.Chunk.SerializeToString,
             ),
-            'ShowProgress': grpc.unary_unary_rpc_method_handler(
+            'ShowProgress': grpc.unary_stream_rpc_method_handler(
                     servicer.ShowProgress,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunProgress.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ShowCurves': grpc.unary_unary_rpc_method_handler(
                     servicer.ShowCurves,
@@ -437,57 +435,57 @@ def add_OperationsServicer_to_server(servicer, server):
             'ListSiteTotals': grpc.unary_stream_rpc_method_handler(
                     servicer.ListSiteTotals,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteTotalsBatch.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ListSiteWork': grpc.unary_stream_rpc_method_handler(
                     servicer.ListSiteWork,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkBatch.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'SummariseRuns': grpc.unary_stream_rpc_method_handler(
                     servicer.SummariseRuns,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SummariseRunsRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
-            'ListAuditEntries': grpc.unary_unary_rpc_method_handler(
+            'ListAuditEntries': grpc.unary_stream_rpc_method_handler(
                     servicer.ListAuditEntries,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AuditRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AuditPage.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'SubmitQuery': grpc.unary_unary_rpc_method_handler(
                     servicer.SubmitQuery,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitQueryRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ShowQuery': grpc.unary_stream_rpc_method_handler(
                     servicer.ShowQuery,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
-            'ListQueries': grpc.unary_unary_rpc_method_handler(
+            'ListQueries': grpc.unary_stream_rpc_method_handler(
                     servicer.ListQueries,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesReply.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'CancelQuery': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelQuery,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'Invite': grpc.unary_unary_rpc_method_handler(
                     servicer.Invite,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.InviteRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.InviteReply.SerializeToString,
             ),
-            'ListSites': grpc.unary_unary_rpc_method_handler(
+            'ListSites': grpc.unary_stream_rpc_method_handler(
                     servicer.ListSites,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListSitesRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListSitesReply.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ChangeSite': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeSite,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ChangeSiteRequest.FromString,
-                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Site.SerializeToString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.SerializeToString,
             ),
             'ShowRoster': grpc.unary_unary_rpc_method_handler(
                     servicer.ShowRoster,
@@ -517,7 +515,8 @@ def add_OperationsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Operations(object):
-    """For operators only. server/services/permissions.py lists the roles that may call each method.
+    """For operators only. server/services/permissions.py lists the roles that may call each method, and
+    server/api/stub.py the class of each JsonResult.
     """
 
     @staticmethod
@@ -533,7 +532,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.stream_unary(request_iterator, target, '/foedus.v1.Operations/SubmitRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitMessage.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -550,7 +549,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ReviewRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ReviewRunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.RunReview.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -582,9 +581,9 @@ class Operations(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ListRuns',
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListRuns',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ListRunsRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.ListRunsReply.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -599,9 +598,9 @@ class Operations(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ShowRun',
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ShowRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -618,7 +617,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListRounds',
             foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Round.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -635,7 +634,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/WatchRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.RunEvent.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -652,7 +651,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ChangeRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ChangeRunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -669,7 +668,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ExtendRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ExtendRunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -686,7 +685,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/AmendRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunReply.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -703,7 +702,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/DeleteRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.DeleteRunReply.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -735,9 +734,9 @@ class Operations(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ShowProgress',
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ShowProgress',
             foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.RunProgress.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -771,7 +770,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListSiteTotals',
             foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.SiteTotalsBatch.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -788,7 +787,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListSiteWork',
             foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkBatch.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -805,7 +804,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/SummariseRuns',
             foedus_dot_protos_dot_v1_dot_operations__pb2.SummariseRunsRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -820,9 +819,9 @@ class Operations(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ListAuditEntries',
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListAuditEntries',
             foedus_dot_protos_dot_v1_dot_operations__pb2.AuditRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.AuditPage.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -839,7 +838,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/SubmitQuery',
             foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitQueryRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -856,7 +855,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ShowQuery',
             foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -871,9 +870,9 @@ class Operations(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ListQueries',
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListQueries',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesReply.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -890,7 +889,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/CancelQuery',
             foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -922,9 +921,9 @@ class Operations(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ListSites',
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListSites',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ListSitesRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.ListSitesReply.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -941,7 +940,7 @@ class Operations(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ChangeSite',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ChangeSiteRequest.SerializeToString,
-            foedus_dot_protos_dot_v1_dot_operations__pb2.Site.FromString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.JsonResult.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

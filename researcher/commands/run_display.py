@@ -22,9 +22,10 @@ from ...core.blocking import BackgroundCall
 from ...core.output import escape, format_metrics
 from ...errors import FoedusError, ServerUnreachable
 from ...metrics.labels import label_averages
-from ...protos.v1 import common_pb2, operations_pb2
+from ...protos.v1 import operations_pb2
 from ...server.api.client import Client
 from ...server.api.credentials import OperatorHome
+from ...server.api.messages import RunProgress
 from ...server.api.operator import operations
 from ...server.api.results import Event, RunSummary
 from ...server.monitoring.approvals import awaits_approval
@@ -45,7 +46,7 @@ class RunView:
 
     Attributes:
         run: The run as of its latest event.
-        progress: The latest reply of ``ShowProgress``. It is None if the server has no such call.
+        progress: The latest reply of ``ShowProgress``.
         starts: The numbers and start times of recent rounds.
         metrics: The latest evaluation metrics.
         label: Their label, which names the averages over sites.
@@ -53,7 +54,7 @@ class RunView:
     """
 
     run: RunSummary | None = None
-    progress: operations_pb2.RunProgress | None = None
+    progress: RunProgress | None = None
     starts: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS + 1))
     metrics: Mapping[str, float] = field(default_factory=dict)
     label: str = ""
@@ -79,7 +80,7 @@ class RunView:
         pace = statistics.median_low((t1 - t0) / (n1 - n0) for (n0, t0), (n1, t1) in pairwise(starts))
         number, started = starts[-1]
         later: int = max(0, self.run.plan["rounds"] - number)
-        return later * pace + max(0.0, pace - (self.progress.unix_seconds - started))
+        return later * pace + max(0.0, pace - (self.progress.time - started))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         if (run := self.run) is None:
@@ -101,7 +102,7 @@ class RunView:
         if self.metrics and not self.is_printed:
             shown = format_metrics(self.metrics, run.plan["evaluation"]["metric"])
             yield _line(f"evaluation: {shown}" + (f" ({self.label})" if self.label else ""), max_lines=2)
-        if self.progress is not None and self.progress.round.number and not run.ended:
+        if self.progress is not None and self.progress.round and not run.ended:
             yield _line(_describe_phase(self.progress) + _describe_deadline(self.progress))
             yield from _render_sites(self.progress, max(1, min(MAX_SITE_ROWS, console.height - 10)))
 
@@ -151,7 +152,7 @@ async def _poll_server(operator: Path, id: str, view: RunView) -> None:
         view.label = label_averages(view.metrics, json.loads(curves.pooled_json or "null"))
         while True:
             view.progress = progress = await stub.ShowProgress(operations_pb2.RunRequest(run=id))
-            view.note_start(progress.round.number, progress.round.started_unix_seconds)
+            view.note_start(progress.round, progress.started)
             await asyncio.sleep(POLL_SECONDS)
 
 
@@ -164,7 +165,7 @@ def describe_wait(client: Client, id: str) -> str:
     run = progress.run
     if run.state != "running" or awaits_approval(run.reason):
         return ""
-    if run.reason or not progress.round.number:
+    if run.reason or not progress.round:
         return escape(run.reason)
     busy = [f"{site.site} {site.state}" for site in progress.sites if site.awaited]
     others = [f"and {len(busy) - MAX_NAMED_SITES} more"] if len(busy) > MAX_NAMED_SITES else []
@@ -172,30 +173,29 @@ def describe_wait(client: Client, id: str) -> str:
     return escape(_describe_phase(progress) + (f" ({sites})" if sites else ""))
 
 
-def _describe_phase(progress: operations_pb2.RunProgress) -> str:
-    text = f"round {progress.round.number}"
+def _describe_phase(progress: RunProgress) -> str:
+    text = f"round {progress.round}"
     if not progress.phase:
-        return f"{text}: {'aggregating' if progress.round.state == 'closed' else progress.round.state}"
-    phase = common_pb2.Phase.Name(progress.phase).removeprefix("PHASE_").lower()
-    text += f", {phase}: {progress.num_accepted} of {progress.target or len(progress.sites)} sites done"
+        return f"{text}: {'aggregating' if progress.round_state == 'closed' else progress.round_state}"
+    text += f", {progress.phase}: {progress.num_accepted} of {progress.target or len(progress.sites)} sites done"
     if 0 < progress.quorum < progress.target:
         text += f", quorum {progress.quorum}"
     return text
 
 
-def _describe_deadline(progress: operations_pb2.RunProgress) -> str:
-    if progress.HasField("seconds_left") and any(site.awaited for site in progress.sites):
+def _describe_deadline(progress: RunProgress) -> str:
+    if progress.seconds_left is not None and any(site.awaited for site in progress.sites):
         return f", deadline in {format_duration(max(0.0, progress.seconds_left))}"
     return ""
 
 
-def _render_sites(progress: operations_pb2.RunProgress, num_rows: int) -> RenderResult:
+def _render_sites(progress: RunProgress, num_rows: int) -> RenderResult:
     sites = list(progress.sites)
     if len(sites) > num_rows:  # keep those that hold the round up or have a problem
         sites.sort(key=lambda site: (site.state == "done", not site.awaited))
     table = Table.grid(padding=(0, 2))
     for site in sites[:num_rows]:
-        since = site.since_unix_seconds and format_duration(max(0.0, progress.unix_seconds - site.since_unix_seconds))
+        since = site.since and format_duration(max(0.0, progress.time - site.since))
         state = _line(site.state, STATE_STYLES.get(site.state, "cyan"))
         table.add_row(_line(f"  {site.site}"), state, _line(since or "", "dim"))
     yield table

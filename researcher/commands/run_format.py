@@ -1,29 +1,23 @@
-"""Text and JSON formatting of runs and their events, given as the client's results or as protobuf messages."""
+"""Text and JSON formatting of runs and their events."""
 
 from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterable, Mapping
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, rank_metrics, table
 from ...core.site_names import format_sites
 from ...metrics.labels import describe_pooling
 from ...plan import AGREEMENT
 from ...server.api import performance as tables
-from ...server.api.messages import read_event, read_run
-from ...server.api.privacy import describe_privacy as describe_privacy
-from ...server.api.privacy import read_guarantees as read_guarantees
 from ...server.api.results import Event, Notice, Round, Run
 from ...server.api.results import describe_notices as describe_notices
 from ...server.monitoring.notice_sources.weights import EXPLANATION, relate_weights
 from ...server.monitoring.refusals import REPEATED, group_sites
 from ..dashboard.pages.personal import Comparison, compare_latest
 from .run_summary import format_summary
-
-if TYPE_CHECKING:
-    from ...protos.v1 import operations_pb2
 
 MAX_SHOWN_CLASSES = 10
 MAX_PLOTTED_ROUNDS = 60
@@ -32,25 +26,24 @@ VERDICT_WIDTH = 100
 BARS = "▁▂▃▄▅▆▇█"
 
 
-def format_run(run: Run | operations_pb2.Run) -> str:
+def format_run(run: Run) -> str:
     """Format a run and its rounds for ``foedus run show``."""
-    found = run if isinstance(run, Run) else read_run(run)
-    gossip = found.plan["gossip"] is not None
-    metric, parameters = found.plan["evaluation"]["metric"], found.plan["training"].get("parameters")
+    gossip = run.plan["gossip"] is not None
+    metric, parameters = run.plan["evaluation"]["metric"], run.plan["training"].get("parameters")
     printed: set[str] = set()
     lines = [
-        f"run {found.id} ({found.name}) is {found.state}" + (f": {escape(found.reason)}" if found.reason else ""),
-        *([f"submitted by {escape(found.submitter)}"] if found.submitter else []),
-        *_format_models(found, gossip=gossip),
+        f"run {run.id} ({run.name}) is {run.state}" + (f": {escape(run.reason)}" if run.reason else ""),
+        *([f"submitted by {escape(run.submitter)}"] if run.submitter else []),
+        *_format_models(run, gossip=gossip),
         *([f"parameters {format_parameters(parameters)}"] if parameters else []),
-        *([f"privacy {found.privacy}"] if found.privacy else []),
+        *([f"privacy {run.privacy}"] if run.privacy else []),
         "",
-        format_summary(found),
-        *map(format_notice, describe_notices(filter(is_prominent, found.notices))),
+        format_summary(run),
+        *map(format_notice, describe_notices(filter(is_prominent, run.notices))),
         "",
     ]
-    if found.only_evaluates:
-        return "\n".join([*lines, *format_evaluation(found), *_format_ending(found)])
+    if run.only_evaluates:
+        return "\n".join([*lines, *format_evaluation(run), *_format_ending(run)])
     lines += [
         table(
             (
@@ -70,23 +63,23 @@ def format_run(run: Run | operations_pb2.Run) -> str:
                     *((r.num_deliveries, r.num_models) if gossip else ()),
                     format_metrics(r.training_metrics, metric),
                     format_metrics(r.evaluation_metrics, metric),
-                    _format_excluded(r, found.reason, printed),
+                    _format_excluded(r, run.reason, printed),
                 )
-                for r in found.rounds
+                for r in run.rounds
             ),
         ),
     ]
-    if last := next((r for r in reversed(found.rounds) if r.evaluation_metrics), None):
-        lines += ["", *_format_pooling(last), *_format_performance(found)]
-    if found.sites:
-        lines += ["", _format_shares(found)]
-    if found.code:
-        lines += ["", _format_code(found)]
-    if found.plan["aggregator"]["name"] == AGREEMENT:
-        lines += _format_weights(found)
-    if comparison := compare_latest(found.to_json()):
+    if last := next((r for r in reversed(run.rounds) if r.evaluation_metrics), None):
+        lines += ["", *_format_pooling(last), *_format_performance(run)]
+    if run.sites:
+        lines += ["", _format_shares(run)]
+    if run.code:
+        lines += ["", _format_code(run)]
+    if run.plan["aggregator"]["name"] == AGREEMENT:
+        lines += _format_weights(run)
+    if comparison := compare_latest(run.to_json()):
         lines += ["", _format_comparison(comparison)]
-    return "\n".join([*lines, *_format_ending(found)])
+    return "\n".join([*lines, *_format_ending(run)])
 
 
 def _merge_rounds(rows: Iterable[tuple[object, ...]]) -> list[tuple[object, ...]]:
@@ -262,9 +255,8 @@ def _format_excluded(round: Round, run_reason: str, printed: set[str]) -> str:
     return "; ".join(entries)
 
 
-def format_event(found: Event | operations_pb2.RunEvent) -> str:
+def format_event(event: Event) -> str:
     """Format an event as one line."""
-    event = found if isinstance(found, Event) else read_event(found)
     plan = event.run.plan
     metrics = format_metrics(event.metrics, plan["evaluation"]["metric"] if plan else "loss")
     kind = "evaluation" if event.name in ("round_evaluated", "model_adopted") else "training"
@@ -281,8 +273,3 @@ def format_event(found: Event | operations_pb2.RunEvent) -> str:
             f"{event.run.state}, {event.run.round} rounds done" + (f", {event.run.reason}" if event.run.reason else "")
         )
     return "  ".join(escape(part) for part in parts if part)
-
-
-def describe_run(message: operations_pb2.Run) -> dict[str, Any]:
-    """Convert a run and its rounds to the object that ``--json`` prints."""
-    return read_run(message).to_json()

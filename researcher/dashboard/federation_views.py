@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +10,7 @@ from typing import Any
 from ...core.output import rank_metrics
 from ...protos.v1 import operations_pb2 as pb
 from ...server.api.audit_format import format_fields
-from ...server.api.messages import read_audit_entry
+from ...server.api.messages import RunProgress
 from . import charts
 from .parameters import Parameters
 from .run_table import Row, Table, arrange, is_minimised, make_row
@@ -27,7 +26,7 @@ EXPIRY_WARNING_SECONDS = 86_400.0  # as in deploy/alerts.yml
 
 async def build_runs(source: Source, parameters: Parameters) -> Values:
     """List the runs, by default the live ones first, and compare the curves of the selected ones."""
-    listed = (await source.stub.ListRuns(pb.ListRunsRequest())).runs
+    listed = await source.stub.ListRuns(pb.ListRunsRequest())
     summaries = await source.read_summaries(listed)
     rows = [make_row(run, summaries.get(run.id)) for run in listed]
     table = arrange(rows, parameters)
@@ -81,7 +80,7 @@ def describe_runs(
 
 async def build_sites(source: Source, _parameters: Parameters) -> Values:
     """List the sites and operators with their certificates."""
-    members = (await source.stub.ListSites(pb.ListSitesRequest())).sites
+    members = await source.stub.ListSites(pb.ListSitesRequest())
     sites, operators = ([one for one in members if one.role == role] for role in ("site", "operator"))
     return {"sites": sites, "operators": operators, "now": time.time(), "warning_seconds": EXPIRY_WARNING_SECONDS}
 
@@ -90,13 +89,13 @@ async def build_audit(source: Source, parameters: Parameters) -> Values:
     """List a page of the audit log."""
     before, with_rounds = parameters.get_number("before"), bool(parameters.get_number("rounds"))
     page = await source.read_audit(before, with_rounds=with_rounds)
-    entries = [(entry, format_fields(read_audit_entry(entry).fields)) for entry in page.entries]
+    entries = [(entry, format_fields(entry.fields)) for entry in page.entries]
     return {"page": page, "entries": entries, "before": before, "with_rounds": with_rounds}
 
 
-async def _choose_metric(source: Source, runs: list[pb.RunProgress]) -> str:
+async def _choose_metric(source: Source, runs: list[RunProgress]) -> str:
     """Return the plan's metric of the first run that has evaluated it, or else of the first run."""
-    planned: list[str] = [json.loads(one.run.plan_json)["evaluation"]["metric"] for one in runs]
+    planned: list[str] = [one.run.plan["evaluation"]["metric"] for one in runs]
     for one, metric in zip(runs, planned, strict=True):
         if charts.collect_metric(await source.read_curves(one, metric), metric):
             return metric

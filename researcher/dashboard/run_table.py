@@ -9,8 +9,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ...core.metric_direction import infer_goal
-from ...protos.v1 import operations_pb2 as pb
-from ...server.api.privacy import PrivacyLoss, find_privacy_loss, read_guarantees, read_site_level
+from ...server.api.messages import RunFigures
+from ...server.api.privacy import PrivacyLoss
+from ...server.api.results import RunSummary
 from .noise import round_to_error
 from .pages.settings import hide_internals
 from .parameters import Parameters
@@ -25,7 +26,7 @@ Key = tuple[str, ...]  # the path to a setting
 class Row:
     """A run in the table. ``plan`` is empty if it was not read, and ``differences`` is set by ``arrange``."""
 
-    run: pb.Run
+    run: RunSummary
     plan: Mapping[str, Any] = field(default_factory=dict)
     best: float | None = None
     loss: PrivacyLoss = field(default_factory=PrivacyLoss)
@@ -55,22 +56,12 @@ def is_minimised(plan: Mapping[str, Any]) -> bool:
     return (plan["evaluation"].get("goal") or infer_goal(plan["evaluation"]["metric"])) == "min"
 
 
-def make_row(run: pb.Run, summary: pb.Run | None) -> Row:
-    """Combine a run from ``ListRuns`` with its summary from ``SummariseRuns``, or with all of its rounds."""
-    if summary is None:
+def make_row(run: RunSummary, figures: RunFigures | None) -> Row:
+    """Combine a run from ``ListRuns`` with its figures from ``SummariseRuns``."""
+    if figures is None:
         return Row(run)
-    plan = json.loads(summary.plan_json)
-    metric = plan["evaluation"]["metric"]
-    values = [one.evaluation_metrics[metric] for one in summary.rounds if metric in one.evaluation_metrics]
-    best = (min if is_minimised(plan) else max)(values, default=None)
-    site_level = read_site_level([round.account_json for round in summary.rounds])
-    loss = find_privacy_loss(plan, site_level and site_level[0], read_guarantees(summary))
-    best = summary.best_value if summary.HasField("best_value") else best
-    pooled = (
-        json.loads(one.pooled_json or "{}") for one in summary.rounds if one.evaluation_metrics.get(metric) == best
-    )
-    error = next(((one or {}).get("standard_errors", {}).get(metric, 0.0) for one in pooled), 0.0)
-    return Row(run, plan, best and round_to_error(best, error), loss, best_error=error)
+    best = figures.best and round_to_error(figures.best, figures.best_error)
+    return Row(run, figures.plan, best, figures.loss, best_error=figures.best_error)
 
 
 def arrange(rows: Sequence[Row], parameters: Parameters) -> Table:
@@ -78,7 +69,7 @@ def arrange(rows: Sequence[Row], parameters: Parameters) -> Table:
     text, sort = parameters.get_text("filter"), parameters.get_text("sort")
     sort = sort if sort.removeprefix("-") in _SORT_KEYS else ""
     matching = [row for row in rows if _matches(row, text.casefold().split())]
-    matching.sort(key=lambda row: (row.run.state not in LIVE, -row.run.created_unix_seconds))
+    matching.sort(key=lambda row: (row.run.state not in LIVE, -row.run.created))
     if sort:
         key = _SORT_KEYS[sort.removeprefix("-")]
         known = sorted((row for row in matching if key(row) is not None), key=key, reverse=sort.startswith("-"))
@@ -168,5 +159,5 @@ _SORT_KEYS: Mapping[str, Callable[[Row], Any]] = {
     "best": _rank_best,
     "epsilon": lambda row: row.loss.epsilon,
     "submitter": lambda row: row.run.submitter or None,
-    "created": lambda row: -row.run.created_unix_seconds,
+    "created": lambda row: -row.run.created,
 }

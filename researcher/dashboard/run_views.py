@@ -11,12 +11,9 @@ from typing import Any
 
 from ...core.metric_direction import GLOBAL_PREFIX
 from ...metrics.labels import describe_pooling
-from ...protos.assignments import PHASES
-from ...protos.v1 import common_pb2
 from ...protos.v1 import operations_pb2 as pb
-from ...protos.v1.common_pb2 import PHASE_PREPARE, PHASE_TRAIN
+from ...server.api.messages import MAX_CURVES, MAX_ROUNDS, RunProgress, SiteTotals, SiteWork
 from ...server.api.privacy import describe_privacy, read_guarantees
-from ...server.monitoring.activity.queries import MAX_CURVES, MAX_ROUNDS
 from ...server.storage.records import EXCLUDED
 from ...web.axes import fit_axis
 from . import charts
@@ -41,18 +38,16 @@ UNITS = ((2 * 3600.0, 3600.0, "Hours"), (180.0, 60.0, "Minutes"), (0.0, 1.0, "Se
 async def build_run(source: Source, id: str, tab: str, parameters: Parameters) -> Values:
     """Return the values of one of ``TABS``, with those of the heading that all share."""
     progress = await source.read_progress(id)
-    plan = json.loads(progress.run.plan_json)
+    plan = dict(progress.run.plan)
     shared = {"progress": progress, "run": progress.run, "plan": plan, "status": describe_status(progress)}
     shared["wait"] = describe_wait(progress)
     shared |= {"verdict": await source.read_verdict(progress.run), "settings": list_settings(plan)}
     return shared | {"tab": tab, "tabs": list(TABS)} | await TABS[tab](source, progress, plan, parameters)
 
 
-async def _build_overview(source: Source, progress: pb.RunProgress, plan: Values, parameters: Parameters) -> Values:
-    latest = progress.round.number
-    young = (
-        progress.run.state == "running" and progress.unix_seconds - progress.round.started_unix_seconds < REPORT_SECONDS
-    )
+async def _build_overview(source: Source, progress: RunProgress, plan: Values, parameters: Parameters) -> Values:
+    latest = progress.round
+    young = progress.run.state == "running" and progress.time - progress.started < REPORT_SECONDS
     default = progress.timed_round if young and progress.timed_round else latest
     number = min(parameters.get_number("round") or default, latest)
     curves, work, totals = await asyncio.gather(
@@ -77,11 +72,11 @@ async def _build_overview(source: Source, progress: pb.RunProgress, plan: Values
         "round_seconds": durations[len(durations) // 2] if durations else None,
         "timeline": lay_out(number, work, progress, started),
         "pinned": parameters.get_number("round"),
-        "code": json.loads(progress.run.code_json or "[]"),
+        "code": progress.run.code,
     }
 
 
-async def _build_learning(source: Source, progress: pb.RunProgress, plan: Values, parameters: Parameters) -> Values:
+async def _build_learning(source: Source, progress: RunProgress, plan: Values, parameters: Parameters) -> Values:
     curves = await source.read_curves(progress, parameters.get_text("metric"), with_range=True)
     comparison = await _compare_models(source, progress, plan, curves)
     pooled = json.loads(curves.pooled_json or "null")
@@ -97,7 +92,7 @@ async def _build_learning(source: Source, progress: pb.RunProgress, plan: Values
 
 
 async def _compare_models(
-    source: Source, progress: pb.RunProgress, plan: Values, curves: pb.Curves
+    source: Source, progress: RunProgress, plan: Values, curves: pb.Curves
 ) -> personal.Comparison | None:
     """Compare the personal and global models in the latest evaluation, if the run is personalised."""
     evaluated = [point for point in curves.points if point.evaluation_metrics]
@@ -113,27 +108,27 @@ async def _compare_models(
     reports = [
         (part.site, part.num_examples, part.metrics)
         for part in parts
-        if (part.phase, part.verdict) == (common_pb2.PHASE_EVALUATE, "accepted")
+        if (part.phase, part.verdict) == ("evaluate", "accepted")
     ]
     return personal.compare(point.round, point.evaluation_metrics, reports, main)
 
 
-async def _build_privacy(source: Source, progress: pb.RunProgress, plan: Values, _parameters: Parameters) -> Values:
+async def _build_privacy(source: Source, progress: RunProgress, plan: Values, _parameters: Parameters) -> Values:
     curves, totals = await asyncio.gather(source.read_curves(progress), _read_ledger_totals(source, progress))
     values = _describe_privacy(progress, plan, curves, totals)
     return values | {"chart": charts.specify_epsilon(curves, (values["account"] or {}).get("target_epsilon"))}
 
 
-async def _build_updates(source: Source, progress: pb.RunProgress, _plan: Values, parameters: Parameters) -> Values:
-    totals, latest = await source.read_totals(progress), progress.round.number
+async def _build_updates(source: Source, progress: RunProgress, _plan: Values, parameters: Parameters) -> Values:
+    totals, latest = await source.read_totals(progress), progress.round
     span = max(5, min(MAX_ROUNDS, MAX_CELLS // max(1, len(totals))))
     last = min(parameters.get_number("round") or latest, latest)
     numbers = range(max(1, last - span + 1), last + 1)
     work = await source.read_work(progress, numbers[0], last, scores_only=True) if numbers else []
     # An update is accepted on arrival, and counts only once the rule has run.
-    undecided = latest if progress.round.state in ("collecting", "closed") else 0
+    undecided = latest if progress.round_state in ("collecting", "closed") else 0
     parts = {
-        number: [_describe_part(one.participation) for one in group]
+        number: [vars(one.participation) for one in group]
         for number, group in groupby(work, lambda one: one.round)
         if number != undecided
     }
@@ -151,27 +146,27 @@ async def _build_updates(source: Source, progress: pb.RunProgress, _plan: Values
         "weights": plot_weights(rounds),
         "numbers": numbers,
         "span": span,
-        "phases": {number: phase.value for phase, number in PHASES.items()},
         "sites": [counts for site in totals if (counts := _count_updates(site))["asked"] or site.status],
         "problems": sorted(problems, key=lambda tally: -tally.latest_round),
     }
 
 
-async def _build_traffic(source: Source, progress: pb.RunProgress, _plan: Values, _parameters: Parameters) -> Values:
+async def _build_traffic(source: Source, progress: RunProgress, _plan: Values, _parameters: Parameters) -> Values:
     curves, totals = await asyncio.gather(source.read_curves(progress), source.read_totals(progress))
     recorded = [point.round for point in curves.points if point.HasField("traffic")]
+    traffic = [site.traffic for site in totals if site.traffic]
     return {
         "chart": charts.specify_traffic(curves),
         "stride": curves.stride,
-        "sites": [site for site in totals if site.tallies or site.HasField("traffic")],
+        "sites": [site for site in totals if site.tallies or site.traffic],
         "recorded_from": recorded[0] if recorded and recorded[0] > curves.points[0].round else None,
-        "down": sum(site.traffic.download_bytes for site in totals),
-        "up": sum(site.traffic.upload_bytes for site in totals),
-        "most": max([1, *(site.traffic.download_bytes + site.traffic.upload_bytes for site in totals)]),
+        "down": sum(down for down, _ in traffic),
+        "up": sum(up for _, up in traffic),
+        "most": max([1, *map(sum, traffic)]),
     }
 
 
-TABS: Mapping[str, Callable[[Source, pb.RunProgress, Values, Parameters], Awaitable[Values]]] = {
+TABS: Mapping[str, Callable[[Source, RunProgress, Values, Parameters], Awaitable[Values]]] = {
     "overview": _build_overview,
     "learning": _build_learning,
     "privacy": _build_privacy,
@@ -180,16 +175,14 @@ TABS: Mapping[str, Callable[[Source, pb.RunProgress, Values, Parameters], Awaita
 }
 
 
-async def _read_ledger_totals(source: Source, progress: pb.RunProgress) -> list[pb.SiteTotals]:
+async def _read_ledger_totals(source: Source, progress: RunProgress) -> list[SiteTotals]:
     return await source.read_totals(progress) if progress.run.privacy_reports else []
 
 
-def _describe_privacy(
-    progress: pb.RunProgress, plan: Values, curves: pb.Curves, totals: Sequence[pb.SiteTotals]
-) -> Values:
-    # A report must cover the site's latest participation of each kind, so the earlier ones are not needed.
-    rounds = [pb.Round(number=one.latest_round, participations=[one.latest]) for site in totals for one in site.tallies]
-    guarantees = read_guarantees(pb.Run(privacy_reports=progress.run.privacy_reports, rounds=rounds))
+def _describe_privacy(progress: RunProgress, plan: Values, curves: pb.Curves, totals: Sequence[SiteTotals]) -> Values:
+    tallies = [one for site in totals for one in site.tallies]
+    work = [(one.latest.site, one.latest.phase, one.latest.verdict, one.latest_round) for one in tallies]
+    guarantees = read_guarantees(progress.run.privacy_reports, work)
     spending = list_spending(plan, {site: one.to_json() if one else None for site, one in guarantees.items()})
     return {
         "statement": describe_privacy(
@@ -201,22 +194,11 @@ def _describe_privacy(
     }
 
 
-def _describe_part(part: pb.Participation) -> Values:
-    return {
-        "site": part.site,
-        "phase": "train" if part.phase == common_pb2.PHASE_TRAIN else "",
-        "verdict": part.verdict,
-        "code": part.code,
-        "weight": part.weight if part.HasField("weight") else None,
-        "score": part.score if part.HasField("score") else None,
-    }
-
-
-def _count_updates(site: pb.SiteTotals) -> Values:
+def _count_updates(site: SiteTotals) -> Values:
     counts = dict.fromkeys(("asked", "accepted", "excluded", "rejected", "missing", "examples"), 0)
     for tally in sorted(site.tallies, key=lambda tally: tally.latest_round):
         part = tally.latest
-        if part.phase == common_pb2.PHASE_TRAIN:
+        if part.phase == "train":
             counts["asked"] += tally.count
             counts["examples"] = part.num_examples or counts["examples"]
             if part.verdict != "asked":
@@ -276,11 +258,11 @@ class RoundTimeline:
         return round(100 * min(max((unix_seconds - self.origin) / self.seconds, 0.0), 1.0), 2)
 
 
-def lay_out(number: int, work: Sequence[pb.SiteWork], progress: pb.RunProgress, started: float) -> RoundTimeline:
+def lay_out(number: int, work: Sequence[SiteWork], progress: RunProgress, started: float) -> RoundTimeline:
     """Lay out a round that opened at ``started``. No site's report can move the origin before that time."""
     live = {site.site: site for site in progress.sites}
     lanes: dict[str, Lane] = {}
-    for one in sorted(work, key=lambda one: one.participation.phase not in (PHASE_TRAIN, PHASE_PREPARE)):
+    for one in sorted(work, key=lambda one: one.participation.phase not in ("train", "prepare")):
         part, current = one.participation, live.get(one.participation.site)
         lane = lanes.setdefault(part.site, Lane(part.site, "done"))
         due = part.verdict == "asked"
@@ -289,11 +271,10 @@ def lay_out(number: int, work: Sequence[pb.SiteWork], progress: pb.RunProgress, 
         elif part.verdict != "accepted" and lane.state in ("done", "not used"):
             lane.state = "not used" if is_unselected(part.code, part.reason) else part.verdict
             lane.reason = part.reason
-        for activity in one.activities:
-            continues = due and current is not None and current.since_unix_seconds == activity.started_unix_seconds
-            ended = activity.ended_unix_seconds or (progress.unix_seconds if continues else None)
-            seconds = None if ended is None else max(0.0, ended - activity.started_unix_seconds)
-            lane.bars.append(Bar(activity.kind, activity.started_unix_seconds, seconds))
+        for kind, start, end in one.activities:
+            continues = due and current is not None and current.since == start
+            ended = end or (progress.time if continues else None)
+            lane.bars.append(Bar(kind, start, None if ended is None else max(0.0, ended - start)))
     rows = sorted(lanes.values(), key=lambda lane: lane.site)
     if len(rows) > MAX_BY_NAME:
         rows.sort(key=lambda lane: (lane.state in ("done", "not used"), -lane.ended))

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from ...protos.v1 import operations_pb2 as pb
-from ...protos.v1.operations_pb2_grpc import OperationsStub
-from ...server.api.messages import read_run
+from ...server.api.messages import AuditPage, RunFigures, RunProgress, SiteTotals, SiteWork
 from ...server.api.operator import show
+from ...server.api.results import RunSummary
+from ...server.api.stub import OperationsStub
 from ...server.api.verdict import RunVerdict
 from .run_table import LIVE
 
@@ -26,7 +27,7 @@ class Cache:
     """The latest results of slow reads, as (result, revision, time until which it is used even if outdated)."""
 
     now: Callable[[], float] = time.monotonic
-    summaries: dict[str, tuple[pb.Run, Hashable, float]] = field(default_factory=dict)  # by run, for all runs
+    summaries: dict[str, tuple[RunFigures, Hashable, float]] = field(default_factory=dict)  # by run, for all runs
     _entries: dict[Hashable, tuple[Any, Hashable, float]] = field(default_factory=dict)
 
     async def get(self, key: Hashable, revision: Hashable, read: Callable[[], Awaitable[T]]) -> T:
@@ -50,45 +51,41 @@ class Source:
     stub: OperationsStub
     cache: Cache
 
-    async def read_progress(self, run: str) -> pb.RunProgress:
+    async def read_progress(self, run: str) -> RunProgress:
         """Return a run's progress. The other reads of a run start from it."""
-        progress: pb.RunProgress = await self.stub.ShowProgress(pb.RunRequest(run=run))
-        return progress
+        return await self.stub.ShowProgress(pb.RunRequest(run=run))
 
-    async def read_listed(self, run: pb.Run) -> pb.RunProgress:
+    async def read_listed(self, run: RunSummary) -> RunProgress:
         """Return the progress of a run from ``ListRuns``. That of a run that has ended is read only once."""
         if run.state in LIVE:
             return await self.read_progress(run.id)
         return await self.cache.get(("ended", run.id, run.state, run.round), 0, lambda: self.read_progress(run.id))
 
-    async def read_verdict(self, run: pb.Run) -> RunVerdict | None:
+    async def read_verdict(self, run: RunSummary) -> RunVerdict | None:
         """Return the verdict on a run that has ended. Only its result is valid, because most rounds are not read."""
         if run.state in LIVE:
             return None
 
         async def read() -> RunVerdict | None:
-            return read_run(await show(self.stub, run.id, compared_only=True)).verdict
+            return (await show(self.stub, run.id, compared_only=True)).verdict
 
         return await self.cache.get(("verdict", run.id, run.state, run.round), 0, read)
 
-    async def read_summaries(self, runs: Sequence[pb.Run]) -> dict[str, pb.Run]:
+    async def read_summaries(self, runs: Sequence[RunSummary]) -> dict[str, RunFigures]:
         """Return the summaries of the runs from ``ListRuns``, by id."""
         known, started = self.cache.summaries, self.cache.now()
 
-        def is_due(run: pb.Run) -> bool:
+        def is_due(run: RunSummary) -> bool:
             return run.id not in known or known[run.id][1] != run.state or started >= known[run.id][2]
 
-        async def read() -> list[pb.Run]:
-            return [one async for one in self.stub.SummariseRuns(pb.SummariseRunsRequest(runs=due))]
-
         due = {run.id: run.state for run in runs if is_due(run)}
-        summaries = await read() if due else []
+        summaries = await self.stub.SummariseRuns(pb.SummariseRunsRequest(runs=due)) if due else []
         rested = self.cache.now() + REST_FACTOR * (self.cache.now() - started)
         for one in summaries:
             known[one.id] = one, due[one.id], rested + (0 if due[one.id] in LIVE else ENDED_SECONDS)
         return {run.id: known[run.id][0] for run in runs if run.id in known}
 
-    async def read_curves(self, progress: pb.RunProgress, metric: str = "", *, with_range: bool = False) -> pb.Curves:
+    async def read_curves(self, progress: RunProgress, metric: str = "", *, with_range: bool = False) -> pb.Curves:
         """Return a run's curves, with ``metric`` or else the plan's metric first."""
         request = pb.CurvesRequest(run=progress.run.id, metric=metric, with_range=with_range)
         curves: pb.Curves = await self._cache(
@@ -96,31 +93,26 @@ class Source:
         )
         return curves
 
-    async def read_totals(self, progress: pb.RunProgress) -> list[pb.SiteTotals]:
+    async def read_totals(self, progress: RunProgress) -> list[SiteTotals]:
         """Return each site's totals."""
-
-        async def read() -> list[pb.SiteTotals]:
-            batches = self.stub.ListSiteTotals(pb.RunRequest(run=progress.run.id))
-            return [site async for batch in batches for site in batch.sites]
-
-        return await self._cache(progress, "totals", read)
+        request = pb.RunRequest(run=progress.run.id)
+        return await self._cache(progress, "totals", lambda: self.stub.ListSiteTotals(request))
 
     async def read_work(
-        self, progress: pb.RunProgress, first: int, last: int, *, scores_only: bool = False, metrics: Sequence[str] = ()
-    ) -> list[pb.SiteWork]:
+        self, progress: RunProgress, first: int, last: int, *, scores_only: bool = False, metrics: Sequence[str] = ()
+    ) -> list[SiteWork]:
         """Return the sites' work in rounds ``first`` to ``last``, with these ``metrics`` of each site."""
         request = pb.SiteWorkRequest(
             run=progress.run.id, first_round=first, last_round=last, scores_only=scores_only, metrics=metrics
         )
-        return [work async for batch in self.stub.ListSiteWork(request) for work in batch.work]
+        return await self.stub.ListSiteWork(request)
 
-    async def read_audit(self, before: int, *, with_rounds: bool) -> pb.AuditPage:
+    async def read_audit(self, before: int, *, with_rounds: bool) -> AuditPage:
         """Return a page of the audit log."""
         request = pb.AuditRequest(before=before, with_rounds=with_rounds)
-        page: pb.AuditPage = await self.cache.get(
+        return await self.cache.get(
             ("audit", before, with_rounds), object(), lambda: self.stub.ListAuditEntries(request)
         )
-        return page
 
-    async def _cache(self, progress: pb.RunProgress, key: Hashable, read: Callable[[], Awaitable[T]]) -> T:
+    async def _cache(self, progress: RunProgress, key: Hashable, read: Callable[[], Awaitable[T]]) -> T:
         return await self.cache.get((key, progress.run.id, progress.run.state), progress.revision, read)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import re
 import tempfile
@@ -23,24 +24,17 @@ from ...models.modelfile import Model, write_model
 from ...plan import Plan
 from ...planning.ported_training import adopt_best_metric, describe_ported
 from ...privacy.queries.policy import fit_quantiles
+from ...privacy.submitters.statements import AmendRequest, ExtendRequest
 from ...protos.v1 import operations_pb2
-from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ..monitoring.approvals import HOW_TO_APPROVE, awaits_approval
 from . import operator
 from .credentials import OperatorHome
 from .defences import require_dp_sgd_support
+from .download import fetch_with_card
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
 from .inputs import PlanSource, QuerySource, load_plan, load_query, load_tabular_plan
-from .messages import (
-    read_amended,
-    read_audit_entry,
-    read_event,
-    read_member,
-    read_query,
-    read_query_summary,
-    read_run,
-    read_summary,
-)
+from .messages import QueryDetails, narrow, read_query, read_run
+from .queries import read_answers, require_answered, run_query
 from .results import (
     AmendedRun,
     AuditEntry,
@@ -55,6 +49,8 @@ from .results import (
     RunReview,
     RunSummary,
 )
+from .stub import OperationsStub, require_same_version
+from .submission_upload import find_signer
 from .trackers import Tracker
 from .trackers.following import export, feed_trackers
 
@@ -291,8 +287,7 @@ class Client:
 
     def runs(self) -> list[RunSummary]:
         """List all runs, oldest first."""
-        reply = self.call(lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
-        return [read_summary(run) for run in reply.runs]
+        return self.call(lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
 
     def resolve(self, run: RunSummary | str, *, strict: bool = False) -> str:
         """Replace a run or its name by its id. An id or a prefix of one is returned unchanged.
@@ -310,12 +305,12 @@ class Client:
     def status(self, run: RunSummary | str) -> RunSummary:
         """Return the current state of a run, without its rounds."""
         request = operations_pb2.RunRequest(run=self.resolve(run))
-        return read_summary(self.call(lambda stub: stub.ShowRun(request)))
+        return narrow(RunSummary, self.call(lambda stub: stub.ShowRun(request)))
 
     def show(self, run: RunSummary | str) -> Run:
         """Return the current state of a run with its history."""
         id = self.resolve(run)
-        return read_run(self.call(lambda stub: operator.show(stub, id)))
+        return self.call(lambda stub: operator.show(stub, id))
 
     def watch(
         self,
@@ -432,9 +427,18 @@ class Client:
             exceed_epsilon: Allow the run's ε to exceed the plan's ``target_epsilon``.
         """
         id = self.resolve(run, strict=True)
-        return read_summary(
-            self.call(lambda stub: operator.extend(stub, id, rounds, target=target, exceed_epsilon=exceed_epsilon))
-        )
+        if not 0 < rounds < 1 << 32:
+            raise ConfigError(f"cannot add {rounds} rounds to a run")
+        request = operations_pb2.ExtendRunRequest(run=id, rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
+
+        async def send(stub: OperationsStub) -> RunSummary:
+            await require_same_version(stub)
+            if (signer := find_signer(stub)) and (target is None or math.isfinite(target)):  # the server explains why
+                change = ExtendRequest(rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
+                request.signature = await signer.sign_change(id, change)
+            return await stub.ExtendRun(request)
+
+        return self.call(send)
 
     def amend(
         self,
@@ -481,21 +485,30 @@ class Client:
         }
         id = self.resolve(run, strict=True)
         limits = {key: value for key, value in given.items() if value is not None}
-        reply = self.call(
-            lambda stub: operator.amend(
-                stub, id, add_sites=add_sites, remove_sites=remove_sites, quorum=quorum, limits=limits
-            )
+        if quorum is not None and not 0 < quorum < 1 << 32:
+            raise ConfigError(f"the quorum is {quorum}, expected a number of sites of at least 1")
+        added, removed = ((names,) if isinstance(names, str) else tuple(names) for names in (add_sites, remove_sites))
+        request = operations_pb2.AmendRunRequest(
+            run=id, add_sites=added, remove_sites=removed, quorum=quorum, limits=limits
         )
-        amended = read_amended(reply)
+
+        async def send(stub: OperationsStub) -> AmendedRun:
+            await require_same_version(stub)
+            if signer := find_signer(stub):
+                finite = {key: value if math.isfinite(value) else None for key, value in request.limits.items()}
+                change = AmendRequest(add_sites=added, remove_sites=removed, quorum=quorum, limits=finite)
+                request.signature = await signer.sign_change(id, change)
+            return await stub.AmendRun(request)
+
+        amended = self.call(send)
         if amended.amendment.level == "warning":
             warn(amended.amendment.text)
         return amended
 
     def delete(self, run: RunSummary | str) -> Deletion:
         """Permanently delete the models, state and history of a run that has ended."""
-        id = self.resolve(run, strict=True)
-        reply = self.call(lambda stub: operator.delete(stub, id))
-        return Deletion(id=reply.id, freed_bytes=reply.freed_bytes, shared_bytes=reply.shared_bytes)
+        request = operations_pb2.RunRequest(run=self.resolve(run, strict=True))
+        return self.call(lambda stub: stub.DeleteRun(request))
 
     def fetch(
         self,
@@ -514,10 +527,8 @@ class Client:
         """
         found, target = self.status(run), Path(path).expanduser()
         if which == "auto":
-            which = read_run(self.call(lambda stub: operator.show(stub, found.id, compared_only=True))).judged_model
-        sha256, warning = self.call(
-            lambda stub: operator.fetch_with_card(stub, found.id, which, target, overwrite=overwrite)
-        )
+            which = self.call(lambda stub: operator.show(stub, found.id, compared_only=True)).judged_model
+        sha256, warning = self.call(lambda stub: fetch_with_card(stub, found.id, which, target, overwrite=overwrite))
         notices = tuple(
             notice
             for notice in found.notices
@@ -529,8 +540,8 @@ class Client:
 
     def members(self) -> list[Member]:
         """List all sites and operators."""
-        reply = self.call(lambda stub: stub.ListSites(operations_pb2.ListSitesRequest()))
-        return [read_member(member) for member in reply.sites]
+        members = self.call(lambda stub: stub.ListSites(operations_pb2.ListSitesRequest()))
+        return [narrow(Member, member) for member in members]
 
     def sites(self) -> list[Member]:
         """List all sites, whether or not they are connected."""
@@ -549,7 +560,7 @@ class Client:
             request = operations_pb2.AuditRequest(with_rounds=with_rounds)
             while len(entries) < limit:
                 page = await stub.ListAuditEntries(request)
-                entries += map(read_audit_entry, page.entries)
+                entries += page.entries
                 if not page.next:
                     break
                 request.before = page.next
@@ -570,8 +581,11 @@ class Client:
             RoundFailed: The query failed for another reason.
         """
         requested = load_query(query)
-        operator.require_questions(requested)
-        answers = operator.read_answers(self._run_query(requested, warn))
+        if requested.analyses:
+            raise ConfigError(
+                f"the query {requested.name!r} has analyses, not questions", hint="call analyse() instead"
+            )
+        answers = read_answers(self._run_query(requested, warn))
         for warning in answers.warnings:
             warn(warning)
         return answers
@@ -597,7 +611,9 @@ class Client:
             RoundFailed: No analysis finished, for another reason such as a missing site.
         """
         requested = load_query(query)
-        return self.call(lambda stub: operator.analyse_query(stub, requested, note=warn, progress=progress))
+        if not requested.analyses:
+            raise ConfigError(f"the query {requested.name!r} has questions, not analyses", hint="call query() instead")
+        return cast("extensions.analytics.Results", self.run_query(requested, warn=warn, progress=progress).results)
 
     def run_query(
         self,
@@ -612,41 +628,40 @@ class Client:
     def cancel_query(self, query: QuerySummary | str) -> QuerySummary:
         """End a queued or running query without results. A researcher can cancel only their own."""
         request = operations_pb2.QueryRequest(query=self._resolve_query(query, strict=True))
-        return read_query_summary(self.call(lambda stub: stub.CancelQuery(request)))
+        return self.call(lambda stub: stub.CancelQuery(request))
 
     def queries(self) -> list[QuerySummary]:
         """List the latest queries, oldest first."""
-        reply = self.call(lambda stub: stub.ListQueries(operations_pb2.ListQueriesRequest()))
-        return [read_query_summary(query) for query in reply.queries]
+        return self.call(lambda stub: stub.ListQueries(operations_pb2.ListQueriesRequest()))
 
     def show_query(self, query: QuerySummary | str) -> QueryResult:
         """Return an earlier query with its results, which costs no privacy budget.
 
         ``query`` is a query, its id, a unique prefix of its id, or a name that is unique among ``queries()``.
         """
-        id = self._resolve_query(query)
-        return read_query(self.call(lambda stub: operator.show_query(stub, id)))
+        request = operations_pb2.QueryRequest(query=self._resolve_query(query))
+        return read_query(self.call(lambda stub: stub.ShowQuery(request)))
 
     def _resolve_query(self, query: QuerySummary | str, *, strict: bool = False) -> str:
         return _resolve(query, self.queries, "query", "foedus analytics ls", strict=strict)
 
     def _change(self, run: RunSummary | str, action: str) -> RunSummary:
         request = operations_pb2.ChangeRunRequest(run=self.resolve(run, strict=True), action=action)
-        return read_summary(self.call(lambda stub: stub.ChangeRun(request)))
+        return self.call(lambda stub: stub.ChangeRun(request))
 
     def _run_query(
         self, query: QuerySource, warn: Callable[[str], None], progress: Callable[[str], None] = log.info
-    ) -> operations_pb2.Query:
+    ) -> QueryDetails:
         requested = load_query(query)
-        message = self.call(lambda stub: operator.run_query(stub, requested, note=warn, progress=progress))
+        message = self.call(lambda stub: run_query(stub, requested, note=warn, progress=progress))
         coarser = fit_quantiles(requested, (site.reason for site in message.sites))
         if message.state == "failed" and coarser.digest != requested.digest:
             warn(
                 "without [noise], max_counters in the sites' policies allows only coarser quantiles; "
                 "retrying the query at a lower resolution"
             )
-            message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
-        operator.require_answered(message)
+            message = self.call(lambda stub: run_query(stub, coarser, note=warn))
+        require_answered(message)
         if requested.questions:  # the results of analyses hold this warning
             for warning in extensions.analytics.warn_of_undefined(requested):
                 warn(warning)
@@ -660,8 +675,7 @@ class Client:
         while True:
             try:
                 async with operator.operations(OperatorHome(self.home)) as stub:
-                    async for message in stub.WatchRun(operations_pb2.RunRequest(run=last.id if last else id)):
-                        event = read_event(message)
+                    async for event in stub.WatchRun(operations_pb2.RunRequest(run=last.id if last else id)):
                         last, lost = event.run, None
                         if event.name.startswith(("round_", "run_", "watch_")):
                             notify()
@@ -750,7 +764,7 @@ def _load_submission(
     if source is None:
         raise ConfigError(
             f"{plan if isinstance(plan, str | os.PathLike) else 'the plan'}: model is missing",
-            hint=operator.MISSING_MODEL_HINT,
+            hint="pass --task FILE.py:NAME to build it, pass --model FILE, or set model in the plan",
         )
     return checked, _store_model(source, scratch)
 

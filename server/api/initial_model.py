@@ -21,7 +21,8 @@ from ...models.interchange.matching import match_checkpoint
 from ...models.interchange.schema import ModelSchema
 from ...models.modelfile import ModelFile, write_model
 from ...plan import Plan
-from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ...protos.v1 import operations_pb2
+from .stub import OperationsStub
 
 CONNECT_SECONDS = 60.0  # default wait for sites that are not connected
 POLL_SECONDS = 0.25
@@ -36,7 +37,7 @@ class _NoSchema(Exception):
 
 
 async def prepare_initial_model(
-    stub: operations_pb2_grpc.OperationsStub,
+    stub: OperationsStub,
     plan: Plan,
     source: Path,
     scratch: Path,
@@ -101,9 +102,7 @@ def _convert(
     return path
 
 
-async def _learn_schema(
-    stub: operations_pb2_grpc.OperationsStub, plan: Plan, seconds: float, warn: Warn
-) -> ModelSchema:
+async def _learn_schema(stub: OperationsStub, plan: Plan, seconds: float, warn: Warn) -> ModelSchema:
     worker = plan.split.worker if plan.split else ""
     fewest = await (_wait_for_worker(stub, worker, seconds) if worker else _wait_for_sites(stub, plan, seconds))
     schemas: dict[str, ModelSchema] = {}
@@ -147,11 +146,11 @@ def _parse_reply(reply: operations_pb2.SiteSchema) -> ModelSchema:
     return ModelSchema.from_json(reply.schema_json)
 
 
-async def _wait_for_worker(stub: operations_pb2_grpc.OperationsStub, worker: str, seconds: float) -> int:
+async def _wait_for_worker(stub: OperationsStub, worker: str, seconds: float) -> int:
     """Wait until the split worker is connected, and return the number of replies to expect."""
     deadline = time.monotonic() + seconds
     while True:
-        members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+        members = await stub.ListSites(operations_pb2.ListSitesRequest())
         connected = [member.connected for member in members if member.name == worker and member.state == "active"]
         if any(connected):
             return 1
@@ -160,11 +159,11 @@ async def _wait_for_worker(stub: operations_pb2_grpc.OperationsStub, worker: str
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _wait_for_sites(stub: operations_pb2_grpc.OperationsStub, plan: Plan, seconds: float) -> int:
+async def _wait_for_sites(stub: OperationsStub, plan: Plan, seconds: float) -> int:
     """Wait until most of the plan's smallest cohort is connected, or no more sites can come. Return its size."""
     deadline = time.monotonic() + seconds
     while True:
-        members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+        members = await stub.ListSites(operations_pb2.ListSitesRequest())
         sites = [member for member in members if member.role == "site" and member.state == "active"]
         sites = [site for site in sites if plan.cohort.admits(site.name)]
         offering = sum(site.connected and plan.task in site.tasks for site in sites)

@@ -1,160 +1,212 @@
-"""Convert the protobuf messages of the Operations service to the client's results.
-
-Heavy modules are imported on use, so that ``--help`` stays fast.
-"""
+"""The results of the Operations service that users do not see, and the public results that are built from them."""
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
-from dataclasses import fields
-from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Annotated, Any, TypeVar
+
+from pydantic import Field
 
 from ...core import extensions
 from ...core.class_names import parse_names
-from ...metrics.labels import list_site_averages
 from ...privacy.lineage import read_lineage
-from .privacy import combine_guarantees, describe_privacy, read_guarantees
+from ...protos.messages import PrivacyReport
+from .privacy import PrivacyLoss, combine_guarantees, describe_privacy, read_guarantees
 from .results import (
-    AmendedRun,
     AuditEntry,
-    Event,
     Member,
-    Notice,
     Participation,
     QueryResult,
     QuerySite,
     QuerySummary,
     Round,
     Run,
-    RunState,
     RunSummary,
     SiteCode,
     SiteShare,
-    describe_notices,
 )
 
-if TYPE_CHECKING:
-    from ...protos.v1 import operations_pb2
+MAX_CURVES = 6  # metrics in a reply; with names of 128 characters, ``Curves`` stays below the message size limit
+MAX_ROUNDS = 50  # per request for the sites' work
+
+R = TypeVar("R", RunSummary, Member, QuerySummary)
 
 
-def from_pb(kind: Any, message: Any, /, **converted: Any) -> Any:
-    """Build a result from the ``converted`` values and the other fields of the same name in a message."""
-    shared = [field.name for field in fields(kind) if field.name in message.DESCRIPTOR.fields_by_name]
-    return kind(**{name: getattr(message, name) for name in shared} | converted)
+@dataclass(frozen=True, kw_only=True)
+class RunDetails(RunSummary):
+    """A run without its rounds, which ``read_run`` adds."""
+
+    calibrated_rounds: int = 0  # see ``Run``
+    site_statuses: Mapping[str, str] = field(default_factory=dict)  # see ``SiteShare.status``
+    privacy_reports: Mapping[str, PrivacyReport] = field(default_factory=dict)  # by site
+    lineage_json: str = ""  # the runs that produced the initial model, and their guarantees
+    code: tuple[SiteCode, ...] = ()
+    labels_json: str = ""  # the class names
+    base_state: str = ""  # the fingerprints of the frozen base (``models/base_state.py``)
+    statement_sha256: str = ""  # the digest of the latest signed statement, which the next one names
 
 
-def read_summary(message: operations_pb2.Run) -> RunSummary:
-    """Convert a run, without its rounds."""
-    return from_pb(
-        RunSummary,
-        message,
-        state=cast("RunState", message.state),
-        created=message.created_unix_seconds,
-        best_sha256=message.best_sha256 or None,
-        plan=json.loads(message.plan_json or "{}"),
-        notices=tuple(Notice(**fields) for fields in describe_notices(message.notices)),
-    )
+@dataclass(frozen=True, kw_only=True)
+class MemberDetails(Member):
+    """A member with what the roster and a submission need."""
+
+    signing_key_hex: Annotated[str, Field(pattern="^([0-9a-f]{2})*$")] = ""
+    without_data: bool = False  # it had neither a task nor records when it last connected
+    is_split_worker: bool = False
+    tables_replaced: float = 0.0  # when a connected site last replaced or removed a table, by the server's clock
+
+    @property
+    def signing_key(self) -> bytes:
+        """The Ed25519 public key. Empty if the site does not take part in secure aggregation."""
+        return bytes.fromhex(self.signing_key_hex)
 
 
-def append_round(run: operations_pb2.Run, message: operations_pb2.Round) -> None:
-    """Add a round to a run. A large round arrives in several messages with the same number."""
-    if run.rounds and run.rounds[-1].number == message.number:
-        run.rounds[-1].MergeFrom(message)
-    else:
-        run.rounds.append(message)
+@dataclass(frozen=True, kw_only=True)
+class QueryDetails(QuerySummary):
+    """A query whose definition and results are still JSON, because only the analytics extension can read them."""
+
+    query_json: str = ""
+    answer_json: str = ""  # of its questions
+    results_json: str = ""  # of its analyses
+    sites: tuple[QuerySite, ...] = ()
+    progress: str = ""
+    purpose: str = ""  # from the submitter's signed statement, like the next
+    approval_reference: str = ""
 
 
-def read_run(message: operations_pb2.Run) -> Run:
-    """Convert a run from ``operator.show``, with its rounds."""
-    summary, guarantees = read_summary(message), read_guarantees(message)
-    accounts = [round.account_json for round in message.rounds]
-    completed = {round.number for round in message.rounds if round.state in ("committed", "evaluated")}
-    rounds = tuple(_read_round(one, completed, gossip=summary.plan["gossip"] is not None) for one in message.rounds)
+@dataclass(frozen=True, kw_only=True)
+class SiteProgress:
+    """A site's part in the current round.
+
+    Attributes:
+        state: While a response is due, "downloading", "training", "evaluating", "uploading", "waiting" (between those),
+            "working" (no activity was reported), "queued" (on its cluster) or "offline". Afterwards "done",
+            "rejected", "refused", "absent" or "late".
+        since: The start of the activity, or 0 in other states.
+        awaited: Whether the server still waits for this site.
+    """
+
+    site: str
+    state: str
+    since: float = 0.0
+    awaited: bool = False
+
+
+@dataclass(kw_only=True)
+class RunProgress:
+    """A run's current round. Times are by the server's clock, which reads ``time``."""
+
+    run: RunDetails
+    time: float
+    round: int = 0  # the latest one
+    round_state: str = ""
+    started: float = 0.0
+    finished: float = 0.0
+    phase: str = ""  # in which the server waits for sites; empty while it aggregates, and unless the run is running
+    num_accepted: int = 0  # of the responses in that phase
+    target: int = 0  # the number that closes it at once
+    quorum: int = 0  # 0 if not known
+    seconds_left: float | None = None  # until the phase's time limit
+    sites: tuple[SiteProgress, ...] = ()
+    timed_round: int = 0  # the latest round for which a site has reported its activities
+    revision: str = ""  # changes whenever the server's history may have changed
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunFigures:
+    """What a table of runs shows. ``best`` is the plan's metric of the best model, or else in the best round."""
+
+    id: str
+    plan: Mapping[str, Any]
+    best: float | None
+    best_error: float  # the standard error of its privacy noise
+    loss: PrivacyLoss
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tally:
+    """A site's participations with the same phase and verdict. Those that the rule excluded have their own tally."""
+
+    count: int
+    latest_round: int
+    latest: Participation  # without metrics
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteTotals:
+    """A site's totals over a run."""
+
+    site: str
+    status: str
+    tallies: tuple[Tally, ...]
+    traffic: tuple[int, int] | None  # the bytes that it has downloaded and uploaded, if any were recorded
+    num_counted: int  # the completed rounds that aggregated its update
+    num_rounds: int  # all completed rounds
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteWork:
+    """A participation with the kind, start and end (or 0) of each activity, as the site has reported them."""
+
+    round: int
+    participation: Participation
+    activities: tuple[tuple[str, float, float], ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditPage:
+    """Entries of the audit log, newest first, and the number and digest of the newest one in the whole log."""
+
+    entries: tuple[AuditEntry, ...]
+    next: int  # ``AuditRequest.before`` for the next page, or 0 at the end
+    head: int
+    head_sha256: str
+
+
+def narrow(kind: type[R], details: R) -> R:
+    """Return a result without the fields that a subclass of ``kind`` adds."""
+    return kind(**{one.name: getattr(details, one.name) for one in fields(kind)})
+
+
+def read_run(run: RunDetails, rounds: Sequence[Round] = ()) -> Run:
+    """Combine a run with its rounds."""
+    work = [(part.site, part.phase, part.verdict, one.number) for one in rounds for part in one.participations]
+    guarantees = read_guarantees(run.privacy_reports, work)
+    accounts = [json.dumps(one.account) for one in rounds if one.account]
+    # Only the evaluations of a tabular run have its class names.
+    evaluated = next((tuple(one.pooled.get("labels", ())) for one in reversed(rounds) if one.pooled), ())
     return Run(
-        **vars(summary),
-        calibrated_rounds=message.calibrated_rounds or None,
-        privacy=describe_privacy(summary.plan, accounts, guarantees, message.calibrated_rounds, message.lineage_json),
+        **vars(narrow(RunSummary, run)),
+        calibrated_rounds=run.calibrated_rounds or None,
+        privacy=describe_privacy(run.plan, accounts, guarantees, run.calibrated_rounds, run.lineage_json),
         privacy_by_site=guarantees,
-        earlier_runs=read_lineage(message.lineage_json).runs,
-        combined_privacy_by_site=combine_guarantees(message.lineage_json, guarantees),
-        rounds=rounds,
-        sites=_count_shares(rounds, message.site_statuses),
-        code=tuple(SiteCode(**entry) for entry in json.loads(message.code_json or "[]")),
-        labels=parse_names(message.labels_json) or _read_evaluated_labels(rounds),
+        earlier_runs=read_lineage(run.lineage_json).runs,
+        combined_privacy_by_site=combine_guarantees(run.lineage_json, guarantees),
+        rounds=tuple(rounds),
+        sites=_count_shares(rounds, run.site_statuses),
+        code=run.code,
+        labels=parse_names(run.labels_json) or evaluated,
     )
 
 
-def _read_evaluated_labels(rounds: Sequence[Round]) -> tuple[str, ...]:
-    """Return the class names of a tabular run, which only its evaluations have."""
-    return next((tuple(one.pooled.get("labels", ())) for one in reversed(rounds) if one.pooled), ())
-
-
-def read_amended(message: operations_pb2.AmendRunReply) -> AmendedRun:
-    """Convert the reply to an amendment."""
-    (notice,) = describe_notices([message.notice])
-    return AmendedRun(**vars(read_summary(message.run)), amendment=Notice(**notice))
-
-
-def read_event(message: operations_pb2.RunEvent) -> Event:
-    """Convert an event."""
-    return from_pb(
-        Event, message, time=message.unix_seconds, metrics=dict(message.metrics), run=read_summary(message.run)
-    )
-
-
-def read_member(message: operations_pb2.Site) -> Member:
-    """Convert a site or an operator."""
-    from ...privacy.secagg.crypto.signing import site_id
-
-    return from_pb(
-        Member,
-        message,
-        last_seen=message.last_seen_unix_seconds,
-        certificate_expires=message.certificate_expires_unix_seconds,
-        tasks=tuple(message.tasks),
-        signing_key_id=site_id(message.signing_key).hex() if message.signing_key else "",
-    )
-
-
-def read_audit_entry(message: operations_pb2.AuditEntry) -> AuditEntry:
-    """Convert an entry of the audit log."""
-    fields = {"truncated": f"{message.fields_json}…"} if message.truncated else json.loads(message.fields_json)
-    fields.pop("actor", None)
-    return from_pb(AuditEntry, message, time=message.unix_seconds, fields=fields)
-
-
-def read_query_summary(message: operations_pb2.Query) -> QuerySummary:
-    """Convert a query, without its definition, results and participants."""
-    return from_pb(
-        QuerySummary, message, created=message.created_unix_seconds, finished=message.finished_unix_seconds or None
-    )
-
-
-def parse_results(message: operations_pb2.Query) -> extensions.analytics.Results:
-    """Return the results of an answered query's analyses, with the query, its purpose and its date."""
-    origin = {
-        "query_json": message.query_json,
-        "purpose": message.purpose,
-        "approval_reference": message.approval_reference,
-        "finished": message.finished_unix_seconds,
-    }
-    return extensions.analytics.Results.model_validate_json("".join(message.results_json)).model_copy(update=origin)
-
-
-def read_query(message: operations_pb2.Query) -> QueryResult:
-    """Convert a query from ``operator.show_query``."""
+def read_query(query: QueryDetails) -> QueryResult:
+    """Parse a query and its results."""
+    analytics, answers, results = extensions.analytics, None, None
+    if query.answer_json:
+        answers = analytics.read_misfit_counts(analytics.Answers.from_json(query.answer_json))
+    if query.results_json:
+        origin = {key: getattr(query, key) for key in ("query_json", "purpose", "approval_reference", "finished")}
+        results = analytics.Results.model_validate_json(query.results_json).model_copy(update=origin)
     return QueryResult(
-        **vars(read_query_summary(message)),
-        query=json.loads(message.query_json),
-        answers=extensions.analytics.read_misfit_counts(extensions.analytics.Answers.from_json(message.answer_json))
-        if message.answer_json
-        else None,
-        sites=tuple(QuerySite(site=s.site, verdict=s.verdict, code=s.code, reason=s.reason) for s in message.sites),
-        results=parse_results(message) if message.results_json else None,
-        progress=message.progress,
+        **vars(narrow(QuerySummary, query)),
+        query=json.loads(query.query_json),
+        answers=answers,
+        sites=query.sites,
+        results=results,
+        progress=query.progress,
     )
 
 
@@ -178,42 +230,3 @@ def _count_shares(rounds: Sequence[Round], statuses: Mapping[str, str]) -> tuple
         )
         for site in sorted({*statuses, *(part.site for part in parts)})
     )
-
-
-def _read_round(message: operations_pb2.Round, completed: Container[int], *, gossip: bool) -> Round:
-    pooled = json.loads(message.pooled_json) if message.pooled_json else None
-    return from_pb(
-        Round,
-        message,
-        model_sha256=message.model_sha256 or None,
-        num_deliveries=message.num_deliveries if gossip else None,
-        num_models=message.num_models if gossip else None,
-        started=message.started_unix_seconds,
-        finished=message.finished_unix_seconds or None,
-        training_metrics=dict(message.training_metrics),
-        evaluation_metrics=dict(message.evaluation_metrics),
-        account=json.loads(message.account_json) if message.account_json else None,
-        participations=tuple(_read_participation(part, completed) for part in message.participations),
-        site_averages=list_site_averages(message.evaluation_metrics, pooled),
-        pooled=pooled,
-    )
-
-
-def _read_participation(message: operations_pb2.Participation, completed: Container[int]) -> Participation:
-    return from_pb(
-        Participation,
-        message,
-        phase=_name_phase(message.phase),
-        metrics=dict(message.metrics),
-        weight=message.weight if message.HasField("weight") else None,
-        score=message.score if message.HasField("score") else None,
-        seal=message.seal or None,
-        counted_in=message.counted_in if message.counted_in in completed else None,
-    )
-
-
-@cache
-def _name_phase(number: int) -> str:
-    from ...protos.v1 import common_pb2
-
-    return common_pb2.Phase.Name(number).removeprefix("PHASE_").lower()

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, fields
 from decimal import ROUND_CEILING, Context
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 from ...planning.privacy_statement import SEVERAL_SITES, describe_planned_site_level, describe_targets
 from ...privacy.accounting.run_account import read_account
 from ...privacy.accounting.several_sites import bound_several_sites
 from ...privacy.guarantee import Guarantee, Unit, find_weakest
 from ...privacy.lineage import read_lineage
+
+if TYPE_CHECKING:
+    from ...protos.messages import PrivacyReport
 
 MAX_NAMED = 10  # site names listed in a privacy statement
 
@@ -30,38 +33,31 @@ class PrivacyLoss:
     note: str = ""
 
 
-def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
-    """Return each site's differential privacy guarantee from a ``Run`` message that includes its rounds.
+def read_guarantees(
+    reports: Mapping[str, PrivacyReport], work: Collection[tuple[str, str, str, int]]
+) -> dict[str, Guarantee | None]:
+    """Return each site's differential privacy guarantee.
 
     A site maps to None if the server accepted work from it that its latest report does not cover, or if it has
     no report and the server received work that was late or rejected.
-    """
-    from ...protos.v1.common_pb2 import PHASE_EVALUATE, PHASE_PREPARE, PHASE_TRAIN
 
-    reports = run.privacy_reports
+    Args:
+        reports: The latest report of each site.
+        work: The site, phase, verdict and round of the run's participations. The latest of each kind is enough.
+    """
     guarantees: dict[str, Guarantee | None] = {
-        site: Guarantee(
-            training_epsilon=report.training_epsilon,
-            held_out_epsilon=report.held_out_epsilon if report.HasField("held_out_epsilon") else None,
-            delta=report.delta,
-            disjoint=report.disjoint,
-            unit=report.unit or "example",
-            colluders=report.colluders if report.HasField("colluders") else None,
-            unmasked_epsilon=report.unmasked_epsilon if report.HasField("colluders") else None,
-        )
+        site: Guarantee(**{key.name: getattr(report, key.name) for key in fields(Guarantee)})
         for site, report in reports.items()
     }
-    parts = [(round.number, part) for round in run.rounds for part in round.participations] if reports else []
-    # Asynchronous secure aggregation trains in PREPARE and uploads later. The privacy loss belongs to the former.
-    training = PHASE_PREPARE if any(part.phase == PHASE_PREPARE for _, part in parts) else PHASE_TRAIN
-    for number, part in parts:
-        if part.verdict == "accepted" and part.phase in (training, PHASE_EVALUATE):
-            report = reports.get(part.site)
-            current = report is not None and report.round >= number
-            if not current or (part.phase == PHASE_EVALUATE and not report.HasField("held_out_epsilon")):
-                guarantees[part.site] = None
-        elif part.verdict in ("late", "rejected"):
-            guarantees.setdefault(part.site, None)
+    # Asynchronous secure aggregation trains in "prepare" and uploads later. The privacy loss belongs to the former.
+    training = "prepare" if any(phase == "prepare" for _, phase, _, _ in work) else "train"
+    for site, phase, verdict, number in work if reports else ():
+        if verdict == "accepted" and phase in (training, "evaluate"):
+            report = reports.get(site)
+            if report is None or report.round < number or (phase == "evaluate" and report.held_out_epsilon is None):
+                guarantees[site] = None
+        elif verdict in ("late", "rejected"):
+            guarantees.setdefault(site, None)
     return dict(sorted(guarantees.items()))
 
 
@@ -79,7 +75,7 @@ def describe_privacy(
         accounts: Site-level privacy account of each round, "" if its model has no noise.
         guarantees: Result of ``read_guarantees``.
         calibrated_rounds: Rounds over which a target ε is spread, if the run was extended.
-        lineage_json: The runs that produced the initial model, as in the ``Run`` message.
+        lineage_json: The runs that produced the initial model, as in ``RunDetails``.
     """
     records = _describe_ledgers(guarantees or {}) or describe_targets(plan, calibrated_rounds or plan["rounds"])
     site_level = _describe_site_level(plan, accounts)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import secrets
 import time
 from collections.abc import Collection
@@ -29,8 +28,8 @@ from ...privacy.submitters.statements import (
     sign_statement,
 )
 from ...protos.v1 import operations_pb2
-from ...protos.v1.operations_pb2_grpc import OperationsStub
 from .credentials import OperatorHome
+from .stub import OperationsStub
 
 
 class Signer:
@@ -47,7 +46,7 @@ class Signer:
         from ...planning.resolver import resolve  # slow to import
 
         listed = await self._stub.ListSites(operations_pb2.ListSitesRequest())
-        active = [one for one in listed.sites if (one.role, one.state) == ("site", "active")]
+        active = [one for one in listed if (one.role, one.state) == ("site", "active")]
         names = [one.name for one in active if not one.without_data]
         study, plan = secrets.token_hex(6), None
         with suppress(ConfigError):  # the server explains the error, or has a plugin that this machine lacks
@@ -74,7 +73,7 @@ class Signer:
             return b""
         sealed_key = None
         added = request.add_sites if isinstance(request, AmendRequest) else ()
-        if added and (mode := MODES.get(json.loads(shown.plan_json)["protection"])) and mode.hides_model:
+        if added and (mode := MODES.get(shown.plan["protection"])) and mode.hides_model:
             sealed_key = await extensions.homomorphic.share_run_key(self._home, self._stub, shown.id, added)
         return self._sign(request, shown.id, previous=shown.statement_sha256, sealed_key=sealed_key)
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import grpc
 
-from ... import __version__
 from ...core.class_names import format_names
 from ...core.files import sha256_file
 from ...errors import ConfigError, ConnectionFailed, CorruptTransfer
@@ -19,32 +18,22 @@ from ...models.layout import Layout
 from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
-from ...protos.chunks import serialise_upload
 from ...protos.link import find_estimate
 from ...protos.status import from_rpc_error
 from ...protos.striping import open_upload
-from ...protos.v1 import operations_pb2, operations_pb2_grpc
-from .credentials import OperatorHome
+from ...protos.v1 import operations_pb2
+from .messages import RunDetails
 from .signing import Signer
+from .stub import OperationsStub
 
-SUBMIT_RUN = "/foedus.v1.Operations/SubmitRun"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
 MIN_STRIPED_BYTES = 16 << 20  # a smaller model is sent before further connections would be ready
 
 
-class ChannelStub(operations_pb2_grpc.OperationsStub):
-    """A stub that keeps its channel, so that a large submission can be striped, and that signs as ``home``."""
-
-    def __init__(self, channel: grpc.aio.Channel, home: OperatorHome) -> None:
-        super().__init__(channel)  # type: ignore[no-untyped-call]  # generated code
-        self.channel, self.home = channel, home
-        self.SubmitRun = channel.stream_unary(SUBMIT_RUN, serialise_upload, operations_pb2.Run.FromString)
-
-
-def find_signer(stub: operations_pb2_grpc.OperationsStub) -> Signer | None:
+def find_signer(stub: OperationsStub) -> Signer | None:
     """Return the signer of a connection. A stub that a program made by itself has none, and sends unsigned requests."""
-    return Signer(stub.home, stub) if isinstance(stub, ChannelStub) else None
+    return Signer(stub.home, stub) if stub.home else None
 
 
 def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
@@ -54,9 +43,7 @@ def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
     return plan.model_dump_json(exclude={"model"}), stated
 
 
-async def upload_submission(
-    stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, *, tabular_json: str = ""
-) -> operations_pb2.Run:
+async def upload_submission(stub: OperationsStub, plan: Plan, model: Path, *, tabular_json: str = "") -> RunDetails:
     """Submit a plan with the model file ``model``, and return the new run."""
     file = await asyncio.to_thread(ModelFile.open, model)
     if not file.layout.labels and not file.layout.base_state:
@@ -66,9 +53,7 @@ async def upload_submission(
         return await _upload(stub, plan, plain, file.layout, tabular_json)
 
 
-async def _upload(
-    stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, layout: Layout, tabular_json: str
-) -> operations_pb2.Run:
+async def _upload(stub: OperationsStub, plan: Plan, model: Path, layout: Layout, tabular_json: str) -> RunDetails:
     size = model.stat().st_size
     sha256 = await asyncio.to_thread(sha256_file, model)
     plan_json, stated = serialise_plan(plan)
@@ -84,7 +69,6 @@ async def _upload(
             tabular_json=tabular_json,
             labels_json=format_names(layout.labels),
             base_state=layout.base_state,
-            version=__version__,
         )
     )
     try:
@@ -100,11 +84,9 @@ async def _upload(
         raise
 
 
-async def _send(
-    stub: operations_pb2_grpc.OperationsStub, header: operations_pb2.SubmitMessage, model: Path
-) -> operations_pb2.Run:
+async def _send(stub: OperationsStub, header: operations_pb2.SubmitMessage, model: Path) -> RunDetails:
     size = header.header.model_bytes
-    channel = stub.channel if isinstance(stub, ChannelStub) and size >= MIN_STRIPED_BYTES else None
+    channel = stub.channel if stub.home and size >= MIN_STRIPED_BYTES else None
     if channel is not None:
         await _measure_round_trip(channel)
 
@@ -118,20 +100,19 @@ async def _send(
         async def messages() -> AsyncIterator[operations_pb2.SubmitMessage | bytes]:
             yield header
             async for message in sender.messages():
-                yield message if isinstance(stub, ChannelStub) else operations_pb2.SubmitMessage.FromString(message)
+                yield message
 
         sender.start(0)
-        call = stub.SubmitRun(messages(), metadata=sender.metadata)
-        sender.abort = call.cancel
+        reply = stub.SubmitRun(messages(), metadata=sender.metadata)
+        sender.abort = reply.call.cancel
         try:
-            run: operations_pb2.Run = await call
+            return await reply
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
             if sender.read_error is not None:
                 raise ConfigError(f"{model} cannot be read: {sender.read_error.strerror}") from None
             raise ConnectionFailed("a connection broke during the model's upload", hint="submit it again") from None
-    return run
 
 
 async def _measure_round_trip(channel: grpc.aio.Channel) -> None:

@@ -91,7 +91,7 @@ def _check_names(home: OperatorHome, requests: Sequence[InviteRequest]) -> None:
     if count > 1:
         raise ConfigError(f"{name!r:.70} is named twice", hint="give each member a name of its own")
     federation = read_identity(home.read_certificate()).federation
-    members = ask(home.folder, lambda stub: stub.ListSites(ListSitesRequest())).sites
+    members = ask(home.folder, lambda stub: stub.ListSites(ListSitesRequest()))
     joined = {(one.role, one.name) for one in members if one.state not in (MemberState.INVITED, MemberState.REVOKED)}
     for request in requests:
         member = Identity(federation, "site" if request.role == "site" else "operator", request.name)

@@ -247,7 +247,7 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     if current is None:
         raise NotFound("no roster has been published", hint=f"create one with 'foedus roster sign'; {own_key}")
     echo(own_key, err=True)
-    sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
+    sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest()))
     federation = read_identity(OperatorHome(operator).read_certificate()).federation
     claims = parse_claims(federation, sites)
     own = public_roster_key(file, OperatorHome(operator))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...core.output import escape
 from ...errors import RunStateError
-from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ...protos.v1 import operations_pb2
+from ..api.messages import MemberDetails
+from ..api.stub import OperationsStub
 from ..storage.members import LOCAL_ORIGIN, MemberState, OperatorRole
 
 
@@ -20,8 +22,8 @@ class Admission:
         left_out: They have not joined, or go on waiting.
     """
 
-    admitted: tuple[operations_pb2.Site, ...] = ()
-    left_out: tuple[operations_pb2.Site, ...] = ()
+    admitted: tuple[MemberDetails, ...] = ()
+    left_out: tuple[MemberDetails, ...] = ()
 
     def format(self) -> str:
         """Format the admission for review before signing."""
@@ -31,12 +33,12 @@ class Admission:
             lines.append(f"Signing admits {', '.join(names)}.")
         return "\n".join(map(escape, lines))
 
-    async def approve(self, stub: operations_pb2_grpc.OperationsStub) -> None:
+    async def approve(self, stub: OperationsStub) -> None:
         """Approve the admitted members, or raise RunStateError if one has changed during the review."""
         if not self.admitted:
             return
-        reply = await stub.ListSites(operations_pb2.ListSitesRequest())
-        current = {_identify(one) for one in reply.sites if one.state in (MemberState.PENDING, MemberState.ACTIVE)}
+        members = await stub.ListSites(operations_pb2.ListSitesRequest())
+        current = {_identify(one) for one in members if one.state in (MemberState.PENDING, MemberState.ACTIVE)}
         for member in self.admitted:
             if _identify(member) not in current:
                 raise RunStateError(
@@ -49,28 +51,24 @@ class Admission:
             )
 
 
-def draft_admission(
-    members: Iterable[operations_pb2.Site], *, admit: bool
-) -> tuple[Admission, list[operations_pb2.Site]]:
+def draft_admission(members: Iterable[MemberDetails], *, admit: bool) -> tuple[Admission, list[MemberDetails]]:
     """Return the admission, and the server's list of members as it will be afterwards."""
     admitted, left_out, after = [], [], []
-    for reported in members:
-        member = operations_pb2.Site()
-        member.CopyFrom(reported)
-        after.append(member)
-        if admit and _can_be_reviewed(member):
-            member.state = MemberState.ACTIVE
-            admitted.append(member)
+    for member in members:
+        is_admitted = admit and _can_be_reviewed(member)
+        after.append(replace(member, state=MemberState.ACTIVE) if is_admitted else member)
+        if is_admitted:
+            admitted.append(after[-1])
         elif member.state in (MemberState.INVITED, MemberState.PENDING):
             left_out.append(member)
     return Admission(tuple(admitted), tuple(left_out)), after
 
 
-def _identify(member: operations_pb2.Site) -> tuple[object, ...]:
+def _identify(member: MemberDetails) -> tuple[object, ...]:
     return member.name, member.role, member.operator_role, member.key_sha256, member.signing_key
 
 
-def _can_be_reviewed(member: operations_pb2.Site) -> bool:
+def _can_be_reviewed(member: MemberDetails) -> bool:
     """Return whether a member waits and will be in the draft. Nobody is admitted whose fingerprint is not shown."""
     if member.state != MemberState.PENDING:
         return False
@@ -81,7 +79,7 @@ def _can_be_reviewed(member: operations_pb2.Site) -> bool:
     return bool(member.origin != LOCAL_ORIGIN)
 
 
-def _explain_absence(member: operations_pb2.Site) -> str:
+def _explain_absence(member: MemberDetails) -> str:
     if member.state == MemberState.INVITED:
         return f"{member.name} has not joined yet, and is left out until you sign again."
     command = f"foedus server sites approve {member.name}"

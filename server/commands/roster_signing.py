@@ -27,10 +27,11 @@ from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.submitters.members import MemberRoster, Role, RosterMember, create_member_roster
 from ...privacy.submitters.roster import SubmitterRoster, create_submitter_roster
 from ...protos.address import is_loopback
-from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ...protos.v1 import operations_pb2
 from ..api.credentials import OperatorHome
 from ..api.known_members import read_known_members, read_pinned_roster_key
-from ..api.versions import require_same_version
+from ..api.messages import MemberDetails
+from ..api.stub import OperationsStub, require_same_version
 from ..config import ServerHome
 from ..storage.members import MemberState
 from .roster_admission import Admission, draft_admission
@@ -177,15 +178,13 @@ class Draft:
         return after is not None and (before.candidates, before.selection) != (after.candidates, after.selection)
 
 
-async def draft(
-    stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, operator_key: bytes, *, admit: bool = False
-) -> Draft:
+async def draft(stub: OperationsStub, home: OperatorHome, operator_key: bytes, *, admit: bool = False) -> Draft:
     """Draft the next roster with ``compare``. With ``admit``, it includes the members that wait for approval."""
     await require_same_version(stub)
     federation = read_identity(home.read_certificate()).federation
     published = await fetch_published(stub)
-    reply = await stub.ListSites(operations_pb2.ListSitesRequest())
-    admission, sites = draft_admission(reply.sites, admit=admit)
+    listed = await stub.ListSites(operations_pb2.ListSitesRequest())
+    admission, sites = draft_admission(listed, admit=admit)
     members = published.signed_members(operator_key, federation)
     # The operator's own copy counts too, so that the server cannot reset the roles by withholding the list.
     lists = filter(None, (members, read_known_members(home, operator_key, federation)))
@@ -247,12 +246,12 @@ def add_committee(
     return replace(drawn, committee=proposal)
 
 
-async def show(stub: operations_pb2_grpc.OperationsStub) -> Roster | None:
+async def show(stub: OperationsStub) -> Roster | None:
     """Fetch the current roster, if any, without verifying its signature. Raise ProtocolError if it is malformed."""
     return (await fetch_published(stub)).roster
 
 
-async def fetch_published(stub: operations_pb2_grpc.OperationsStub) -> Published:
+async def fetch_published(stub: OperationsStub) -> Published:
     """Fetch the current roster and the lists beside it without verifying them, or raise ProtocolError."""
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
     if len(reply.server_signing_key) != KEY_BYTES:
@@ -280,7 +279,7 @@ def sign_members(drawn: Draft, key: Ed25519PrivateKey) -> MemberRoster:
     return create_member_roster(key, sign_draft(drawn, key)[0], drawn.members)
 
 
-async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: Ed25519PrivateKey) -> Roster:
+async def publish(stub: OperationsStub, drawn: Draft, key: Ed25519PrivateKey) -> Roster:
     """Sign and publish a draft. Signing is deterministic, so the call is safe to retry.
 
     Raises:
@@ -303,7 +302,7 @@ async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: E
 def compare(
     federation: str,
     operator_key: bytes,
-    sites: Iterable[operations_pb2.Site],
+    sites: Iterable[MemberDetails],
     published: Roster | None,
     previous: MemberRoster | None = None,
 ) -> Draft:
@@ -355,7 +354,7 @@ def _mark_change(entry: DraftEntry) -> DraftEntry:
     return replace(entry, change="")
 
 
-def _read_role(site: operations_pb2.Site) -> Role:
+def _read_role(site: MemberDetails) -> Role:
     if site.is_split_worker:
         return Role.SPLIT_WORKER
     if site.without_data:
@@ -363,7 +362,7 @@ def _read_role(site: operations_pb2.Site) -> Role:
     return Role.SITE
 
 
-def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[ReportedSite]:
+def parse_claims(federation: str, sites: Iterable[MemberDetails]) -> list[ReportedSite]:
     """Validate the sites in the server's member list, and return them sorted by name.
 
     Raises:

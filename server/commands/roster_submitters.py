@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from ...core.output import table
 from ...errors import ConfigError, ProtocolError
 from ...privacy.pki.identity import is_name
-from ...protos.v1 import operations_pb2
+from ..api.messages import MemberDetails
 from ..storage.members import LOCAL_ORIGIN, MemberState, OperatorRole
 
 
@@ -56,7 +56,7 @@ class SubmitterDraft:
         return "\n".join(lines)
 
 
-def draft_submitters(members: Iterable[operations_pb2.Site], before: Mapping[str, str]) -> SubmitterDraft:
+def draft_submitters(members: Iterable[MemberDetails], before: Mapping[str, str]) -> SubmitterDraft:
     """Propose the active administrators and researchers who made their own keys or are already listed.
 
     Raises:

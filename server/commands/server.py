@@ -339,10 +339,9 @@ def _describe_state(member: Member) -> str:
 def set_role(name: str, role: str, operator: Path, as_json: bool) -> None:
     """Change the role of the user NAME, with immediate effect."""
     from ...protos.v1 import operations_pb2
-    from ..api.messages import read_member
 
     request = operations_pb2.ChangeSiteRequest(name=name, action="set_role", role="operator", operator_role=role)
-    member = read_member(ask_server(operator, lambda stub: stub.ChangeSite(request)))
+    member = ask_server(operator, lambda stub: stub.ChangeSite(request))
     emit(asdict(member), f"{member.name} has the role {member.operator_role}", as_json=as_json)
 
 
@@ -355,14 +354,13 @@ def _add_action_command(action: str, text: str) -> None:
     @json_option
     def command(name: str, as_operator: bool, yes: bool, operator: Path, as_json: bool) -> None:
         from ...protos.v1 import operations_pb2
-        from ..api.messages import read_member
 
         if action == "revoke" and not yes:
             click.confirm(
                 f"{name} will be disconnected and will need a new invitation. Revoke it?", abort=True, err=True
             )
         request = operations_pb2.ChangeSiteRequest(name=name, action=action, role="operator" if as_operator else "site")
-        site = read_member(ask_server(operator, lambda stub: stub.ChangeSite(request)))
+        site = ask_server(operator, lambda stub: stub.ChangeSite(request))
         renewal = "; it may renew its expired certificate once, within a day" * (site.renewal == "approved")
         emit(asdict(site), f"{site.name} is {site.state}{renewal}", as_json=as_json)
 

@@ -6,7 +6,6 @@ import math
 
 from ...plan import Plan
 from ...privacy.lineage import UNPROTECTED, Lineage, read_lineage
-from ...protos.v1 import operations_pb2
 from ..api.privacy import describe_runs, read_guarantees, read_site_level
 from ..federation import Federation
 from ..storage.noise import load_accounts
@@ -20,15 +19,8 @@ def trace_lineage(fed: Federation, sha256: str) -> Lineage:
     if (run := find_producer(store, sha256)) is None:
         return Lineage()
     work, reports = list_latest_work(store, run), load_reports(store, run)
-    rounds = [
-        operations_pb2.Round(
-            number=number,
-            participations=[operations_pb2.Participation(site=site, phase=f"PHASE_{phase.upper()}", verdict=status)],
-        )
-        for site, phase, status, number in work
-    ]
     unreported = None if fed.runs.find(run).plan.example_privacy else UNPROTECTED
-    guarantees = read_guarantees(operations_pb2.Run(privacy_reports=reports, rounds=rounds))
+    guarantees = read_guarantees(reports, work)
     guarantees |= {site: unreported for site, _, status, _ in work if status == "accepted" and site not in reports}
     return read_lineage(load_lineage(store, run)).extend(run, guarantees, read_site_level(load_accounts(store, run)))
 

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
+from dataclasses import replace
 
 from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
-from ...core import extensions
-from ...core.class_names import format_names
 from ...errors import AccessDenied, ConfigError, Draining, NotFound, RunStateError
 from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
-from ...privacy.submitters.statements import QueryRequest
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
-from ...protos.versions import require_compatible
+from ..api import results
+from ..api.messages import MemberDetails, QueryDetails, RunDetails
 from ..federation import Federation
+from ..monitoring.events import RunEvent
 from ..notices import check_metric
 from ..protection.committee.lost_members import release_replaced
 from ..rounds.suspension import disconnect_site
@@ -27,10 +27,8 @@ from ..runs import RunManager
 from ..storage.bases import fetch_model, list_portable_parts
 from ..storage.deletion import delete_run, measure_files
 from ..storage.members import MemberState, OperatorRole
-from ..storage.privacy_reports import load_lineage, load_reports
 from ..storage.queries import StoredQuery
 from ..storage.records import Run, RunState
-from ..studies.code import describe_code
 from ..studies.proposals import repeat_proposals
 from ..whole_digests import map_to_whole_digests
 from . import views
@@ -40,6 +38,7 @@ from .authority import Authority
 from .extension import Extension, extend_run
 from .history import HistoryMethods
 from .permissions import PAUSED_BY_ADMINISTRATOR, owns_query, require_resumable
+from .results import send_result, stream_results
 from .review import review_run
 from .schemas import collect_schemas
 from .signatures import read_signature
@@ -47,12 +46,8 @@ from .submission import receive_submission
 from .transfer import Source, read_chunks, read_source
 
 ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)  # names of the events that end a run
+MAX_LISTED_QUERIES = 500
 MAX_INVITATION_SECONDS = 30 * 86_400.0
-
-
-def _require_version(version: str) -> None:
-    """Refuse a request that a client of another minor version has planned or signed. It may still read and stop."""
-    require_compatible("this client", version, "the server")
 
 
 class OperationsService(HistoryMethods):
@@ -73,9 +68,10 @@ class OperationsService(HistoryMethods):
 
     # Runs
 
+    @send_result
     async def SubmitRun(
         self, request_iterator: AsyncIterator[operations_pb2.SubmitMessage], context: Context
-    ) -> operations_pb2.Run:
+    ) -> RunDetails:
         """Receive a plan and its initial model, and start the run."""
         if self.draining:
             raise Draining(
@@ -84,17 +80,16 @@ class OperationsService(HistoryMethods):
         run = await receive_submission(self._fed, request_iterator, read_source(context), caller.get().name)
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
-        return views.run_to_pb(self._fed, run)
+        return RunDetails(**vars(views.summarise_run(self._fed, run)), calibrated_rounds=run.calibrated_rounds)
 
+    @stream_results
     async def ReviewRun(
         self, request: operations_pb2.ReviewRunRequest, context: Context
-    ) -> AsyncIterator[operations_pb2.RunReview]:
-        """Stream the sites' reviews of a plan, without submitting it."""
-        _require_version(request.version)
+    ) -> AsyncGenerator[results.RunReview, None]:
+        """Return the sites' reviews of a plan, without submitting it."""
         if self.draining:
             raise Draining("the server is draining (shutting down)", hint="repeat the dry run after the restart")
-        for message in await review_run(self._fed, request):
-            yield message
+        yield await review_run(self._fed, request)
 
     async def DescribeTask(
         self, request: operations_pb2.DescribeTaskRequest, context: Context
@@ -104,45 +99,37 @@ class OperationsService(HistoryMethods):
             async for reply in replies:
                 yield reply
 
-    async def ListRuns(self, request: operations_pb2.ListRunsRequest, context: Context) -> operations_pb2.ListRunsReply:
-        """List all runs, oldest first. Plans and notices are omitted so that thousands of runs fit in one message."""
-        runs = [views.run_to_pb(self._fed, run) for run in self._fed.runs.all()]
-        for run in runs:
-            run.ClearField("plan_json")
-            run.ClearField("notices")
-        return operations_pb2.ListRunsReply(runs=runs)
+    @stream_results
+    async def ListRuns(
+        self, request: operations_pb2.ListRunsRequest, context: Context
+    ) -> AsyncGenerator[list[results.RunSummary], None]:
+        """List all runs, oldest first, without their plans and notices."""
+        yield [views.summarise_run(self._fed, run, brief=True) for run in self._fed.runs.all()]
 
-    async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.Run:
-        """Return a run with the statuses and privacy reports of its sites, and the digests of whole model files."""
-        record = self._fed.runs.find_listed(request.run)
-        run = views.run_to_pb(self._fed, record)
-        run.site_statuses.update(views.map_site_statuses(self._fed, record))
-        digests = run.initial_sha256, run.last_sha256, run.best_sha256
+    @stream_results
+    async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> AsyncGenerator[RunDetails, None]:
+        """Return a run with the digests of its whole model files."""
+        run = views.describe_run(self._fed, self._fed.runs.find_listed(request.run))
+        digests = run.initial_sha256, run.last_sha256, run.best_sha256 or ""
         whole = await map_to_whole_digests(self._fed, run.id, digests)
-        run.initial_sha256, run.last_sha256, run.best_sha256 = (whole.get(sha256, sha256) for sha256 in digests)
-        if chain := self._fed.signatures.chain(run.id):
-            run.statement_sha256 = chain[-1].digest
-        run.labels_json = format_names(self._fed.studies.find_labels(run.id))
-        run.code_json = describe_code(self._fed, record)
-        run.base_state = self._fed.studies.find_base_state(run.id)
-        run.lineage_json = load_lineage(self._fed.runs.store, run.id)
-        run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
-        return run
+        initial, last, best = (whole.get(sha256, sha256) for sha256 in digests)
+        yield replace(run, initial_sha256=initial, last_sha256=last, best_sha256=best or None)
 
+    @stream_results
     async def ListRounds(
         self, request: operations_pb2.RunRequest, context: Context
-    ) -> AsyncIterator[operations_pb2.Round]:
+    ) -> AsyncGenerator[results.Round, None]:
         """Stream a run's rounds with their participations."""
         record = self._fed.runs.find_listed(request.run)
-        run = views.run_to_pb(self._fed, record)
-        whole = await map_to_whole_digests(self._fed, run.id, (run.last_sha256, run.best_sha256))
-        for message in views.rounds_to_pb(self._fed, record, compared_only=request.compared_only):
-            message.model_sha256 = whole.get(message.model_sha256, message.model_sha256)
-            yield message
+        run = views.summarise_run(self._fed, record, brief=True)
+        whole = await map_to_whole_digests(self._fed, run.id, (run.last_sha256, run.best_sha256 or ""))
+        for round in views.describe_rounds(self._fed, record, compared_only=request.compared_only):
+            yield replace(round, model_sha256=whole.get(round.model_sha256 or "", round.model_sha256))
 
+    @stream_results
     async def WatchRun(
         self, request: operations_pb2.RunRequest, context: Context
-    ) -> AsyncIterator[operations_pb2.RunEvent]:
+    ) -> AsyncGenerator[results.Event, None]:
         """Stream a snapshot of a run, followed by its events until it ends."""
         fed = self._fed
         run = fed.runs.find_listed(request.run)
@@ -152,9 +139,7 @@ class OperationsService(HistoryMethods):
         await asyncio.sleep(0)
         run = fed.runs.find(run.id)
         try:
-            yield operations_pb2.RunEvent(
-                unix_seconds=fed.clock.now(), name="watch_began", run=views.run_to_pb(fed, run)
-            )
+            yield views.describe_event(fed, run, RunEvent(unix_seconds=fed.clock.now(), name="watch_began"))
             ended = run.state.terminal
             while not ended:
                 event = await next_event
@@ -164,11 +149,12 @@ class OperationsService(HistoryMethods):
                 if event.run in ("", run.id):
                     run = fed.runs.find(run.id)
                     ended = event.name in ENDINGS and run.state.terminal  # it may already be resumed or extended
-                    yield views.event_to_pb(fed, run, event)
+                    yield views.describe_event(fed, run, event)
         finally:
             next_event.cancel()
 
-    async def ChangeRun(self, request: operations_pb2.ChangeRunRequest, context: Context) -> operations_pb2.Run:
+    @send_result
+    async def ChangeRun(self, request: operations_pb2.ChangeRunRequest, context: Context) -> results.RunSummary:
         """Pause, resume or stop a run."""
         run, name = self._fed.runs.find_listed(request.run), caller.get().name
         changed: Run
@@ -190,11 +176,11 @@ class OperationsService(HistoryMethods):
                 changed = await self._runs.stop(run.id)
             case _:
                 raise RunStateError(f"{request.action!r:.40} is not one of pause, resume, stop")
-        return views.run_to_pb(self._fed, changed)
+        return views.summarise_run(self._fed, changed)
 
-    async def ExtendRun(self, request: operations_pb2.ExtendRunRequest, context: Context) -> operations_pb2.Run:
+    @send_result
+    async def ExtendRun(self, request: operations_pb2.ExtendRunRequest, context: Context) -> results.RunSummary:
         """Continue a finished run for more rounds."""
-        _require_version(request.version)
         if self.draining:
             raise Draining("the server is draining (shutting down) and cannot extend runs")
         target = request.target if request.HasField("target") else None
@@ -202,11 +188,11 @@ class OperationsService(HistoryMethods):
         run = await extend_run(self._fed, self._fed.runs.find_listed(request.run), extension, request.signature)
         if not self.draining:  # otherwise it starts after the restart
             self._runs.start(run)
-        return views.run_to_pb(self._fed, run)
+        return views.summarise_run(self._fed, run)
 
-    async def AmendRun(self, request: operations_pb2.AmendRunRequest, context: Context) -> operations_pb2.AmendRunReply:
+    @send_result
+    async def AmendRun(self, request: operations_pb2.AmendRunRequest, context: Context) -> results.AmendedRun:
         """Change the sites, the quorum or the time limits of a run."""
-        _require_version(request.version)
         if self.draining:
             raise Draining("the server is draining (shutting down) and cannot amend runs")
         amendment = Amendment(
@@ -217,9 +203,10 @@ class OperationsService(HistoryMethods):
         )
         run = self._fed.runs.find_listed(request.run)
         run, notice = await amend_run(self._fed, self._runs, run, amendment, caller.get().name, request.signature)
-        return operations_pb2.AmendRunReply(run=views.run_to_pb(self._fed, run), notice=views.notice_to_pb(notice))
+        return results.AmendedRun(**vars(views.summarise_run(self._fed, run)), amendment=views.describe_notice(notice))
 
-    async def DeleteRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.DeleteRunReply:
+    @send_result
+    async def DeleteRun(self, request: operations_pb2.RunRequest, context: Context) -> results.Deletion:
         """Delete the files and history of a run that has ended."""
         fed, run = self._fed, self._fed.runs.find_listed(request.run)
         sizes = measure_files(fed.runs, fed.blobs, fed.inbox, run.id)
@@ -229,15 +216,15 @@ class OperationsService(HistoryMethods):
         fed.feed.publish("run_deleted", run=run.id)
         await fed.runs.store.flush()  # the files are deleted by then
         shared = sum(fed.blobs.files.measure(sizes).values())
-        return operations_pb2.DeleteRunReply(id=run.id, freed_bytes=sum(sizes.values()) - shared, shared_bytes=shared)
+        return results.Deletion(id=run.id, freed_bytes=sum(sizes.values()) - shared, shared_bytes=shared)
 
     async def FetchModel(
         self, request: operations_pb2.FetchModelRequest, context: Context
     ) -> AsyncIterator[common_pb2.Chunk]:
         """Stream a run's last, best or initial model, with all frozen tensors that the server holds."""
         record = self._fed.runs.find_listed(request.run)
-        run = views.run_to_pb(self._fed, record)
-        digests = {"last": run.last_sha256, "best": run.best_sha256, "initial": run.initial_sha256}
+        run = views.summarise_run(self._fed, record, brief=True)
+        digests = {"last": run.last_sha256, "best": run.best_sha256 or "", "initial": run.initial_sha256}
         if request.which not in digests:
             raise ConfigError(f"{request.which!r:.40} is not one of last, best, initial")
         if record.plan.gossip is not None and request.which != "initial":
@@ -258,37 +245,29 @@ class OperationsService(HistoryMethods):
 
     # Queries
 
-    async def SubmitQuery(self, request: operations_pb2.SubmitQueryRequest, context: Context) -> operations_pb2.Query:
+    @send_result
+    async def SubmitQuery(self, request: operations_pb2.SubmitQueryRequest, context: Context) -> results.QuerySummary:
         """Validate and start a federated analytics query."""
-        _require_version(request.version)
         if self.draining:
             raise Draining(
                 "the server is draining (shutting down) and accepts no new queries",
                 hint="submit again after the restart",
             )
         signed = read_signature(self._fed, request.signature, "query")
-        return views.query_summary_to_pb(
+        return views.summarise_query(
             self._fed.open_query_runner().submit(request.query_json, caller.get().name, signed, request.tabular_json)
         )
 
+    @stream_results
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
-    ) -> AsyncIterator[operations_pb2.Query]:
-        """Stream a query and its participants, after waiting up to ``wait_seconds`` for it to end."""
+    ) -> AsyncGenerator[QueryDetails, None]:
+        """Return a query and its participants, after waiting up to ``wait_seconds`` for it to end."""
         stored = await self._fed.open_query_runner().wait(request.query, request.wait_seconds)
-        asked, results = self._fed.queries.asked(stored.id), self._fed.queries.find_results(stored.id)
-        progress = extensions.analytics.describe_progress(self._fed, stored)
-        messages = [*views.query_to_pb(stored, asked, progress=progress)]
-        for signed in self._fed.signatures.chain(stored.id):
-            if isinstance(signed.statement.request, QueryRequest):
-                messages[0].purpose = signed.statement.request.purpose
-                messages[0].approval_reference = signed.statement.request.approval_reference
-        if results is not None:
-            messages += views.results_to_pb(results, with_models=self._is_owner(stored))
-        for message in messages:
-            yield message
+        yield views.describe_query(self._fed, stored, with_models=self._is_owner(stored))
 
-    async def CancelQuery(self, request: operations_pb2.QueryRequest, context: Context) -> operations_pb2.Query:
+    @send_result
+    async def CancelQuery(self, request: operations_pb2.QueryRequest, context: Context) -> results.QuerySummary:
         """End a queued or running query without results."""
         stored = self._fed.queries.find(request.query)
         if not self._is_owner(stored):
@@ -296,18 +275,18 @@ class OperationsService(HistoryMethods):
                 f"query {stored.id} is not your own, so cancelling it needs the role administrator",
                 hint="ask its submitter or an administrator",
             )
-        return views.query_summary_to_pb(self._fed.open_query_runner().cancel(stored.id, caller.get().name))
+        return views.summarise_query(self._fed.open_query_runner().cancel(stored.id, caller.get().name))
 
     def _is_owner(self, stored: StoredQuery) -> bool:
         name = caller.get().name
         return owns_query(stored, self._fed.registry.member("operator", name).operator_role, name)
 
+    @stream_results
     async def ListQueries(
         self, request: operations_pb2.ListQueriesRequest, context: Context
-    ) -> operations_pb2.ListQueriesReply:
+    ) -> AsyncGenerator[list[results.QuerySummary], None]:
         """List the latest queries, oldest first, without their definitions and results."""
-        newest = self._fed.queries.recent(views.MAX_LISTED)
-        return operations_pb2.ListQueriesReply(queries=map(views.query_summary_to_pb, reversed(newest)))
+        yield [views.summarise_query(stored) for stored in reversed(self._fed.queries.recent(MAX_LISTED_QUERIES))]
 
     # Members
 
@@ -340,17 +319,16 @@ class OperationsService(HistoryMethods):
         )
         return operations_pb2.InviteReply(invitation=invitation.encode(), expires_unix_seconds=expires)
 
+    @stream_results
     async def ListSites(
         self, request: operations_pb2.ListSitesRequest, context: Context
-    ) -> operations_pb2.ListSitesReply:
+    ) -> AsyncGenerator[list[MemberDetails], None]:
         """List all members of the federation."""
-        members = self._fed.registry.members()
-        sites, hosts = [views.member_to_pb(self._fed, member) for member in members], self._fed.registry.hosts()
-        for site in sites:
-            site.without_data = site.role == "site" and site.name in hosts
-        return operations_pb2.ListSitesReply(sites=sites)
+        hosts = self._fed.registry.hosts()
+        yield [views.describe_member(self._fed, member, hosts) for member in self._fed.registry.members()]
 
-    async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
+    @send_result
+    async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> results.Member:
         """Approve, suspend or revoke a member, or set an operator's role. A barred site's session is closed."""
         fed, role = self._fed, request.role or "site"
         if role not in ("site", "operator"):
@@ -363,14 +341,14 @@ class OperationsService(HistoryMethods):
         if (role, request.action) == ("operator", "set_role"):
             member = fed.registry.set_operator_role(request.name, request.operator_role)
             fed.feed.publish("operator_role_changed", site=member.name, detail=member.operator_role)
-            return views.member_to_pb(fed, member)
+            return views.describe_member(fed, member)
         member = fed.registry.change(role, request.name, request.action)
         fed.feed.publish(f"{role}_{member.state}", site=member.name)
         if role == "operator":
-            return views.member_to_pb(fed, member)
+            return views.describe_member(fed, member)
         if member.state in (MemberState.SUSPENDED, MemberState.REVOKED):
             disconnect_site(fed, member)
-        return views.member_to_pb(fed, member)
+        return views.describe_member(fed, member)
 
     # Rosters
 

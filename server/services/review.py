@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 
 from ...core.notice import Notice
@@ -9,11 +10,13 @@ from ...models.layout import Layout
 from ...plan import Plan
 from ...planning.notices.evaluation import check_exact_metrics
 from ...planning.notices.sources import list_plan_notices
+from ...planning.privacy_statement import describe_planned_privacy
 from ...planning.sampling import count_sites_to_answer
-from ...protos.bounds import MAX_PROPOSAL_BYTES, require_digest, require_size
+from ...protos.bounds import require_digest, require_queries
 from ...protos.messages import StudyReview
-from ...protos.objections import STATISTICS_REFUSED, write_objections
+from ...protos.objections import STATISTICS_REFUSED
 from ...protos.v1 import operations_pb2
+from ..api.results import RunReview, SiteReview
 from ..federation import Federation
 from ..monitoring.notice_sources.code import check_code
 from ..protection.committee.candidates import describe_missing_committee
@@ -24,11 +27,11 @@ from ..studies.code import find_code_conflict
 from ..studies.review import ask_sites, describe_exposure, describe_left_out, describe_offline, list_training_notices
 from ..studies.verdict import count_needed, judge_reviews, refuses
 from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
-from .views import notice_to_pb
+from .views import describe_notice
 
 
-async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) -> list[operations_pb2.RunReview]:
-    """Return the verdict on a plan, followed by one message for each site.
+async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) -> RunReview:
+    """Return the verdict on a plan, with each site's answer.
 
     Raises:
         ConfigError, MessageTooLarge: A submission would be refused with this error.
@@ -40,7 +43,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     queries = tuple(request.queries_json)
-    require_size(",".join(queries).encode(), MAX_PROPOSAL_BYTES, "the queries of a study")
+    require_queries(queries, "the queries of a study")
     answers = await ask_sites(fed, spec.plan, sha256, queries)
     if not queries:  # they state the whole cost
         notices += _describe_unknown_cost(spec.plan, answers)
@@ -56,14 +59,19 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     if spec.plan.cohort.same_code and state != "refused" and (conflict := find_code_conflict(willing)):
         state, reason = "refused", conflict
     notices += check_code({site: [CodePeriod(1, one.code)] for site, one in willing.items() if one.code})
-    first = operations_pb2.RunReview(
+    sites = tuple(_describe_answer(site, answers[site]) for site in sorted(answers))
+    plan = stated = json.loads(spec.plan.model_dump_json())
+    if {site.metrics for site in sites} - {"none"} == {"private"}:  # the plan alone would imply exact metrics
+        notices = [notice for notice in notices if notice.code != "evaluation_exact"]
+        stated = plan | {"evaluation": plan["evaluation"] | {"privacy": True}}
+    return RunReview(
         state=state,
         reason=reason,
-        plan_json=spec.plan.model_dump_json(),
-        notices=map(notice_to_pb, notices),
+        sites=sites,
+        plan=plan,
+        privacy=describe_planned_privacy(stated),
+        notices=tuple(map(describe_notice, notices)),
     )
-    sites = [operations_pb2.RunReview(sites=[_answer_to_pb(site, answers[site])]) for site in sorted(answers)]
-    return [first, *sites]
 
 
 def _describe_unknown_cost(plan: Plan, answers: Mapping[str, StudyReview | str]) -> list[Notice]:
@@ -114,12 +122,10 @@ def _judge(
     return verdict.state, verdict.reason
 
 
-def _answer_to_pb(site: str, answer: StudyReview | str) -> operations_pb2.SiteReview:
+def _describe_answer(site: str, answer: StudyReview | str) -> SiteReview:
     if isinstance(answer, str):
-        return operations_pb2.SiteReview(site=site, absence=answer)
-    return operations_pb2.SiteReview(
-        site=site,
-        objections=write_objections(answer.objections),
-        metrics=answer.metrics,
-        has_budget=answer.has_budget,
+        return SiteReview(site=site, absence=answer, objections=(), metrics="", has_budget=False)
+    objections = tuple(sorted(answer.objections, key=lambda one: one.scope != "study"))
+    return SiteReview(
+        site=site, absence="", objections=objections, metrics=answer.metrics, has_budget=answer.has_budget
     )

@@ -30,7 +30,6 @@ from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, receive_next
 from ...protos.v1 import operations_pb2
-from ...protos.versions import require_compatible
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
 from ..notices import record_notice
@@ -75,7 +74,6 @@ async def receive_submission(
 
     Raises:
         ProtocolError: The stream lacks a header or stalls.
-        UpgradeRequired: The client runs another minor version.
         MessageTooLarge: The plan or the model exceeds the server's limit.
         ConfigError: The plan is invalid, or the model does not suit it.
         CorruptTransfer: The model does not match the size or digest in the header.
@@ -85,7 +83,6 @@ async def receive_submission(
     if first is None or first.WhichOneof("body") != "header":
         raise ProtocolError("a run submission must begin with its header")
     header = first.header
-    require_compatible("this client", header.version, "the server")
     submitted = read_plan(header.plan_json)
     signed = read_signature(fed, header.signature, "run")
     if submitted.mode.hides_model and not (signed and signed.statement.sealed_key):

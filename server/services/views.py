@@ -1,21 +1,27 @@
-"""Conversion of stored records to the protobuf messages of the Operations service."""
+"""Conversion of stored records to the results of the Operations service."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import asdict
+import json
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from dataclasses import asdict, replace
 from functools import cache
+from typing import cast
 
 from ...core import extensions
+from ...core.class_names import format_names
 from ...core.notice import Notice
+from ...metrics.labels import list_site_averages
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
-from ...protos.assignments import PHASES
+from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.submitters.statements import QueryRequest
 from ...protos.features import find_tables_replaced
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ...protos.versions import describe_mismatch
-from ..api.messages import append_round, read_run
+from ..api import results
+from ..api.messages import MemberDetails, QueryDetails, RunDetails, read_run
 from ..api.verdict import has_model_metrics
 from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
@@ -24,47 +30,57 @@ from ..notices import list_notices
 from ..rounds.queued_sites import describe_queued
 from ..rounds.upgrades import add_upgrades
 from ..storage.members import Member, MemberState
-from ..storage.queries import AskedSite, StoredQuery
-from ..storage.records import Participation, Round, Run, RunState
+from ..storage.privacy_reports import load_lineage, load_reports
+from ..storage.queries import StoredQuery
+from ..storage.records import Participation, Round, RoundState, Run, RunState
 from ..storage.registry import SiteReputation
 from ..storage.run_sites import SiteStatus
-from ..studies.code import list_code_notices
+from ..studies.code import describe_code, list_code_notices
 from ..studies.review import list_reviews, list_training_notices
 
-MAX_PARTICIPATIONS = 100  # per round message
-MAX_PARTICIPATION_BYTES = 2 << 20  # per round message; half of the message size limit
-MAX_SITES = 500  # per query message; at most a quarter of the limit
-MAX_RESULT_CHARACTERS = 1 << 19  # per query message; at most half of the limit in UTF-8
-MAX_LISTED = 500  # queries per listing
 
-
-def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
-    """Convert a run, without its rounds."""
+def summarise_run(fed: Federation, record: Run, *, brief: bool = False) -> results.RunSummary:
+    """Convert a run. With ``brief``, its plan and notices are left out."""
     number, last = fed.rounds.last_model(record.id) or (0, record.initial_sha256)
     if record.plan.gossip is not None:
         number = fed.rounds.num_done(record.id)
         last = find_common_model(fed.gossip.models(record.id, number)) if number else record.initial_sha256
     outage = fed.blobs.files.describe_outage() if record.state is RunState.RUNNING else ""
     reason = add_upgrades(fed, record, describe_queued(fed, record.id) or record.reason)
-    return operations_pb2.Run(
+    return results.RunSummary(
         id=record.id,
         name=record.name,
-        state=RunState.PAUSED if record.id in fed.held else record.state,
+        state=cast(results.RunState, RunState.PAUSED if record.id in fed.held else record.state),
         reason=fed.held.get(record.id, outage or reason),
-        plan_json=record.plan_json if record.retired else record.stated_plan.model_dump_json(),
-        created_unix_seconds=record.created,
         round=number,
+        created=record.created,
         initial_sha256=record.initial_sha256,
         last_sha256=last,
-        best_sha256=record.best_sha256 or "",
-        calibrated_rounds=record.calibrated_rounds,
+        best_sha256=record.best_sha256 or None,
+        plan={} if brief else json.loads(record.plan_json if record.retired else record.stated_plan.model_dump_json()),
+        notices=() if brief else tuple(map(describe_notice, _list_all_notices(fed, record))),
         submitter=record.submitter,
-        notices=map(notice_to_pb, _list_all_notices(fed, record)),
     )
 
 
-def notice_to_pb(notice: Notice) -> operations_pb2.Notice:
-    return operations_pb2.Notice(**asdict(notice))
+def describe_run(fed: Federation, record: Run) -> RunDetails:
+    """Convert a run with everything but its rounds."""
+    chain = fed.signatures.chain(record.id)
+    return RunDetails(
+        **vars(summarise_run(fed, record)),
+        calibrated_rounds=record.calibrated_rounds,
+        site_statuses=map_site_statuses(fed, record),
+        privacy_reports=load_reports(fed.runs.store, record.id),
+        lineage_json=load_lineage(fed.runs.store, record.id),
+        code=tuple(results.SiteCode(**entry) for entry in describe_code(fed, record)),
+        labels_json=format_names(fed.studies.find_labels(record.id)),
+        base_state=fed.studies.find_base_state(record.id),
+        statement_sha256=chain[-1].digest if chain else "",
+    )
+
+
+def describe_notice(notice: Notice) -> results.Notice:
+    return results.Notice(**asdict(notice))
 
 
 def map_site_statuses(fed: Federation, record: Run) -> dict[str, str]:
@@ -73,24 +89,49 @@ def map_site_statuses(fed: Federation, record: Run) -> dict[str, str]:
     return named | {site: one.status.value for site, one in fed.run_sites.all(record.id).items()}
 
 
-def rounds_to_pb(fed: Federation, record: Run, *, compared_only: bool = False) -> Iterator[operations_pb2.Round]:
-    """Yield a run's rounds in order. A large round is split into several messages with the same number."""
+def describe_rounds(fed: Federation, record: Run, *, compared_only: bool = False) -> Iterator[results.Round]:
+    """Yield a run's rounds in order."""
     rounds = fed.rounds.all(record.id)
-    if compared_only:
-        rounds = _select_compared(record, rounds)
-    for round in rounds:
+    completed = {round.number for round in rounds if round.state in (RoundState.COMMITTED, RoundState.EVALUATED)}
+    for round in _select_compared(record, rounds) if compared_only else rounds:
         parts = [part for phase in Phase for part in fed.participations.in_phase(record.id, round.number, phase)]
-        first, *more = _split_participations(
-            _participation_to_pb(part, find_counting_round(record.plan, round.number, part)) for part in parts
+        pooled = json.loads(round.pooled or "null")
+        models = None if record.plan.gossip is None else fed.gossip.models(record.id, round.number)
+        yield results.Round(
+            number=round.number,
+            state=round.state,
+            reason=round.reason,
+            model_sha256=(round.model_sha256 if models is None else find_common_model(models)) or None,
+            num_deliveries=None if models is None else len(fed.gossip.list_deliveries(record.id, round.number)),
+            num_models=None if models is None else len(models),
+            started=round.started,
+            finished=round.finished or None,
+            training_metrics=dict(round.training_metrics),
+            evaluation_metrics=dict(round.evaluation_metrics),
+            account=json.loads(round.account or "null"),
+            participations=tuple(_describe_participation(record, round, part, completed) for part in parts),
+            site_averages=list_site_averages(round.evaluation_metrics, pooled),
+            pooled=pooled,
         )
-        message = _round_to_pb(round, first)
-        if record.plan.gossip is not None:
-            models = fed.gossip.models(record.id, round.number)
-            message.num_deliveries = len(fed.gossip.list_deliveries(record.id, round.number))
-            message.num_models, message.model_sha256 = len(models), find_common_model(models)
-        yield message
-        for group in more:
-            yield operations_pb2.Round(number=round.number, participations=group)
+
+
+def _describe_participation(
+    record: Run, round: Round, part: Participation, completed: Container[int]
+) -> results.Participation:
+    counted_in = find_counting_round(record.plan, round.number, part)
+    return results.Participation(
+        site=part.site,
+        phase=part.phase,
+        verdict=part.verdict,
+        code=part.code,
+        reason=part.reason,
+        num_examples=part.num_examples,
+        metrics=dict(part.metrics),
+        weight=part.weight,
+        score=part.score,
+        seal=part.seal or None,
+        counted_in=counted_in if counted_in in completed else None,
+    )
 
 
 def _select_compared(record: Run, rounds: Iterable[Round]) -> list[Round]:
@@ -107,10 +148,8 @@ def bind_verdicts(fed: Federation) -> Callable[[str], bool]:
     @cache
     def judge(id: str, _last: tuple[int, str]) -> bool:  # an extension changes the last model
         record = fed.runs.find(id)
-        run = run_to_pb(fed, record)
-        for message in rounds_to_pb(fed, record, compared_only=True):
-            append_round(run, message)
-        return read_run(run).judged_model == "best"
+        run = RunDetails(**vars(summarise_run(fed, record)))
+        return read_run(run, [*describe_rounds(fed, record, compared_only=True)]).judged_model == "best"
 
     def prefers_best(id: str) -> bool:
         record, last = fed.runs.find(id), fed.rounds.last_model(id)
@@ -124,55 +163,61 @@ def find_common_model(models: Collection[str]) -> str:
     return next(iter(models)) if len(models) == 1 else ""
 
 
-def event_to_pb(fed: Federation, record: Run, event: RunEvent) -> operations_pb2.RunEvent:
+def describe_event(fed: Federation, record: Run, event: RunEvent) -> results.Event:
     """Convert an event, together with the current state of its run."""
-    return operations_pb2.RunEvent(
-        unix_seconds=event.unix_seconds,
+    return results.Event(
+        time=event.unix_seconds,
         name=event.name,
-        run=run_to_pb(fed, record),
         round=event.round,
         site=event.site,
         detail=event.detail,
         metrics=dict(event.metrics),
+        run=summarise_run(fed, record),
     )
 
 
-def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
-    """Convert a member, adding the details of its session if it is connected."""
-    session = fed.sessions.get(record.name) if record.role == "site" else None
-    reputation = fed.registry.get_reputation(record.name) if record.role == "site" else SiteReputation()
-    message = operations_pb2.Site(
+def describe_member(fed: Federation, record: Member, hosts: Container[str] = ()) -> MemberDetails:
+    """Convert a member, adding the details of its session if it is connected. ``hosts`` are the sites without data."""
+    is_site = record.role == "site"
+    session = fed.sessions.get(record.name) if is_site else None
+    reputation = fed.registry.get_reputation(record.name) if is_site else SiteReputation()
+    member = MemberDetails(
         name=record.name,
         role=record.role,
-        operator_role=record.operator_role,
         state=record.state,
+        connected=session is not None,
         key_sha256=record.key_sha256,
         origin=record.origin,
-        last_seen_unix_seconds=record.last_seen or 0.0,
-        certificate_expires_unix_seconds=record.certificate_expires or 0.0,
-        connected=session is not None,
+        last_seen=session.last_seen if session else record.last_seen or 0.0,
+        certificate_expires=record.certificate_expires or 0.0,
+        renewal=fed.registry.renewals.get(record),
+        tasks=tuple(offer.name for offer in session.hello.tasks) if session else (),
+        version="",
+        clock_skew_seconds=session.hello.unix_seconds - session.since if session else 0.0,
+        working_on=str(session.working_on) if session and session.working_on else "",
         rejection_rate=reputation.rejection_rate,
         rounds_judged=reputation.rounds_judged,
-        signing_key=record.signing_key,
-        renewal=fed.registry.renewals.get(record),
+        signing_key_id=site_id(record.signing_key).hex() if record.signing_key else "",
+        operator_role=record.operator_role,
+        signing_key_hex=record.signing_key.hex(),
+        without_data=is_site and record.name in hosts,
     )
-    if record.role == "site" and record.state is MemberState.ACTIVE and fed.sessions.describe_upgrade(record.name):
-        message.version = fed.sessions.refused_versions[record.name]
-        message.must_upgrade = describe_mismatch(record.name, message.version, "the server")
-    if record.role == "site" and fed.attestation is not None:
+    if is_site and record.state is MemberState.ACTIVE and fed.sessions.describe_upgrade(record.name):
+        version = fed.sessions.refused_versions[record.name]
+        member = replace(member, version=version, must_upgrade=describe_mismatch(record.name, version, "the server"))
+    if is_site and fed.attestation is not None:
         result = fed.attestation.get_result(record.name)
-        message.attestation, message.attestation_detail = result.status, result.detail
-    if session is not None:
-        message.last_seen_unix_seconds = session.last_seen
-        message.tasks.extend(offer.name for offer in session.hello.tasks)
-        message.is_split_worker = SPLIT_WORKER in session.hello.features
-        message.version = session.hello.version
-        message.device = session.hello.device
-        message.tables_replaced_unix_seconds = find_tables_replaced(session.hello, session.since)
-        message.copy_origin = session.find_copy(fed.clock.now())
-        message.clock_skew_seconds = session.hello.unix_seconds - session.since
-        message.working_on = str(session.working_on) if session.working_on else ""
-    return message
+        member = replace(member, attestation=result.status, attestation_detail=result.detail)
+    if session is None:
+        return member
+    return replace(
+        member,
+        version=session.hello.version,
+        device=session.hello.device,
+        copy_origin=session.find_copy(fed.clock.now()),
+        is_split_worker=SPLIT_WORKER in session.hello.features,
+        tables_replaced=find_tables_replaced(session.hello, session.since),
+    )
 
 
 def roster_to_pb(record: Roster | None, committee: CommitteeRoster | None, server_key: bytes) -> operations_pb2.Roster:
@@ -184,70 +229,39 @@ def roster_to_pb(record: Roster | None, committee: CommitteeRoster | None, serve
     )
 
 
-def _split_participations(parts: Iterable[operations_pb2.Participation]) -> list[list[operations_pb2.Participation]]:
-    """Split participations into one or more groups that each fit a message."""
-    groups: list[list[operations_pb2.Participation]] = [[]]
-    size = 0
-    for message in parts:
-        size += message.ByteSize()
-        if len(groups[-1]) == MAX_PARTICIPATIONS or size > MAX_PARTICIPATION_BYTES:
-            groups.append([])
-            size = message.ByteSize()
-        groups[-1].append(message)
-    return groups
-
-
-def _round_to_pb(round: Round, parts: Iterable[operations_pb2.Participation]) -> operations_pb2.Round:
-    return operations_pb2.Round(
-        number=round.number,
-        state=round.state,
-        reason=round.reason,
-        model_sha256=round.model_sha256 or "",
-        started_unix_seconds=round.started,
-        finished_unix_seconds=round.finished or 0.0,
-        training_metrics=dict(round.training_metrics),
-        evaluation_metrics=dict(round.evaluation_metrics),
-        participations=parts,
-        account_json=round.account,
-        pooled_json=round.pooled,
+def summarise_query(stored: StoredQuery) -> results.QuerySummary:
+    """Convert a query, without its definition, results and participants."""
+    return results.QuerySummary(
+        id=stored.id,
+        name=stored.query.name,
+        state=stored.state,
+        reason=stored.reason,
+        created=stored.created,
+        finished=stored.finished or None,
+        submitter=stored.submitter,
     )
 
 
-def _participation_to_pb(part: Participation, counted_in: int) -> operations_pb2.Participation:
-    return operations_pb2.Participation(
-        site=part.site,
-        phase=PHASES[part.phase],
-        verdict=part.verdict,
-        code=part.code,
-        reason=part.reason,
-        num_examples=part.num_examples,
-        metrics=dict(part.metrics),
-        weight=part.weight,
-        score=part.score,
-        seal=part.seal,  # gossip: signed head of the site's merge ledger
-        counted_in=counted_in,
+def describe_query(fed: Federation, stored: StoredQuery, *, with_models: bool) -> QueryDetails:
+    """Convert a query with its results and participants."""
+    found = fed.queries.find_results(stored.id)
+    if found is not None and not with_models:
+        found = found.model_copy(update={"results": tuple(map(_withhold_model, found.results))})
+    requests = (signed.statement.request for signed in reversed(fed.signatures.chain(stored.id)))
+    request = next((one for one in requests if isinstance(one, QueryRequest)), None)
+    return QueryDetails(
+        **vars(summarise_query(stored)),
+        query_json=stored.query.model_dump_json(),
+        answer_json=stored.answers.to_json() if stored.answers else "",
+        results_json="" if found is None else found.model_dump_json(),
+        sites=tuple(
+            results.QuerySite(site=one.site, verdict=one.verdict, code=one.code, reason=one.reason)
+            for one in fed.queries.asked(stored.id)
+        ),
+        progress=extensions.analytics.describe_progress(fed, stored),
+        purpose=request.purpose if request else "",
+        approval_reference=request.approval_reference if request else "",
     )
-
-
-def query_to_pb(
-    stored: StoredQuery, asked: Sequence[AskedSite], *, progress: str = ""
-) -> Iterator[operations_pb2.Query]:
-    """Yield a query with its results, followed by its participants in batches."""
-    first = query_summary_to_pb(stored)
-    first.query_json, first.progress = stored.query.model_dump_json(), progress
-    first.answer_json = stored.answers.to_json() if stored.answers else ""
-    yield first
-    for start in range(0, len(asked), MAX_SITES):
-        yield operations_pb2.Query(sites=map(_asked_site_to_pb, asked[start : start + MAX_SITES]))
-
-
-def results_to_pb(results: extensions.analytics.Results, *, with_models: bool) -> Iterator[operations_pb2.Query]:
-    """Yield the results of a query's analyses in parts."""
-    if not with_models:
-        results = results.model_copy(update={"results": tuple(map(_withhold_model, results.results))})
-    text = results.model_dump_json()
-    for start in range(0, len(text), MAX_RESULT_CHARACTERS):
-        yield operations_pb2.Query(results_json=[text[start : start + MAX_RESULT_CHARACTERS]])
 
 
 def _withhold_model(result: extensions.analytics.Result) -> extensions.analytics.Result:
@@ -255,23 +269,6 @@ def _withhold_model(result: extensions.analytics.Result) -> extensions.analytics
         return result
     warning = "the model is not included: only the query's submitter and administrators can fetch it"
     return result.model_copy(update={"model_json": "", "warnings": (*result.warnings, warning)})
-
-
-def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:
-    """Convert a query, without its definition, results and participants."""
-    return operations_pb2.Query(
-        id=stored.id,
-        name=stored.query.name,
-        state=stored.state,
-        reason=stored.reason,
-        created_unix_seconds=stored.created,
-        finished_unix_seconds=stored.finished or 0.0,
-        submitter=stored.submitter,
-    )
-
-
-def _asked_site_to_pb(asked: AskedSite) -> operations_pb2.AskedSite:
-    return operations_pb2.AskedSite(site=asked.site, verdict=asked.verdict, code=asked.code, reason=asked.reason)
 
 
 def _list_all_notices(fed: Federation, run: Run) -> list[Notice]:

@@ -10,7 +10,6 @@ from dataclasses import replace
 from sqlalchemy import Select, bindparam, func, select
 
 from ...protos.messages import PrivacyReport
-from ...protos.v1 import common_pb2
 from .database import Store, matching
 from .database.schema import LEDGER_STATES, PARTICIPATIONS, PRIVACY_REPORTS, ROUNDS, RUNS
 
@@ -66,10 +65,10 @@ def _find_highest(*epsilons: float | None) -> float | None:
     return max((one for one in epsilons if one is not None), default=None)
 
 
-def load_reports(store: Store, run: str) -> dict[str, common_pb2.PrivacyReport]:
+def load_reports(store: Store, run: str) -> dict[str, PrivacyReport]:
     """Return the latest report of each site."""
     rows = map(dict, store.select(PRIVACY_REPORTS, run=run))
-    return {row.pop("site"): common_pb2.PrivacyReport(**row | {"disjoint": bool(row["disjoint"])}) for row in rows}
+    return {row.pop("site"): PrivacyReport(**row | {"disjoint": bool(row["disjoint"])}) for row in rows}
 
 
 def find_producer(store: Store, sha256: str) -> str | None:

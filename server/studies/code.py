@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import Any
 
 from ...algorithms.scaling.comparison import warn_of_mismatch
 from ...core.notice import Notice
@@ -97,8 +97,8 @@ def list_code_notices(fed: Federation, run: Run) -> list[Notice]:
     return store.cache.get("site_code", (run.id, "notices"), lambda: list(check_code(load_code(store, run.id))))
 
 
-def describe_code(fed: Federation, run: Run) -> str:
-    """Return ``Run.code_json``, in which sites with equal periods share an entry."""
+def describe_code(fed: Federation, run: Run) -> list[dict[str, Any]]:
+    """Return the fields of each entry of ``Run.code``, in which sites with equal periods share an entry."""
     groups: dict[tuple[int, int, TaskCode], list[str]] = {}
     num_listed = 0
     for site, own in load_code(fed.runs.store, run.id).items():
@@ -107,7 +107,7 @@ def describe_code(fed: Federation, run: Run) -> str:
             num_listed += 1
             if num_listed <= MAX_LISTED:
                 groups.setdefault((period.first_round, last_round, period.code), []).append(site)
-    entries = [
+    return [
         {
             "sites": sites,
             "first_round": first_round,
@@ -117,4 +117,3 @@ def describe_code(fed: Federation, run: Run) -> str:
         }
         for (first_round, last_round, code), sites in sorted(groups.items(), key=lambda group: group[0][0])
     ]
-    return json.dumps(entries)

@@ -35,12 +35,13 @@ from foedus.protos.v1 import (
     enrolment_pb2,
     enrolment_pb2_grpc,
     operations_pb2,
-    operations_pb2_grpc,
     session_pb2,
     transfer_pb2,
     transfer_pb2_grpc,
 )
+from foedus.protos.versions import VERSION_KEY
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.api.stub import OperationsStub
 from foedus.server.services import session
 from foedus.server.services.permissions import ALLOWED
 from google.protobuf.message_factory import GetMessageClass
@@ -59,6 +60,7 @@ METHODS = {
     for method in service.methods
 }
 OPEN = {"limits": {"calls_per_second": 1e6, "burst": 10**6}}
+VERSION = ((VERSION_KEY, __version__),)
 DENIED = {"AccessDenied", "NotApproved"}
 
 
@@ -67,7 +69,7 @@ async def outcome(channel, path, method=None, request=b"", retries=3):
     streams_in = method is not None and method.client_streaming
     streams_out = method is not None and method.server_streaming
     kind = f"{'stream' if streams_in else 'unary'}_{'stream' if streams_out else 'unary'}"
-    call = getattr(channel, kind)(path)(iter([request]) if streams_in else request, timeout=20)
+    call = getattr(channel, kind)(path)(iter([request]) if streams_in else request, timeout=20, metadata=VERSION)
     try:
         if streams_out:
             await call.read()
@@ -464,10 +466,10 @@ async def test_nobody_keeps_more_than_so_many_calls_open(tmp_path):
 
 async def test_an_operator_is_revoked_by_another_and_its_open_watch_ends(tmp_path):
     async with loopback(tmp_path) as local:
-        eve = operations_pb2_grpc.OperationsStub(local.open(local.member("operator", "eve")))
+        eve = OperationsStub(local.open(local.member("operator", "eve")))
         run = await local.submit()
-        watch = eve.WatchRun(operations_pb2.RunRequest(run=run))
-        assert (await watch.read()).name == "watch_began"
+        watch = aiter(eve.WatchRun(operations_pb2.RunRequest(run=run)))
+        assert (await anext(watch)).name == "watch_began"
 
         def change(stub, name, action):
             return typed(stub.ChangeSite(operations_pb2.ChangeSiteRequest(name=name, action=action, role="operator")))
@@ -479,7 +481,7 @@ async def test_an_operator_is_revoked_by_another_and_its_open_watch_ends(tmp_pat
         with pytest.raises(NotApproved):
             await typed(eve.Status(operations_pb2.StatusRequest()))
         with pytest.raises(NotApproved):
-            await typed(watch.read())
+            await typed(anext(watch))
         with pytest.raises(NotFound):
             await change(local.operator(), "nobody", "approve")
         with pytest.raises(ConfigError, match="not one of site, operator"):
@@ -532,7 +534,7 @@ async def test_a_download_ends_when_its_site_is_suspended_and_a_fetch_when_its_o
         await site.connect()
         run = await local.submit(plan(cohort={"count": 1}), Model.of(infer_layout(arrays), arrays))
         order = await site.hear("assignment")
-        eve = operations_pb2_grpc.OperationsStub(local.open(local.member("operator", "eve")))
+        eve = OperationsStub(local.open(local.member("operator", "eve")))
         streams = [
             transfer_pb2_grpc.TransferStub(site.channel).Download(
                 transfer_pb2.DownloadRequest(sha256=order.model_sha256)

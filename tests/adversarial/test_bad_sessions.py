@@ -334,7 +334,7 @@ async def test_no_examples_no_metric(tmp_path):
         shown = await local.ended(found.run)
         assert shown.state == "finished"
         assert dict(shown.rounds[0].evaluation_metrics) == {}
-        assert shown.best_sha256 == ""
+        assert shown.best_sha256 is None
 
 
 async def test_silence_is_absence_and_the_round_closes_with_its_quorum(tmp_path):

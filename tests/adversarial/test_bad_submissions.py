@@ -8,7 +8,6 @@ import struct
 
 import numpy as np
 import pytest
-from foedus import __version__
 from foedus.errors import ConfigError, CorruptTransfer, MessageTooLarge, NotFound, ProtocolError, RunStateError
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
@@ -26,7 +25,6 @@ def model(tmp_path):
 def header(model, **changes):
     values = {
         "plan_json": plan().model_dump_json(),
-        "version": __version__,
         "model_bytes": len(model),
         "model_sha256": hashlib.sha256(model).hexdigest(),
         **changes,
@@ -97,14 +95,14 @@ async def test_refused(tmp_path, model, case):
             await typed(stub.SubmitRun(iter(make(model, tmp_path))))
         assert caught.value.code == error.__name__
         assert str(tmp_path) not in str(caught.value)
-        assert list((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs) == []
+        assert list(await stub.ListRuns(operations_pb2.ListRunsRequest())) == []
         assert list(local.fed.blobs.folder.iterdir()) == []
         assert (await stub.SubmitRun(iter(whole(model)))).state == "queued"
 
 
 async def test_an_unfinished_submission_leaves_nothing(tmp_path, model):
     async with loopback(tmp_path) as local:
-        call = local.operator().SubmitRun()
+        call = local.operator().SubmitRun(None).call
         await call.write(header(model))
         await call.write(chunk(0, model[:10]))
         call.cancel()

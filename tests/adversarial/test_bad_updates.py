@@ -298,7 +298,7 @@ async def test_no_examples_anywhere_leaves_the_model_as_it_was(tmp_path):
         assert shown.state == "failed"
         assert "example" in shown.reason
         assert (shown.round, shown.last_sha256) == (0, shown.initial_sha256)
-        assert shown.rounds[0].model_sha256 == ""
+        assert shown.rounds[0].model_sha256 is None
 
 
 async def test_a_site_without_examples_moves_nothing(tmp_path):

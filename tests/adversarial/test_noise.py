@@ -12,6 +12,7 @@ from foedus import __version__
 from foedus.errors import UpgradeRequired
 from foedus.protos.status import from_rpc_error
 from foedus.protos.v1 import enrolment_pb2, operations_pb2, session_pb2, transfer_pb2
+from foedus.protos.versions import VERSION_KEY
 from google.protobuf import json_format
 from grpc_health.v1 import health_pb2
 from loopback import CODE, loopback, plan, update_bytes
@@ -38,16 +39,16 @@ SAMPLES = {
         {"chunk": {"offset": 3, "data": "AAAA"}},
     ],
     "SubmitMessage": [
-        {"header": {"planJson": "{}", "modelBytes": 5, "modelSha256": CODE, "version": __version__}},
+        {"header": {"planJson": "{}", "modelBytes": 5, "modelSha256": CODE}},
         {"chunk": {"data": "AAAA"}},
     ],
     "DownloadRequest": [{"sha256": CODE, "offset": 1}],
     "JoinRequest": [{"secret": "guess", "requestPem": "-----BEGIN CERTIFICATE REQUEST-----\nAAAA"}],
     "InviteRequest": [{"name": "a", "role": "site", "lifetimeSeconds": 1e300}],
-    "ReviewRunRequest": [{"planJson": "{}", "layoutJson": "{}", "version": __version__}],
-    "SubmitQueryRequest": [{"queryJson": "{}", "version": __version__}],
-    "ExtendRunRequest": [{"run": "zz", "rounds": 1, "version": __version__}],
-    "AmendRunRequest": [{"run": "zz", "quorum": 1, "version": __version__}],
+    "ReviewRunRequest": [{"planJson": "{}", "layoutJson": "{}"}],
+    "SubmitQueryRequest": [{"queryJson": "{}"}],
+    "ExtendRunRequest": [{"run": "zz", "rounds": 1}],
+    "AmendRunRequest": [{"run": "zz", "quorum": 1}],
     "ChangeRunRequest": [{"run": "a", "action": "stop"}],
 }
 
@@ -71,7 +72,9 @@ async def shout(channel, path, method, draw) -> grpc.StatusCode | None:
     request = (
         [noise(draw, method) for _ in range(draw.randint(0, 4))] if method.client_streaming else noise(draw, method)
     )
-    call = multicallable(iter(request) if method.client_streaming else request, timeout=20)
+    call = multicallable(
+        iter(request) if method.client_streaming else request, timeout=20, metadata=((VERSION_KEY, __version__),)
+    )
     try:
         if not method.server_streaming:
             await call

@@ -1,6 +1,7 @@
 """An expired certificate is renewed only for the enrolled key of an active member, once per approval."""
 
 import time
+from dataclasses import replace
 
 import pytest
 from expiry import WEEK, expire
@@ -11,6 +12,8 @@ from foedus.privacy.pki import anonymous
 from foedus.privacy.pki import certificates as c
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2
 from foedus.server.api.credentials import OperatorHome
+from foedus.server.api.messages import narrow
+from foedus.server.api.results import Member
 from foedus.server.commands.init import renew_operator
 from foedus.server.storage.renewals import OPEN_SECONDS
 from loopback import Credentials, loopback, typed
@@ -42,7 +45,7 @@ async def change(local, action, name="anna", role="site"):
 
 async def listed(local):
     reply = await local.operator().ListSites(operations_pb2.ListSitesRequest())
-    return next(site for site in reply.sites if site.name == "anna")
+    return next(narrow(Member, site) for site in reply if site.name == "anna")
 
 
 def audit_log(local):
@@ -53,7 +56,7 @@ async def test_one_approval_gives_one_certificate(local, home):
     expired, before, logged = home.certificate.read_bytes(), await listed(local), len(audit_log(local))
     for _ in range(3):
         assert (await ask(local, home)).renewal == "requested"
-    before.renewal = "requested"
+    before = replace(before, renewal="requested")
     assert await listed(local) == before
     assert home.certificate.read_bytes() == expired
     assert (await change(local, "approve")).renewal == "approved"

@@ -14,7 +14,6 @@ from foedus.client_sdk.diagnostics.doctor_algorithms import check_algorithms
 from foedus.errors import ConfigError, FoedusError
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
-from foedus.protos.v1.common_pb2 import PHASE_TRAIN
 from foedus.simulations.local import LocalFederation
 from foedus.simulations.virtual.fleet import Fleet
 from opt_outs import OPEN_POLICY, PLAIN
@@ -116,7 +115,7 @@ def test_real_processes(site_packages, tmp_path, monkeypatch):
 
         shown, plain_D = run(plan)
         np.testing.assert_allclose(plain_D, compute_reference(), atol=1e-5)
-        reasons = {part.site: part.reason for part in shown.rounds[0].participations if part.phase == PHASE_TRAIN}
+        reasons = {part.site: part.reason for part in shown.rounds[0].participations if part.phase == "train"}
         assert 'algorithms = ["*","guided"]' in reasons["d"]
         assert "lacks the algorithm 'guided': install the package" in reasons["e"]
         assert "The algorithm is guided (beta = 0.8)." in " ".join(notice.text for notice in shown.notices)

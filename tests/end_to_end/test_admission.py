@@ -48,7 +48,7 @@ async def request_admission(local, name):
 
 async def list_states(local):
     reply = await local.operator().ListSites(operations_pb2.ListSitesRequest())
-    return {member.name: member.state for member in reply.sites if member.name != "operator"}
+    return {member.name: member.state for member in reply if member.name != "operator"}
 
 
 async def test_only_members_whose_fingerprints_were_confirmed_are_admitted(local):

@@ -13,12 +13,11 @@ from foedus.errors import ConfigError, RunStateError
 from foedus.extensions.no_code.submission import find_unfinished
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2 as pb
-from foedus.server.api.messages import read_run
-from foedus.server.api.operator import amend
 from foedus.server.storage.audit_log import verify_audit_log
 from gossip_sites import gossip, gossiping
 from loopback import RawSite, loopback, plan, typed, update_bytes
 from real_sites import enrolled, serving
+from stub_calls import amend
 
 EXAMPLES = {"a": 10, "b": 200, "c": 30, "d": 400, "e": 50}
 
@@ -52,7 +51,7 @@ async def answer(sites, names, number):
 
 
 async def change(local, run, **changes):
-    return (await typed(amend(local.operator(), run, **changes))).notice
+    return (await typed(amend(local.operator(), run, **changes))).amendment
 
 
 async def invoke(local, *words):
@@ -63,7 +62,7 @@ async def invoke(local, *words):
 async def finish(local, run):
     shown = await local.ended(run)
     assert shown.state == "finished", shown.reason
-    return read_run(shown)
+    return shown
 
 
 def follow_adam(cohorts):

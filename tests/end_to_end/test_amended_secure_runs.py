@@ -12,10 +12,9 @@ from foedus.plan import Plan
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2 as pb
-from foedus.server.api.messages import read_run
-from foedus.server.api.operator import amend
 from foedus.server.rounds.retries import pause_run
 from loopback import plan, typed
+from stub_calls import amend
 
 pytestmark = pytest.mark.slow
 
@@ -42,11 +41,11 @@ def masked(**settings):
 
 
 async def change(world, run, **changes):
-    return (await typed(amend(world.local.operator(), run, **changes))).notice
+    return (await typed(amend(world.local.operator(), run, **changes))).amendment
 
 
 async def count(world, run):
-    return [one.num_counted for one in read_run(await world.local.show(run)).sites]
+    return [one.num_counted for one in (await world.local.show(run)).sites]
 
 
 async def hold_after_uploads(world, run, num_uploads):
@@ -221,7 +220,7 @@ async def test_a_site_can_leave_and_return_at_any_moment(tmp_path, protection):
                 await world.server.aclose()
                 await world.start_server()
         model = await world.finished(run)
-        rounds = read_run(await world.local.show(run)).rounds
+        rounds = (await world.local.show(run)).rounds
     cohorts = [[int(part.site[1]) for part in round.participations if part.counted_in] for round in rounds]
     assert turn >= 2
     assert all(cohort[:4] == [0, 1, 2, 3] for cohort in cohorts)

@@ -9,7 +9,6 @@ from foedus.cli import root
 from foedus.errors import NotFound, RunStateError, StoreError
 from foedus.protos.messages import CodeReport, Phase, TaskCode, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import delete, extend
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.blobs import Blobs
 from foedus.server.storage.records import RunState
@@ -18,6 +17,7 @@ from foedus.server.studies.code import record_code_report
 from loopback import loopback, plan, typed, update_bytes
 from real_sites import serving
 from secure_trial import VALUES, SecureTrial, secure_plan
+from stub_calls import delete, extend
 
 STATEFUL = {
     "cohort": {"count": 1},
@@ -126,7 +126,7 @@ async def test_interrupted_deletion_is_completed_at_start_up(tmp_path, monkeypat
         assert list_files(local)
     async with loopback(tmp_path) as local:
         assert not list_files(local)
-        assert not (await local.operator().ListRuns(operations_pb2.ListRunsRequest())).runs
+        assert not await local.operator().ListRuns(operations_pb2.ListRunsRequest())
 
 
 @pytest.mark.slow

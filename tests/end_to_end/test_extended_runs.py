@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from foedus import __version__
 from foedus.cli import root
 from foedus.client_sdk.rounds.gossip.model_store import GossipStore
 from foedus.client_sdk.site import Site
@@ -18,8 +17,8 @@ from foedus.models.modelfile import Model
 from foedus.protos.messages import Evaluation, Phase, Work
 from foedus.protos.v1 import common_pb2, operations_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.researcher.commands.run_format import describe_run
-from foedus.server.api.operator import extend
+from foedus.server.api.privacy import describe_privacy
+from foedus.server.api.results import RunSummary
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.records import RunState
 from gossip_sites import gossip, gossiping
@@ -28,6 +27,7 @@ from real_sites import enrolled, serving
 from scipy.optimize import brentq
 from scipy.stats import norm
 from secure_trial import VALUES, SecureTrial, secure_plan
+from stub_calls import extend
 
 TORCH_TASK = """
 import torch
@@ -158,11 +158,7 @@ async def test_invalid_requests_change_nothing(tmp_path):
             before = await finish(local, run)
         for rounds in (0, 1_000_000):
             with pytest.raises(ConfigError, match="rounds"):
-                await typed(
-                    local.operator().ExtendRun(
-                        operations_pb2.ExtendRunRequest(run=run, rounds=rounds, version=__version__)
-                    )
-                )
+                await typed(local.operator().ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=rounds)))
         path = local.fed.blobs.path(local.fed.rounds.last(run).optimizer_sha256)
         state = path.read_bytes()
         path.unlink()
@@ -172,7 +168,7 @@ async def test_invalid_requests_change_nothing(tmp_path):
         path.write_bytes(state)
         requests = (typed(extend(local.operator(), run, 2)) for _ in range(2))
         replies = await asyncio.gather(*requests, return_exceptions=True)
-        assert {type(reply) for reply in replies} == {operations_pb2.Run, RunStateError}
+        assert {type(reply) for reply in replies} == {RunSummary, RunStateError}
         assert local.fed.runs.find(run).plan.rounds == 3
 
 
@@ -227,11 +223,11 @@ def central_dp(**privacy):
 async def test_central_dp_keeps_its_noise_and_needs_consent_to_exceed_the_target(tmp_path):
     async with loopback(tmp_path) as local, answering(local, "a"):
         first = await finish(local, await local.submit(plan(rounds=2, **central_dp(target_epsilon=2))))
-        noise = describe_run(first)["plan"]["privacy"]["noise_multiplier"]
+        noise = first.to_json()["plan"]["privacy"]["noise_multiplier"]
         with pytest.raises(ConfigError, match=r"above its privacy\.target_epsilon 2") as refusal:
             await finish_extended(local, first.id, 3)
         assert "--exceed-epsilon" in refusal.value.hint
-        shown = describe_run(await finish_extended(local, first.id, 3, exceed_epsilon=True))
+        shown = (await finish_extended(local, first.id, 3, exceed_epsilon=True)).to_json()
     expected = [gaussian_epsilon(math.sqrt(rounds) / noise) for rounds in range(1, 6)]
     assert [round["account"]["epsilon"] for round in shown["rounds"]] == pytest.approx(expected, abs=2e-3)
     assert shown["plan"]["privacy"]["noise_multiplier"] == noise
@@ -247,7 +243,7 @@ async def test_central_dp_uses_its_remaining_budget_without_consent(tmp_path):
         await finish(local, run)
         with pytest.raises(ConfigError, match="above"):
             await finish_extended(local, run, 2)
-        shown = describe_run(await finish_extended(local, run, 1))
+        shown = (await finish_extended(local, run, 1)).to_json()
         assert (shown["round"], shown["plan"]["privacy"]["target_epsilon"]) == (2, 1.2)
         spent = await finish(
             local, await local.submit(plan(rounds=9, **central_dp(noise_multiplier=5, target_epsilon=1.2)))
@@ -268,7 +264,7 @@ async def test_tree_aggregation_starts_and_charges_a_new_tree(tmp_path):
         # A prefix of 3 rounds carries the noise of two nodes, and a prefix of 4 rounds that of one.
         assert local.model(shown.last_sha256).trainable_D.std() == pytest.approx(noise * math.sqrt(3), rel=0.03)
     squared_sensitivity = 3 * (1 + 2) + 4 * (1 + 2 + 4)
-    last = describe_run(shown)["rounds"][-1]
+    last = shown.to_json()["rounds"][-1]
     assert last["number"] == 7
     assert last["account"]["epsilon"] == pytest.approx(gaussian_epsilon(squared_sensitivity**0.5 / noise), abs=5e-3)
 
@@ -311,15 +307,15 @@ async def test_dp_sgd_and_private_evaluation_keep_their_noise_and_report_the_tot
             shown = await finish_extended(local, run, 1, exceed_epsilon=True)
     exported = CliRunner().invoke(root, ["ledger", "export", "--home", str(home.path), "--json"]).stdout
     uses = [entry["use"] for entry in json.loads(exported)["data"] if "use" in entry]
-    guarantee = describe_run(shown)["privacy_by_site"]["a"]
+    guarantee = shown.to_json()["privacy_by_site"]["a"]
     for purpose, key, target in (("training", "training_epsilon", 2), ("evaluation", "held_out_epsilon", 1)):
         events = [use["events"][0] for use in uses if use["purpose"] == purpose]
         assert events == events[:1] * 4
         noise = events[0]["noise_multiplier"]  # the batch is the whole dataset, so there is no amplification
         assert gaussian_epsilon(math.sqrt(2) / noise) == pytest.approx(target, abs=0.01)
         assert guarantee[key] == pytest.approx(gaussian_epsilon(math.sqrt(4) / noise), abs=0.01)
-    shown.ClearField("privacy_reports")  # as before any report arrives
-    assert "ε = 2 at δ = 1e-05 for the first 2 rounds" in describe_run(shown)["privacy"]
+    planned = describe_privacy(shown.plan, [], {}, shown.calibrated_rounds)  # as before any report arrives
+    assert "ε = 2 at δ = 1e-05 for the first 2 rounds" in planned
 
 
 async def test_rounds_that_a_dp_sgd_run_did_not_use_need_no_consent(tmp_path):
@@ -366,7 +362,7 @@ async def test_masked_run(tmp_path, settings):
             shown = await finish_extended(trial.local, run, 2)
         assert [trial.trained(home) for home in trial.homes] == [["1", "2", "3"]] * 5
         if "secure" in settings:
-            accounts = [round["account"] for round in describe_run(shown)["rounds"]]
+            accounts = [round["account"] for round in shown.to_json()["rounds"]]
             assert [account["events"] for account in accounts] == [accounts[0]["events"]] * 3
             assert accounts[0]["epsilon"] < accounts[1]["epsilon"] < accounts[2]["epsilon"]
         else:

@@ -12,11 +12,13 @@ from foedus.client_sdk.rounds import download
 from foedus.client_sdk.training.frozen_source import list_seed_independent, with_own_base
 from foedus.errors import AccessDenied, BaseUnavailable, CorruptTransfer, MessageTooLarge, ServerUnreachable
 from foedus.models.modelfile import ModelFile, round_bytes, write_model
-from foedus.server.api.operator import delete, extend, fetch, submit
+from foedus.server.api.download import fetch
+from foedus.server.api.operator import submit
 from foedus.server.monitoring.metrics import Metrics
 from loopback import loopback, plan, typed
 from real_sites import enrolled, serving
 from release_frozen_task import BOUND_BYTES, EMBEDDING_BYTES, HEAD_BYTES, reference, save_pretrained, task_for
+from stub_calls import delete, extend
 
 pytestmark = pytest.mark.slow
 

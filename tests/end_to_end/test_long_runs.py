@@ -10,10 +10,11 @@ from foedus.protos.channel import MAX_MESSAGE_BYTES
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run
-from foedus.server.api.operator import fetch, show
+from foedus.server.api.download import fetch
+from foedus.server.api.operator import show
 from foedus.server.storage.records import RunState
 from loopback import loopback, plan, toy_model
+from pydantic_core import to_json
 
 REASON = "the data of this month are not complete yet, come again " * 4
 
@@ -58,11 +59,11 @@ async def test_many_rounds_of_many_sites(tmp_path):
         run, sha256 = await made(local, rounds=400, sites=20)
         stub = local.operator()
         shown = await show(stub, run[:6])
-        assert shown.ByteSize() > MAX_MESSAGE_BYTES
+        assert len(to_json(shown)) > MAX_MESSAGE_BYTES
         assert [round.number for round in shown.rounds] == list(range(1, 401))
         assert {len(round.participations) for round in shown.rounds} == {40}
         assert (shown.round, shown.last_sha256) == (399, sha256)  # the newest that has a model
-        assert "site-19" in render(describe_run(shown))
+        assert "site-19" in render(shown.to_json())
         (event,) = [event async for event in stub.WatchRun(operations_pb2.RunRequest(run=run))]
         assert (event.run.state, event.run.round) == ("stopped", 399)
         assert await fetch(stub, run, "last", tmp_path / "out") == sha256
@@ -80,8 +81,8 @@ async def test_many_runs(tmp_path):
                 [(f"{number:04}",) for number in range(1500)],
             )
         reply = await local.operator().ListRuns(operations_pb2.ListRunsRequest())
-        assert len(reply.runs) == 1501
-        assert {run.name for run in reply.runs} == {"toy"}
+        assert len(reply) == 1501
+        assert {run.name for run in reply} == {"toy"}
 
 
 @pytest.mark.slow
@@ -91,7 +92,7 @@ async def test_one_round_of_more_sites_than_fit_into_a_message(tmp_path):
         shown = await show(local.operator(), run)
         assert [round.number for round in shown.rounds] == [1, 2]
         for round in shown.rounds:
-            assert round.ByteSize() > MAX_MESSAGE_BYTES
+            assert len(to_json(round)) > MAX_MESSAGE_BYTES
             seen = {(part.site, part.phase) for part in round.participations}
             assert len(round.participations) == len(seen) == 16_000
-            assert (round.state, round.started_unix_seconds) == ("evaluated", 1.0)
+            assert (round.state, round.started) == ("evaluated", 1.0)

@@ -11,7 +11,8 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError
 from foedus.models.layout import Role, names
 from foedus.models.modelfile import ModelFile
-from foedus.server.api.operator import fetch, operations
+from foedus.server.api.download import fetch
+from foedus.server.api.operator import operations
 from opt_outs import set_policy
 from plain_runs import plain_plan
 from reviewed_sites import list_charges

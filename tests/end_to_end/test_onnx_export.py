@@ -52,7 +52,7 @@ def test_a_private_model_gives_the_same_outputs_in_onnxruntime(tmp_path):
         submitted = federation.client.submit(PLAN, load_task(entry, {"path": str(data)}, tmp_path))
         status = federation.wait(submitted.id, seconds=240)
         assert (status.state, status.reason) == ("finished", "")
-        assert 0 < status.privacy_reports["only"].training_epsilon <= 8
+        assert 0 < status.privacy_by_site["only"].training_epsilon <= 8
         by_site = run("site", "model", "--home", home.path, "--export", "site", "--onnx")
         assert by_site.returncode == 0, by_site.stderr
         assert "input: float32[batch,13]" in by_site.stdout

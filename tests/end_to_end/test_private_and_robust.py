@@ -8,7 +8,6 @@ import pytest
 import tuning_site
 from agreement_reference import agree
 from committee_federation import Consortium, make_plan
-from foedus import __version__
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.policy.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
@@ -17,7 +16,7 @@ from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from foedus.server.api.operator import operations
 from foedus.server.protection.committee import substitution
 
@@ -99,7 +98,7 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         await world.start_server()
         world.sign(range(1, 5))
         async with operations(world.submitter) as stub:
-            await stub.ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=3, version=__version__))
+            await stub.ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=3))
         np.testing.assert_allclose((await world.finished(run)).trainable_D, expected.trainable_D, atol=1e-6)
 
         values, scores = committee_task.start_values(), np.zeros(5)
@@ -114,7 +113,7 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         assert not world.fed.registry.list_distrusted(0, 1)  # a low weight is not a rejection
 
         shown = await world.local.show(run)
-        text, page = format_run(shown), render(describe_run(shown))
+        text, page = format_run(shown), render(shown.to_json())
         assert re.search(r"s0 +█████ +100%", text)
         assert world.parts(run, 5)["s4"].weight < 0.5 * world.parts(run, 5)["s0"].weight
         if parameters["rounds"] < 10:  # the scores of a long run react too slowly for a warning after five rounds

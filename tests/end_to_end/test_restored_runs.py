@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 
 import dp_accounting
 import numpy as np
@@ -15,7 +14,6 @@ from foedus.core.clock import SystemClock
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.protos.v1 import operations_pb2
 from foedus.researcher.commands.run_format import format_run
-from foedus.server.api import operator
 from foedus.server.secagg_state.sessions import SecAggSessions
 from loopback import plan
 from peer_sites import EVERYBODY
@@ -23,6 +21,7 @@ from query_federation import POLICY, QueryTrial, add_records, asked
 from real_sites import enrolled
 from restored_server import RestoreTrial
 from shell import Shell
+from stub_calls import delete, extend
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +46,7 @@ def gaussian_epsilon(releases):
 
 
 def last_account(shown):
-    return json.loads([round.account_json for round in shown.rounds if round.account_json][-1])
+    return [round.account for round in shown.rounds if round.account][-1]
 
 
 @pytest.fixture
@@ -127,14 +126,14 @@ async def test_a_lost_extension_is_made_again_with_the_optimizer_state(trial, se
     run = await trial.submit(make_plan(3, 2, **settings))
     restored_D = await trial.finished_model(run)
     trial.backup()
-    await operator.extend(trial.local.operator(), run, 2)
+    await extend(trial.local.operator(), run, 2)
     extended_D = await trial.finished_model(run)
     await trial.lose(run)
     await trial.restore()
     await trial.until(lambda: len(trial.fed.sessions) == 3)
     np.testing.assert_array_equal(await trial.finished_model(run), restored_D)
     assert "those rounds are lost" in trial.notices(run)["server_restored"]
-    await operator.extend(trial.local.operator(), run, 2)
+    await extend(trial.local.operator(), run, 2)
     np.testing.assert_allclose(await trial.finished_model(run), extended_D, atol=1e-5)
     assert trial.states(run) == states
     if protection == "masks":
@@ -149,7 +148,7 @@ async def test_a_failed_run_that_was_deleted_after_the_backup_is_resumed(trial, 
     run = await trial.submit(make_plan(3, 3, protection=protection))
     assert (await trial.ended(run)).state == "failed"
     trial.copy() if copy else trial.backup()
-    await operator.delete(trial.local.operator(), run)
+    await delete(trial.local.operator(), run)
     await trial.finished_model(await trial.submit(make_plan(3, 1)))  # the sites have handled the deletion
     await trial.server.aclose()
     await trial.restore()
@@ -319,7 +318,7 @@ async def test_distributed_dp_charges_the_lost_sums(trial, sent, backup_after):
     assert shown.state == "finished", shown.reason
     sums = len({sid for sid, _, kind in sent if kind is Kind.UNMASK})
     assert sums == len(shown.rounds) > 2
-    assert sum(len(json.loads(r.account_json)["events"]) for r in shown.rounds if r.account_json) == sums
+    assert sum(len(r.account["events"]) for r in shown.rounds if r.account) == sums
     assert [len(trial.charges(home, "sum")) for home in trial.homes] == [sums] * 5
     assert_no_reuse(sent)
 

@@ -19,7 +19,6 @@ from foedus.protos.messages import Refusal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run
 from foedus.server.services.gauges import observe_sites
 from loopback import RawSite, loopback, plan, typed
 from real_sites import TASK, enrolled, serving
@@ -69,7 +68,7 @@ def trained(local, shown):
 
 
 def parts(shown, round=1):
-    return {p.site: p for p in shown.rounds[round - 1].participations if p.phase == 1}
+    return {p.site: p for p in shown.rounds[round - 1].participations if p.phase == "train"}
 
 
 def left_out(shown, round=1):
@@ -128,7 +127,7 @@ async def test_every_rule_gives_on_the_disk_what_it_gives_in_memory(tmp_path):
             assert left_out(shown) == [sites[index] for index in expected.rejected], wanted
             for site, part in parts(shown).items():
                 index = sites.index(site)
-                assert part.HasField("score") == (expected.scores is not None)
+                assert (part.score is not None) == (expected.scores is not None)
                 if expected.scores is not None and np.isfinite(expected.scores[index]):
                     assert part.score == pytest.approx(float(expected.scores[index]))
                 if expected.weights_N is not None:
@@ -192,7 +191,7 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
             event = await local.happened(run, "round_committed")
             shown = await local.ended(run)
         assert "excluded: eve (score " in event.detail
-        data = describe_run(shown)
+        data = shown.to_json()
         (told,) = [p for p in data["rounds"][0]["participations"] if p["site"] == "eve"]
         others = [p["score"] for p in data["rounds"][0]["participations"] if p["site"] != "eve"]
         assert (told["verdict"], told["code"], told["reason"]) == ("rejected", "LeftOut", "excluded by mda")
@@ -207,7 +206,7 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
         assert 'foedus_updates_total{reason="",verdict="accepted"} 5.0' in metrics
         assert 'foedus_site_rejection_rate{site="a"} 0.0' in metrics
         assert 'foedus_site_rejection_rate{site="eve"} 0.09999' in metrics
-        sites = (await local.operator().ListSites(operations_pb2.ListSitesRequest())).sites
+        sites = await local.operator().ListSites(operations_pb2.ListSitesRequest())
         stand = {site.name: (round(site.rejection_rate, 6), site.rounds_judged) for site in sites}
         assert stand == {"eve": (0.1, 1), "operator": (0.0, 0)} | dict.fromkeys("abcd", (0.0, 1))
         (fields,) = journalled(local, "round_committed")
@@ -346,7 +345,7 @@ async def test_without_its_reference_a_round_is_tried_again(tmp_path):
         assert left_out(shown) == ["eve"]
         assert parts(shown)["eve"].score == pytest.approx(1.0)
         reference = parts(shown)["trusted"]
-        assert (reference.verdict, reference.HasField("weight"), reference.HasField("score")) == (
+        assert (reference.verdict, reference.weight is not None, reference.score is not None) == (
             "accepted",
             False,
             False,

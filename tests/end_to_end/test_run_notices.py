@@ -64,11 +64,11 @@ async def test_unreported_metric_is_pointed_out_after_the_first_evaluation(tmp_p
 
 async def test_misspelt_task_lists_what_sites_offer(tmp_path):
     async with loopback(tmp_path) as local:
-        watch = local.operator().WatchRun(operations_pb2.RunRequest(run=await local.submit(plan(task="toys"))))
-        await watch.read()
+        watch = aiter(local.operator().WatchRun(operations_pb2.RunRequest(run=await local.submit(plan(task="toys")))))
+        await anext(watch)
         site = local.site("a")
         await site.connect()
-        while (event := await watch.read()).name != "task_not_offered":
+        while (event := await anext(watch)).name != "task_not_offered":
             pass
         assert "1 connected site offers only 'toy'" in event.detail
         assert event.run.reason == event.detail

@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus import __version__
 from foedus.cli import root
 from foedus.client_sdk.diagnostics.pages.snapshot import read_snapshot
 from foedus.client_sdk.policy import Policy
@@ -39,6 +38,7 @@ from foedus.server.api.submission_upload import find_signer
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
 from loopback import loopback, plan, toy_model, typed, update_bytes
 from opt_outs import format_open_policy
+from stub_calls import amend, extend
 
 DESCRIBED = {"purpose": "Readmission <b>risk</b>", "approval_reference": "EC 2026-114"}
 QUERY = Query(name="ages", question={"kind": "count", "column": "age"}, min_sites=3, **DESCRIBED)
@@ -124,7 +124,7 @@ async def test_a_tuned_run_stores_and_signs_the_steps_that_its_model_needs(tmp_p
         assert made.identify(run).verified
         made.fed.runs.set_structure(run, "head=2,first=0")
         async with made.connect("bob") as stub:
-            await operator.amend(stub, run, remove_sites=["b"])
+            await amend(stub, run, remove_sites=["b"])
         assert made.fed.runs.find(run).plan.algorithm.options["structure"] == "head=2,first=0"
         assert not made.fed.runs.has_notice(run, "signature_mismatch")
 
@@ -176,17 +176,17 @@ async def test_amendments_and_extensions_are_signed(tmp_path):
     async with federation(tmp_path) as made:
         run = await made.submit(cohort={"minimum": 5, "round_seconds": 99})
         async with made.connect("bob") as stub:
-            await operator.amend(stub, run[:6], limits={"deadline_seconds": 30, "round_seconds": math.inf})
+            await amend(stub, run[:6], limits={"deadline_seconds": 30, "round_seconds": math.inf})
             cohort = made.fed.runs.find(run).plan.cohort
             assert "cohort.minimum" in made.identify(run, cohort=cohort.model_copy(update={"minimum": 1})).reason
-            await operator.amend(stub, run, remove_sites=["b", "c", "d", "e"])
+            await amend(stub, run, remove_sites=["b", "c", "d", "e"])
             assert made.fed.runs.find(run).plan.cohort.minimum == 1
             site = made.sites[0]
             await site.connect()
             await site.upload(await site.hear("assignment"), update_bytes(1.0))
             await made.local.ended(run)
-            await operator.extend(stub, run, 2)
-            await operator.amend(stub, run, add_sites=["b"], quorum=2)
+            await extend(stub, run, 2)
+            await amend(stub, run, add_sites=["b"], quorum=2)
         found = made.identify(run)
         assert (found.label, found.changed_by) == ("alice (verified)", ("bob",))
         assert check_submitter(Policy(submitters=("alice", "bob")), found) is None
@@ -197,7 +197,7 @@ async def test_amendments_and_extensions_are_signed(tmp_path):
         repeated = encode_bundle(listed, [*statements, statements[3]])
         assert "out of order" in made.identify(run, bundle=repeated, rounds=5).reason
 
-        await operator.amend(made.local.operator(), run, add_sites=["c"])  # a plain stub does not sign
+        await amend(made.local.operator(), run, add_sites=["c"])  # a plain stub does not sign
         assert made.identify(run).reason.endswith("in cohort.exclude")
         assert made.fed.runs.has_notice(run, "signature_mismatch")
 
@@ -217,10 +217,10 @@ async def test_a_run_stays_verified_when_it_shrinks(tmp_path, settings):
             await site.connect()
         run = await made.submit(cohort={"minimum": 5}, **settings)
         async with made.connect() as stub:
-            await operator.amend(stub, run, remove_sites=["e"], quorum=4 if "aggregator" in settings else None)
+            await amend(stub, run, remove_sites=["e"], quorum=4 if "aggregator" in settings else None)
             assert made.fed.runs.find(run).plan.cohort.minimum == 4
             assert made.identify(run).label == "alice (verified)"
-            await operator.amend(stub, run, limits={"patience_seconds": 500})
+            await amend(stub, run, limits={"patience_seconds": 500})
         assert made.identify(run).label == "alice (verified)"
 
 
@@ -228,9 +228,7 @@ async def test_a_query_is_signed_with_its_purpose_and_only_once(tmp_path):
     assert QUERY.digest == QUERY.model_copy(update={"purpose": "", "approval_reference": ""}).digest
     async with federation(tmp_path) as made, made.connect() as stub:
         signature = find_signer(stub).sign_query(QUERY, "{}")
-        request = operations_pb2.SubmitQueryRequest(
-            version=__version__, query_json=QUERY.model_dump_json(), signature=signature
-        )
+        request = operations_pb2.SubmitQueryRequest(query_json=QUERY.model_dump_json(), signature=signature)
         with pytest.raises(ProtocolError, match="valid signature of operator"):
             await typed(made.local.operator().SubmitQuery(request))
         id = (await stub.SubmitQuery(request)).id
@@ -297,11 +295,7 @@ async def test_a_study_of_other_sites_is_refused(tmp_path):
                 gate.admit(assignment)
         query = QUERY.model_copy(update={"sites": ("b", "c", "d")})
         text, signature = query.model_dump_json(), find_signer(stub).sign_query(query)
-        id = (
-            await stub.SubmitQuery(
-                operations_pb2.SubmitQueryRequest(version=__version__, query_json=text, signature=signature)
-            )
-        ).id
+        id = (await stub.SubmitQuery(operations_pb2.SubmitQueryRequest(query_json=text, signature=signature))).id
         gate.receive(StudyProposal(id, text, True, 3, "", made.fed.signatures.bundle(id)), str)
         with pytest.raises(SiteVeto, match="work from this site"):
             gate.admit_query(Question(Work(id, 1, Phase.QUERY), text, 3))
@@ -363,7 +357,7 @@ async def test_only_a_new_statement_reopens_an_ended_study(tmp_path):
             gate.end(run, outcome)
             with pytest.raises(SiteVeto, match="has ended at this site"):
                 gate.admit(propose(run))
-            await operator.amend(stub, run, limits={"deadline_seconds": seconds})
+            await amend(stub, run, limits={"deadline_seconds": seconds})
             gate.admit(propose(run))
 
 
@@ -415,7 +409,7 @@ async def test_an_amendment_lowers_a_stated_min_sites_only_to_its_quorum(tmp_pat
             await site.connect()
         run = await made.submit(cohort={"minimum": 8}, protection="masks", secure={"min_sites": 7})
         for amendment, floor in (({"remove_sites": ["h"]}, 7), ({"remove_sites": ["g"], "quorum": 6}, 6)):
-            await operator.amend(stub, run, **amendment)
+            await amend(stub, run, **amendment)
             secure = made.fed.runs.find(run).plan.secure
             assert (secure.min_sites, made.identify(run).verified) == (floor, True)
             lowered = made.identify(run, secure=secure.model_copy(update={"min_sites": floor - 1}))

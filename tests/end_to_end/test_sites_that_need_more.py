@@ -3,7 +3,6 @@
 import pytest
 from committee_federation import Consortium, make_plan
 from committee_task import assert_close, follow, trimmed_mean
-from foedus import __version__
 from foedus.protos.v1 import operations_pb2
 from foedus.server.rounds import site_sizes
 from loopback import typed
@@ -120,11 +119,7 @@ async def test_run_fails_once_the_size_is_out_of_reach(made, mode):
     await set_up(made, [MODES[mode][0]] * 5, started=4)
     run = await made.submit(plan_for(mode))
     await made.waits(run, "waiting for 5 sites")
-    await typed(
-        made.local.operator().AmendRun(
-            operations_pb2.AmendRunRequest(run=run, remove_sites=["s4"], version=__version__)
-        )
-    )
+    await typed(made.local.operator().AmendRun(operations_pb2.AmendRunRequest(run=run, remove_sites=["s4"])))
     shown = await made.local.ended(run)
     assert shown.state == "failed"
     assert ("smallest_cohort is 5" if mode == "plain" else "this site expects 5") in shown.reason

@@ -23,7 +23,9 @@ from foedus.models.layout import Role
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Cohort, LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
+from foedus.server.api.messages import MemberDetails
 from foedus.server.api.operator import ask
+from foedus.server.api.results import Run
 from plain_runs import plain_plan
 from server_constants import TunedFederation
 
@@ -167,28 +169,28 @@ class Trial:
         """Start a run from the toy's initial model."""
         return self.fed.submit(plan, load_task(TOY, {**self.task, "folder": ""}, self.folder).initial(0))
 
-    def change(self, run: str, action: str) -> operations_pb2.Run:
+    def change(self, run: str, action: str) -> Run:
         """Pause, resume or stop a run."""
         request = operations_pb2.ChangeRunRequest(run=run, action=action)
         return ask(self.fed.operator, lambda stub: stub.ChangeRun(request))
 
-    def change_site(self, site: str, action: str) -> operations_pb2.Site:
+    def change_site(self, site: str, action: str) -> MemberDetails:
         """Approve, suspend or revoke a site."""
         request = operations_pb2.ChangeSiteRequest(name=site, action=action)
         return ask(self.fed.operator, lambda stub: stub.ChangeSite(request))
 
-    def sites(self) -> dict[str, operations_pb2.Site]:
+    def sites(self) -> dict[str, MemberDetails]:
         """The members by name."""
         reply = ask(self.fed.operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest()))
-        return {site.name: site for site in reply.sites if site.role == "site"}
+        return {site.name: site for site in reply if site.role == "site"}
 
-    def finished(self, run: str, seconds: float = PATIENCE_SECONDS) -> operations_pb2.Run:
+    def finished(self, run: str, seconds: float = PATIENCE_SECONDS) -> Run:
         """Wait for the run's end, which must be a good one."""
         done = self.fed.wait(run, seconds=seconds)
         assert done.state == "finished", f"{done.state}: {done.reason}\n{self.fed.log('server')[-3000:]}"
         return done
 
-    def ended(self, run: str) -> operations_pb2.Run:
+    def ended(self, run: str) -> Run:
         """Wait for the run's end, whatever it is."""
         return self.fed.wait(run, seconds=PATIENCE_SECONDS)
 
@@ -208,7 +210,7 @@ class Trial:
         if len(rounds) < round:
             return defaultdict(str)
         shown = rounds[round - 1]
-        return {part.site: part.verdict for part in shown.participations if part.phase == 1}
+        return {part.site: part.verdict for part in shown.participations if part.phase == "train"}
 
     # Waiting
 

@@ -64,4 +64,4 @@ def test_a_restored_site_stays_within_its_budget(tmp_path):
     assert trainings[:3] == lost[:3]
     assert [use["round"] for use in trainings] == [1, 2, 3, 4, 5, 6]
     assert balance["price"]["epsilon"] == pytest.approx(7.9, abs=0.05)
-    assert 7.85 < shown.privacy_reports[home.name].training_epsilon <= 8
+    assert 7.85 < shown.privacy_by_site[home.name].training_epsilon <= 8

@@ -124,7 +124,7 @@ def test_a_slow_line_that_moves_is_not_silent(new_trial, proxies):
         done = trial.finished(run)
     assert trial.verdicts(run, 1) == {"a": "accepted", "b": "accepted"}
     round = done.rounds[0]
-    assert round.finished_unix_seconds - round.started_unix_seconds > 2 * cohort.deadline_seconds
+    assert round.finished - round.started > 2 * cohort.deadline_seconds
 
 
 def test_a_site_that_dies_in_mid_stream_leaves_nothing_in_the_sum(trial, proxy):

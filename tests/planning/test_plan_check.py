@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from itertools import product
 
@@ -86,7 +87,7 @@ async def test_submission_agrees(plans, num_sites, tmp_path):
             notices = {(notice.code, notice.text) for notice in shown.notices if notice.code != "repeated_start"}
             if isinstance(result, Runnable):
                 assert notices == {(notice.code, notice.text) for notice in result.notices}, values
-                assert Plan.model_validate_json(shown.plan_json) == result.outline.plan
+                assert Plan.model_validate_json(json.dumps(shown.plan)) == result.outline.plan
             else:
                 assert ("plan_blocked" in dict(notices)) == (values["protection"] != "none"), values
 

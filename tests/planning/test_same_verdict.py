@@ -99,7 +99,7 @@ async def ask_server(values, task, local):
     except grpc.aio.AioRpcError as error:
         return str(from_rpc_error(error))
     shown = await local.show(run)
-    return summarise(shown.notices, describe_privacy(json.loads(shown.plan_json), []))
+    return summarise(shown.notices, describe_privacy(shown.plan, []))
 
 
 @pytest.mark.parametrize("names", [SAMPLE, pytest.param(PLANS, marks=pytest.mark.slow)], ids=["sample", "all"])

@@ -138,9 +138,9 @@ GOLDEN: list[tuple[str, Message, bytes]] = [
         text(5, text(1, WORK_BYTES) + text(2, b"\x07") + text(3, b"\x00\xff")),
     ),
     (
-        "query",
-        operations_pb2.Query(id="q1", state="failed", sites=[operations_pb2.AskedSite(site="a", verdict="refused")]),
-        text(1, b"q1") + text(3, b"failed") + text(9, text(1, b"a") + text(2, b"refused")),
+        "result",
+        operations_pb2.JsonResult(json=b"[]", version="1.2.3"),
+        text(100, b"[]") + text(102, b"1.2.3"),
     ),
     # A member of a oneof is sent even when it is zero: offset 0 means "from the beginning".
     ("resume at zero", transfer_pb2.UploadReply(resume_offset=0), number(1, 0)),

@@ -3,10 +3,9 @@
 import json
 
 import pytest
-from foedus import __version__
 from foedus.errors import RunStateError
 from foedus.protos.v1 import operations_pb2 as pb
-from foedus.server.api.operator import fetch
+from foedus.server.api.download import fetch
 from foedus.server.storage.noise import forget_secrets, load_accounts
 from loopback import RawSite, loopback, plan, typed, update_bytes
 
@@ -47,8 +46,8 @@ async def require_refusals(local, run):
     stub = local.operator()
     for action, call in (
         ("resumed", lambda: stub.ChangeRun(pb.ChangeRunRequest(run=run, action="resume"))),
-        ("extended", lambda: stub.ExtendRun(pb.ExtendRunRequest(run=run, rounds=1, version=__version__))),
-        ("amended", lambda: stub.AmendRun(pb.AmendRunRequest(run=run, quorum=1, version=__version__))),
+        ("extended", lambda: stub.ExtendRun(pb.ExtendRunRequest(run=run, rounds=1))),
+        ("amended", lambda: stub.AmendRun(pb.AmendRunRequest(run=run, quorum=1))),
     ):
         with pytest.raises(RunStateError, match=f"run {run} cannot be {action}: ") as refusal:
             await typed(call())

@@ -16,7 +16,8 @@ from foedus.privacy.pki.certificates import key_sha256, read_identity
 from foedus.privacy.pki.signing_keys import read_signing_key
 from foedus.protos.messages import Phase, Work
 from foedus.server.api.credentials import OperatorHome
-from foedus.server.api.operator import fetch, operations
+from foedus.server.api.download import fetch
+from foedus.server.api.operator import operations
 from load_clock import LoadCompensatedClock
 from loopback import Credentials, RawSite
 from plain_runs import plain_plan

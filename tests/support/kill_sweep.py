@@ -21,7 +21,6 @@ from itertools import count
 from pathlib import Path
 
 import numpy as np
-from foedus import __version__
 from foedus.errors import FoedusError
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
@@ -150,7 +149,7 @@ class Sweep:
 
     def submit_query(self, query):
         """Submit a query and return its ID."""
-        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), version=__version__)
+        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
         return self._create(
             "SELECT id FROM queries", lambda: ask(self.fed.operator, lambda stub: stub.SubmitQuery(request)).id
         )

@@ -31,7 +31,6 @@ from foedus.protos.v1 import (
     enrolment_pb2,
     enrolment_pb2_grpc,
     operations_pb2,
-    operations_pb2_grpc,
     session_pb2,
     session_pb2_grpc,
     transfer_pb2,
@@ -40,6 +39,8 @@ from foedus.protos.v1 import (
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import show, submit
+from foedus.server.api.results import Event, Run
+from foedus.server.api.stub import OperationsStub
 from foedus.server.api.submission_upload import WRITE_FAILED
 from foedus.server.app import Server, open_server
 from foedus.server.commands.init import initialise
@@ -154,20 +155,18 @@ class Loopback:
         )
         return credentials
 
-    def operator(self) -> operations_pb2_grpc.OperationsStub:
+    def operator(self) -> OperationsStub:
         """The first operator's own stub."""
         folder = self.home.operator
         names = ("authority.pem", "key.pem", "certificate.pem")
-        return operations_pb2_grpc.OperationsStub(
-            self.open(Credentials(self.address, *((folder / name).read_bytes() for name in names)))
-        )
+        return OperationsStub(self.open(Credentials(self.address, *((folder / name).read_bytes() for name in names))))
 
-    def enrol(self, name: str, role: str) -> operations_pb2_grpc.OperationsStub:
+    def enrol(self, name: str, role: str) -> OperationsStub:
         """Add an operator with a role, write its credentials to ``folder / name``, and return its stub."""
         made = self.member("operator", name)
         self.fed.registry.set_operator_role(name, role)
         OperatorHome(self.folder / name).write(**vars(made))
-        return operations_pb2_grpc.OperationsStub(self.open(made))
+        return OperationsStub(self.open(made))
 
     def site(self, name: str, **options: float) -> RawSite:
         """An enrolled site that speaks the protocol by hand."""
@@ -181,17 +180,17 @@ class Loopback:
         run = await submit(stub or self.operator(), wanted or plan(), path)
         return run.id
 
-    async def ended(self, run: str) -> operations_pb2.Run:
+    async def ended(self, run: str) -> Run:
         """The run with its rounds once it has ended or paused."""
         async for event in self.operator().WatchRun(operations_pb2.RunRequest(run=run)):
             if event.name == "run_paused":
                 break
         return await self.show(run)
 
-    async def show(self, run: str) -> operations_pb2.Run:
+    async def show(self, run: str) -> Run:
         return await show(self.operator(), run)
 
-    async def happened(self, run: str, name: str) -> operations_pb2.RunEvent:
+    async def happened(self, run: str, name: str) -> Event:
         """Wait for an event of a run."""
         async for event in self.operator().WatchRun(operations_pb2.RunRequest(run=run)):
             if event.name == name:

@@ -6,7 +6,7 @@ import numpy as np
 from foedus.core.clock import SystemClock
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, ModelFile
-from foedus.server.api.operator import fetch
+from foedus.server.api.download import fetch
 from foedus.server.commands.init import initialise
 from real_sites import LoopbackFederation
 from services import reserve_port

@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus import __version__
 from foedus.client_sdk.config import RecordsEntry, format_records_toml
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.extensions.analytics.query import Query
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import show_query
+from foedus.server.api.messages import QueryDetails
+from foedus.server.api.queries import show_query
 from loopback import Loopback, loopback
 from real_sites import enrolled, make_adder, sign_roster
 
@@ -55,16 +55,16 @@ class QueryTrial:
 
     async def submit(self, query: Query) -> str:
         """Its id."""
-        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), version=__version__)
+        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
         return (await self.local.operator().SubmitQuery(request)).id
 
-    async def ended(self, id: str) -> operations_pb2.Query:
+    async def ended(self, id: str) -> QueryDetails:
         """Once it is answered, or has failed."""
         shown = await show_query(self.local.operator(), id, 60.0)
         assert shown.state in ("answered", "failed")
         return shown
 
-    async def ask(self, query: Query) -> operations_pb2.Query:
+    async def ask(self, query: Query) -> QueryDetails:
         return await self.ended(await self.submit(query))
 
     async def time_out(self, id: str, sites: set[str], attempt: int = 1) -> None:

@@ -9,7 +9,7 @@ from plain_runs import plain_plan
 
 TROUBLED = Path(__file__).parents[1] / "faults" / "troubled.py"
 SITES = {"a": (0.005, 10), "b": (-0.01, 200), "c": (0.02, 30), "d": (0.0025, 400), "e": (0.01, 50)}  # value, examples
-TRAIN = 1
+TRAIN = "train"
 
 
 def add(trial, site, *, size=4, settings="", start=True):

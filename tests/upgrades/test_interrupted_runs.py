@@ -58,7 +58,7 @@ def check_finishes(federation, name, run=None):
     np.testing.assert_allclose(federation.last_model(run), models[-1], atol=1e-4)
     federation.json("server", "audit", federation.folder / "server")
 
-    assert dict(shown.site_statuses) == dict.fromkeys(NAMES, "member")
+    assert {one.site: one.status for one in shown.sites} == dict.fromkeys(NAMES, "member")
     best = np.argmin([model_D[0] for model_D in models])  # the task's loss
     assert best == {"scaffold": 0, "committee": 3}[name], "one best model precedes the upgrade"
     assert shown.best_sha256 == shown.rounds[best].model_sha256
@@ -144,7 +144,7 @@ def test_runs_can_be_amended_and_extended(federation, monkeypatch):
     run = resume(federation, range(4))
     federation.json("run", "amend", run, "--remove-site", "site-4")
     shown = federation.finish(run)
-    assert shown.site_statuses["site-4"] == "removed"
+    assert {one.site: one.status for one in shown.sites}["site-4"] == "removed"
     assert {part.site for part in shown.rounds[-1].participations} == set(NAMES[:4])
     federation.start(4)
     federation.json("run", "extend", earlier, "--rounds", 2)

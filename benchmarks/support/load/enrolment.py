@@ -13,9 +13,10 @@ from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.storage.home import SiteHome
 from foedus.privacy.pki.certificates import new_key_pem, new_request, read_identity
 from foedus.privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
-from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
+from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import invite
+from foedus.server.api.stub import OperationsStub
 from foedus.simulations.local import OPEN_POLICY
 
 CONCURRENT_SITES = 16
@@ -59,5 +60,5 @@ async def enrol_sites(operator: Path, homes: list[Path], tasks: Mapping[str, Tas
             await enrol(SiteHome(folder))
 
     async with OperatorHome(operator).channel() as channel:
-        operations, enrolment = operations_pb2_grpc.OperationsStub(channel), enrolment_pb2_grpc.EnrolmentStub(channel)
+        operations, enrolment = OperationsStub(channel), enrolment_pb2_grpc.EnrolmentStub(channel)
         await asyncio.gather(*(work() for _ in range(CONCURRENT_SITES)))

@@ -21,13 +21,14 @@ from typing import Any
 
 import grpc
 import numpy as np
-from foedus import __version__
 from foedus.client_sdk.config import TaskEntry, format_toml_value
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import Plan
 from foedus.protos.channel import CHUNK_BYTES
-from foedus.protos.v1 import common_pb2, operations_pb2, operations_pb2_grpc
+from foedus.protos.v1 import common_pb2, operations_pb2
 from foedus.server.api.operator import ask
+from foedus.server.api.results import Run
+from foedus.server.api.stub import OperationsStub
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
 from foedus.server.config import URL_VARIABLES, ServerHome
 from foedus.simulations.local import FOEDUS, LocalFederation, free_port
@@ -134,7 +135,6 @@ class LoadFederation(LocalFederation):
             plan_json=json.dumps(plan),
             model_bytes=len(content),
             model_sha256=hashlib.sha256(content).hexdigest(),
-            version=__version__,
         )
         messages = [operations_pb2.SubmitMessage(header=header)] + [
             operations_pb2.SubmitMessage(chunk=common_pb2.Chunk(offset=at, data=content[at : at + CHUNK_BYTES]))
@@ -145,7 +145,7 @@ class LoadFederation(LocalFederation):
     def finish_run(self, run: str, seconds: float = 900.0) -> None:
         """Wait for a run to finish, polling with a cheap call on one connection."""
 
-        async def poll(stub: operations_pb2_grpc.OperationsStub) -> operations_pb2.Run:
+        async def poll(stub: OperationsStub) -> Run:
             deadline = time.monotonic() + seconds
             while True:
                 try:

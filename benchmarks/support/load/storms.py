@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from foedus.protos.v1 import operations_pb2, operations_pb2_grpc
+from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import ask
+from foedus.server.api.results import Run
+from foedus.server.api.stub import OperationsStub
 
 from ..report import make_row
 from . import flooder
@@ -116,12 +118,10 @@ class Storms:
             yield
             extra["flood_per_second"] = int(process.communicate()[0]) / (time.monotonic() - started)
 
-    def _probe(
-        self, run: str, is_over: Callable[[operations_pb2.Run], bool], begin: Callable[[], None] = lambda: None
-    ) -> list[float]:
+    def _probe(self, run: str, is_over: Callable[[Run], bool], begin: Callable[[], None] = lambda: None) -> list[float]:
         """Return the durations of ``ShowRun`` calls, made one after another on an open connection."""
 
-        async def probe(stub: operations_pb2_grpc.OperationsStub) -> list[float]:
+        async def probe(stub: OperationsStub) -> list[float]:
             request, latencies = operations_pb2.RunRequest(run=run), []
             shown = await stub.ShowRun(request)
             begin()
@@ -134,13 +134,13 @@ class Storms:
 
         return ask(self.federation.operator, probe)
 
-    async def _wait_for_sites(self, stub: operations_pb2_grpc.OperationsStub) -> None:
+    async def _wait_for_sites(self, stub: OperationsStub) -> None:
         async with asyncio.timeout(600):
             while (await stub.Status(operations_pb2.StatusRequest())).sites_connected < len(self.federation.sites):  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
 
 
-def _has_ended(run: operations_pb2.Run) -> bool:
+def _has_ended(run: Run) -> bool:
     return run.state not in ("queued", "running")
 
 

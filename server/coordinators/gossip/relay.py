@@ -18,10 +18,10 @@ from ....core.files import storage_errors, sync_file, sync_folder, write
 from ....errors import AccessDenied, DiskFull, MessageTooLarge, RateLimited, StaleRound, StoreError
 from ....privacy.peers.envelopes import MessageHeader
 from ....protos.chunks import ChunkView
+from ....protos.fields import to_pb
 from ....protos.incoming import Admit, IncomingFiles, PartialFiles, admit_at_once, read_label
 from ....protos.messages import Delivery, ParcelTaken, ParcelWaits, Phase, Receipt, Work
 from ....protos.v1 import peers_pb2, transfer_pb2
-from ....protos.wire import receipt_to_pb
 from ...federation import Federation
 from ...rounds.uploads import DISK_RESERVE_BYTES
 from ...storage.records import ALIVE
@@ -70,7 +70,7 @@ class Relay:
                 work = Work(header.exchange.run, header.exchange.round, Phase.TRAIN)
                 self._fed.activity.count_upload(site, work, header.num_sealed_bytes)
             await self._store(header)
-        yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
+        yield transfer_pb2.UploadReply(receipt=to_pb(Receipt(True)))
 
     async def _store(self, header: MessageHeader) -> None:
         """Store and announce a received message. Meanwhile its round may end, or an earlier copy may be fetched."""

@@ -8,7 +8,6 @@ import pytest
 from committee_federation import Consortium
 from compressed_federation import count_traffic, hold, set_up, submit
 from compressed_task import SIZE, count_differing, make, run_top_k, step
-from foedus import __version__
 from foedus.algorithms.compression import Block, load_codec
 from foedus.protos.v1 import operations_pb2
 
@@ -103,9 +102,7 @@ async def test_an_extended_run_has_every_file_that_it_names(group, target):
     run = await submit(group, 3, 1, compression={"download": "top-k"}, evaluation={"target": target})
     await group.finished(run)
     gate = hold(group, 0, 5)
-    request = operations_pb2.ExtendRunRequest(
-        run=run, rounds=3 if target is None else 5, target=-1.0, version=__version__
-    )
+    request = operations_pb2.ExtendRunRequest(run=run, rounds=3 if target is None else 5, target=-1.0)
     await group.local.operator().ExtendRun(request)
     await group.until((group.folder / "trains-0-5").exists)
     assert group.fed.runs.blobs_in_use() <= {path.name for path in group.fed.blobs.folder.iterdir()}

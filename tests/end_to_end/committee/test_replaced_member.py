@@ -19,7 +19,6 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.researcher.commands.run_format import describe_run
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
 from foedus.server.protection.committee import jobs, substitution
@@ -125,7 +124,7 @@ async def test_three_sites_finish_within_their_budgets(world, monkeypatch, abort
 
     assert tuning_site.score((await world.finished(run)).arrays()) > 0.85
     assert computed == [1, 2, 3, 4]
-    assert decide_verdict(describe_run(await world.local.show(run))).usable
+    assert decide_verdict((await world.local.show(run)).to_json()).usable
     assert "retry_charged" not in world.notices(run)
     for site in world.running:
         entries = open_ledger(world.homes[site], LedgerSettings()).chain.entries()

@@ -18,7 +18,6 @@ from foedus.core.clock import ManualClock
 from foedus.models.modelfile import model_sha256
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.researcher.commands.run_format import describe_run
 from gossip_sites import gossip, gossiping
 from loopback import loopback
 from real_sites import serving
@@ -60,7 +59,7 @@ async def test_all_end_with_the_very_same_model(tmp_path, settings):
         findings, rows = audited(homes, run)
         assert findings == []
         assert min(row["entries"] for row in rows) >= 3
-        (tmp_path / "run.json").write_text(json.dumps({"data": describe_run(await local.show(run))}))
+        (tmp_path / "run.json").write_text(json.dumps({"data": (await local.show(run)).to_json()}))
         findings, rows = audited(homes, run, "--server", str(tmp_path / "run.json"))
         assert findings == []
         assert [row["vouched"] for row in rows] == [row["entries"] for row in rows]

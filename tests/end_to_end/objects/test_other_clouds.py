@@ -4,11 +4,11 @@ from contextlib import ExitStack
 
 import numpy as np
 import pytest
-from foedus.server.api.operator import delete, extend
 from loopback import plan
 from lost_disks import SIZE, Deployment
 from object_gateway import GoogleGateway
 from services import Azurite, SeaweedFS
+from stub_calls import delete, extend
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from foedus.client_sdk.config import TaskEntry
 from foedus.errors import Corrupt
 from foedus.models.modelfile import write_model
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import delete, extend, submit
+from foedus.server.api.operator import submit
 from foedus.server.services.gauges import metrics_page
 from foedus.server.storage.objects import client as client_module
 from gossip_sites import gossip
@@ -19,6 +19,7 @@ from lost_disks import SIZE, Deployment
 from peer_sites import EVERYBODY
 from real_sites import enrolled, serving
 from services import SeaweedFS
+from stub_calls import delete, extend
 
 pytestmark = pytest.mark.slow
 

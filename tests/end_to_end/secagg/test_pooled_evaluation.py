@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from foedus.client_sdk.site import Site
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from loopback import plan
 from real_sites import serving
 from secure_trial import SecureTrial
@@ -57,7 +57,7 @@ async def run(folder, evaluation, *, policy="", policy_end="", isolate=False, ta
 )
 async def test_operator_sees_the_pooled_auc_and_labelled_averages(tmp_path, evaluation, isolate):
     shown = await run(tmp_path, evaluation, isolate=isolate)
-    (round,) = describe_run(shown)["rounds"]
+    (round,) = shown.to_json()["rounds"]
     assert round["evaluation_metrics"]["auc"] == pytest.approx(AUC, abs=0.002)
     assert (
         round["pooled"]["confusion_matrix"]
@@ -67,7 +67,7 @@ async def test_operator_sees_the_pooled_auc_and_labelled_averages(tmp_path, eval
     assert len(round["evaluation_metrics"]) <= 8
     assert shown.best_sha256
     assert not [notice.text for notice in shown.notices if notice.code.startswith(("metrics_", "metric_inc"))]
-    for text in (format_run(shown), render(describe_run(shown))):
+    for text in (format_run(shown), render(shown.to_json())):
         assert "Averaged over sites: loss." in text
         assert "onfusion matrix" in text
 
@@ -77,7 +77,7 @@ async def test_the_largest_layout_fits_through_secure_aggregation(tmp_path):
     task = TASK.replace(
         'PooledMetrics("binary")', 'PooledMetrics("multiclass", 64)\nscores = np.outer(scores, np.arange(64) == 1)'
     )
-    (round,) = describe_run(await run(tmp_path, MASKED, task=task))["rounds"]
+    (round,) = (await run(tmp_path, MASKED, task=task)).to_json()["rounds"]
     assert round["pooled"]["per_class"]["auc"][:3] == [pytest.approx(AUC, abs=0.002)] * 2 + [None]
 
 
@@ -85,10 +85,10 @@ async def test_the_largest_layout_fits_through_secure_aggregation(tmp_path):
 @pytest.mark.parametrize("evaluation", [PRIVATE, PRIVATE | MASKED], ids=["plain", "masked"])
 async def test_private_auc_reaches_the_operator_with_its_error_and_epsilon(tmp_path, evaluation):
     shown = await run(tmp_path, evaluation)
-    (round,) = describe_run(shown)["rounds"]
+    (round,) = shown.to_json()["rounds"]
     assert 0 < abs(round["evaluation_metrics"]["auc"] - AUC) < 0.01 + 5 * round["pooled"]["standard_errors"]["auc"]
     assert round["pooled"]["standard_errors"]["auc"] < 0.02
-    assert len(describe_run(shown)["privacy_by_site"]) == 3
+    assert len(shown.to_json()["privacy_by_site"]) == 3
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ async def test_private_auc_reaches_the_operator_with_its_error_and_epsilon(tmp_p
 )
 async def test_policy_withholds_the_counts_but_not_the_metrics(tmp_path, evaluation, policy):
     shown = await run(tmp_path, evaluation, **policy)
-    (round,) = describe_run(shown)["rounds"]
+    (round,) = shown.to_json()["rounds"]
     own = [roc_auc_score(labels, scores) for labels, scores in zip(LABELS[1:], SCORES[1:], strict=True)]
     assert round["evaluation_metrics"]["auc"] == pytest.approx(np.average(own, weights=[300, 160]))
     assert "auc" in round["site_averages"]

@@ -10,10 +10,13 @@ from foedus.cli import root
 from foedus.client_sdk.rounds.transport.rpc import translate_rpc_errors
 from foedus.client_sdk.site import Site
 from foedus.errors import ConfigError
+from foedus.protos.messages import PrivacyReport
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
+from foedus.server.api.messages import RunDetails, read_run
 from foedus.server.services.site_messages import SessionHandler
 from loopback import plan
+from made_results import make
 from opt_outs import set_policy
 from real_sites import serving
 from secure_trial import SecureTrial
@@ -92,13 +95,15 @@ async def test_run_report_and_ledger_agree(tmp_path, first_held_out, evaluation,
     home = trial.homes[0].path
     guarantee = ledger(home, "show", "--json")[0]["guarantee"]
     assert (guarantee["training_epsilon"], guarantee["held_out_epsilon"]) == pytest.approx(expected, abs=0.01)
-    assert describe_run(shown)["privacy_by_site"] == {"site-0": guarantee}
+    assert shown.to_json()["privacy_by_site"] == {"site-0": guarantee}
     sentence = ledger(home, "show").splitlines()[0].removeprefix("site: ")
     assert sentence in format_run(shown)
-    assert sentence in render(describe_run(shown))
+    assert sentence in render(shown.to_json())
     assert ("evaluation_exact" in {notice.code for notice in shown.notices}) == is_exact
-    shown.privacy_reports["site-0"].round = 1
-    assert describe_run(shown)["privacy_by_site"] == {"site-0": None}
+    outdated = {"site-0": make(PrivacyReport, round=1, held_out_epsilon=1.0, delta=1e-5)}
+    assert read_run(make(RunDetails, plan=shown.plan, privacy_reports=outdated), shown.rounds).privacy_by_site == {
+        "site-0": None
+    }
 
 
 @pytest.mark.sample("exact", "private")
@@ -112,7 +117,7 @@ async def test_server_learns_only_pooled_metrics(tmp_path, evaluation, settings)
         shown = await finish(trial, rounds=2, evaluation=evaluation, **settings)
         assert not trial.local.fed.runs.store.query("SELECT * FROM secure_messages")
     low, high = (1e-10, 0.01) if "privacy" in evaluation else (0, 1e-12)
-    for round in describe_run(shown)["rounds"]:
+    for round in shown.to_json()["rounds"]:
         assert round["evaluation_metrics"].keys() == {"loss"}
         assert low <= abs(round["evaluation_metrics"]["loss"] - POOLED) < high
         seen = [(p["num_examples"], p["metrics"]) for p in round["participations"] if p["phase"] == "evaluate"]
@@ -168,7 +173,7 @@ async def test_each_run_on_one_ledger_shows_its_own_epsilon(tmp_path):
     home = trial.homes[0].path
     assert ledger(home, "show", "--json")[0]["guarantee"]["held_out_epsilon"] == pytest.approx(2.953, abs=0.01)
     for shown in runs:
-        assert describe_run(shown)["privacy_by_site"]["site-0"]["held_out_epsilon"] == pytest.approx(2, abs=0.01)
+        assert shown.to_json()["privacy_by_site"]["site-0"]["held_out_epsilon"] == pytest.approx(2, abs=0.01)
         assert ledger(home, "show").split(f"run {shown.id}: ")[1].splitlines()[0] in format_run(shown)
 
 

@@ -10,7 +10,7 @@ from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.errors import ConfigError
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from loopback import plan
 from opt_outs import set_policy
 from real_sites import serving
@@ -56,7 +56,7 @@ async def test_open_sites_without_roster_key_run_twice_from_one_model(trial, num
     assert "secagg_cohort_changed" not in notices
     assert ("secagg_mixed_models" in notices) == ("buffer" in settings)
     assert f"only {num_sites} sites" in notices["secagg_small_cohort"]
-    report = render(describe_run(await trial.local.ended(run)))
+    report = render((await trial.local.ended(run)).to_json())
     assert f"their sum over at least {num_sites} sites" in report
     assert "trusts the server to follow the protocol" in report
     assert "what example weights reveal" in report
@@ -84,7 +84,7 @@ async def test_strict_sites_repeat_only_with_the_same_participants(trial):
             shown = await trial.local.ended(await trial.submit(secure_plan(cohort=cohort)))
             assert shown.state == "failed"
             assert format_run(shown).count(reason) == 1
-            assert render(describe_run(shown)).count(reason) == 2  # the run's state, and one table row
+            assert render(shown.to_json()).count(reason) == 2  # the run's state, and one table row
 
 
 @pytest.mark.usefixtures("without_review")

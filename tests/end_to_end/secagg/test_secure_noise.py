@@ -114,7 +114,7 @@ async def test_a_mean_of_those_who_are_ready_has_the_same_noise(tmp_path, operat
         async with serving(local, *homes):
             shown = await local.ended(await local.submit(noisy_plan(**asynchronous), initial()))
         assert (shown.state, shown.reason) == ("finished", "")
-        assert json.loads(shown.rounds[0].account_json)["epsilon"] > 0
+        assert shown.rounds[0].account["epsilon"] > 0
         require_off_by(local.model(shown.last_sha256), np.mean(VALUES), CLIP_NORM * math.sqrt(5 / 4) / 5)
 
 
@@ -128,7 +128,7 @@ async def test_a_mean_under_masks_has_the_noise_that_the_plan_says(tmp_path, ope
             async with asyncio.timeout(60):
                 costs = [await spent.get() for _ in VALUES]
         assert (shown.state, shown.reason) == ("finished", "")
-        assert json.loads(shown.rounds[0].account_json)["epsilon"] == pytest.approx(costs[0]["epsilon"], abs=1e-6)
+        assert shown.rounds[0].account["epsilon"] == pytest.approx(costs[0]["epsilon"], abs=1e-6)
         # Each of five adds so much that four, of whom none colludes, have it all.
         require_off_by(local.model(shown.last_sha256), np.mean(VALUES), CLIP_NORM * math.sqrt(5 / 4) / 5)
     # Rounding makes an update a little longer, and noise of whole numbers is not quite Gaussian.
@@ -151,7 +151,7 @@ async def test_the_server_can_noise_a_sum_of_updates_that_it_does_not_see(tmp_pa
             shown = await local.ended(await local.submit(private, initial()))
         assert (shown.state, shown.reason) == ("finished", "")
         require_off_by(local.model(shown.last_sha256), np.mean(VALUES), 2.0 * CLIP_NORM / 5)
-        assert json.loads(shown.rounds[0].account_json)["epsilon"] == pytest.approx(1.9931, rel=1e-3)
+        assert shown.rounds[0].account["epsilon"] == pytest.approx(1.9931, rel=1e-3)
 
 
 @pytest.mark.slow

@@ -18,7 +18,6 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.privacy.events import PoissonSampledGaussian
 from foedus.protos.messages import Phase
-from foedus.server.api.messages import read_run
 from foedus.server.protection.session import collection
 from foedus.server.rounds.assignments import build_assignment
 from loopback import plan
@@ -110,7 +109,7 @@ async def test_a_step_has_the_noise_that_each_site_is_charged_for(tmp_path):
     assert [list_charged_events(home) for home in trial.homes] == 5 * [[step]]
     # The analytic Gaussian mechanism at δ = 1e-5: σ = 2 with four honest shares, and σ = 1 with the site's own.
     claim = "ε = 1.993 at δ = 1e-05 per example if secure aggregation holds and at most 1 site colludes with the server"
-    assert f"{claim} (shared noise), and otherwise ε = 4.377" in read_run(shown).privacy
+    assert f"{claim} (shared noise), and otherwise ε = 4.377" in shown.privacy
 
 
 async def test_sites_with_different_sampling_rates_all_meet_the_target_and_estimate_the_same_mean(tmp_path):
@@ -124,7 +123,7 @@ async def test_sites_with_different_sampling_rates_all_meet_the_target_and_estim
         assert [event.sampling_probability for event in events] == [1, 1, 0.5, 0.5, 0.5]
         weight = sum(min(size, 200) / event.noise_multiplier for size, event in zip(sizes, events, strict=True))
         require_noisy_step(trial, shown, math.sqrt(5 / 4) / weight)
-    assert all(0.99 < report.training_epsilon <= 1 for report in shown.privacy_reports.values())
+    assert all(0.99 < report.training_epsilon <= 1 for report in shown.privacy_by_site.values())
 
 
 @pytest.mark.parametrize(

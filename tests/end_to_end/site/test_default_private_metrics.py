@@ -13,7 +13,7 @@ from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.site import Site
 from foedus.plan import Plan
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from foedus.server.services.site_messages import SessionHandler
 from real_sites import serving
 from scipy.special import expit
@@ -89,16 +89,16 @@ def list_events(home):
 async def test_strict_sites_get_metrics_that_are_labelled_private(tmp_path, protection):
     async with federation(tmp_path, budgeted=range(4)) as trial:
         shown = await finish(trial, metric="auc", protection=protection)
-    (round,) = describe_run(shown)["rounds"]
+    (round,) = shown.to_json()["rounds"]
     found, exact = {name: round["evaluation_metrics"][name] for name in ("loss", "auc")}, compute_exact(SIZES)
     assert found == pytest.approx(exact, abs=0.08)
     assert found["loss"] != pytest.approx(exact["loss"], abs=1e-7)
     assert {"auc"} <= set(round["pooled"]["metrics"])
     assert 0.003 < round["pooled"]["standard_errors"]["loss"] < 0.02
     assert "evaluation_private_default" in {notice.code for notice in shown.notices}
-    for text in (format_run(shown), render(describe_run(shown))):
+    for text in (format_run(shown), render(shown.to_json())):
         assert "These metrics include noise for differential privacy" in text
-    for guarantee in describe_run(shown)["privacy_by_site"].values():
+    for guarantee in shown.to_json()["privacy_by_site"].values():
         assert (0 < guarantee["held_out_epsilon"] <= 2.01, guarantee["unit"]) == (True, "person")
     assert [len(list_events(home)) for home in trial.homes] == [1] * 4
 
@@ -108,7 +108,7 @@ async def test_strict_sites_get_metrics_that_are_labelled_private(tmp_path, prot
 async def test_the_curve_stays_exact_over_the_sites_without_a_budget(tmp_path, protection):
     async with federation(tmp_path, budgeted=[0]) as trial:
         shown = await finish(trial, protection=protection)
-    (round,) = describe_run(shown)["rounds"]
+    (round,) = shown.to_json()["rounds"]
     assert round["evaluation_metrics"]["loss"] == pytest.approx(compute_exact(SIZES[1:])["loss"], abs=1e-9)
     notices = {notice.code: notice for notice in shown.notices}
     assert "site-0" in notices["evaluation_private_by_site"].text
@@ -123,7 +123,7 @@ async def test_the_curve_stays_exact_over_the_sites_without_a_budget(tmp_path, p
 async def test_too_few_exact_sites_are_masked_together_with_the_private_ones(tmp_path):
     async with federation(tmp_path, budgeted=[0, 1]) as trial:
         shown = await finish(trial, protection="masks")
-    (round,) = describe_run(shown)["rounds"]
+    (round,) = shown.to_json()["rounds"]
     assert round["evaluation_metrics"]["loss"] == pytest.approx(compute_exact(SIZES)["loss"], abs=0.04)
     assert round["pooled"]["private_sites"] == ["site-0", "site-1"]
 

@@ -41,7 +41,10 @@ def finish(federation, run):
 
 def list_counts(shown, site):
     return [
-        part.num_examples for one in shown.rounds for part in one.participations if (part.site, part.phase) == (site, 1)
+        part.num_examples
+        for one in shown.rounds
+        for part in one.participations
+        if (part.site, part.phase) == (site, "train")
     ]
 
 

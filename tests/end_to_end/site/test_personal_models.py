@@ -19,7 +19,6 @@ from foedus.models.layout import Role
 from foedus.models.modelfile import Model, ModelFile
 from foedus.researcher.commands.report import render
 from foedus.researcher.commands.run_format import format_run
-from foedus.server.api.messages import read_run
 from loopback import plan
 from personal_task import TRAINING, assert_matches, compute_loss, is_personal, make, run_reference
 from restored_server import RestoreTrial
@@ -100,7 +99,7 @@ async def test_sites_keep_report_and_export_their_models(trial, algorithm, prote
     assert_nothing_personal(trial.updates, initial, lambda name: algorithm != "ditto" and is_personal(algorithm, name))
     exported = [ModelFile.open((await export(home)).path).read() for home in trial.homes]
     assert (await export(trial.homes[0], shown.name)).run == shown.id
-    reports = {p.site: p.metrics for p in read_run(shown).rounds[-1].participations if p.phase == "evaluate"}
+    reports = {p.site: p.metrics for p in shown.rounds[-1].participations if p.phase == "evaluate"}
     for index, model in enumerate(exported):
         assert reports[f"site-{index}"]["loss"] == pytest.approx(make(index).evaluate(model).metrics["loss"])
     if protection == "committee":  # the reference takes the mean
@@ -116,7 +115,7 @@ async def test_sites_keep_report_and_export_their_models(trial, algorithm, prote
 async def test_the_operator_sees_both_models_and_the_site_exports_its_own(trial):
     await connect(trial)
     shown = await finish(trial, "fedper", initial := make().initial(0))
-    run, home = read_run(shown), trial.homes[1]
+    run, home = shown, trial.homes[1]
     metrics = next(p.metrics for p in run.rounds[-1].participations if (p.site, p.phase) == ("site-1", "evaluate"))
     row = "site-1 38 " + " ".join(f"{metrics[n]:.4g}" for n in ("loss", "global/loss", "accuracy", "global/accuracy"))
     assert row in " ".join(format_run(run).split())
@@ -156,10 +155,9 @@ async def test_dp_sgd_and_protected_evaluation_meet_their_targets(trial, algorit
     keys = {"privacy": DP_SGD, "protection": "masks", "evaluation": {"protection": "masks", "privacy": privacy}}
     shown = await finish(trial, algorithm, initial := make(norm="layer").initial(0), **keys)
     assert_nothing_personal(trial.updates, initial, lambda name: algorithm != "ditto" and is_personal(algorithm, name))
-    run = read_run(shown)
-    assert run.rounds[-1].evaluation_metrics.keys() == {"loss", "global/loss"}
-    assert not any(part.metrics for round in run.rounds for part in round.participations)
-    for report in shown.privacy_reports.values():
+    assert shown.rounds[-1].evaluation_metrics.keys() == {"loss", "global/loss"}
+    assert not any(part.metrics for round in shown.rounds for part in round.participations)
+    for report in shown.privacy_by_site.values():
         assert 3.9 < report.training_epsilon <= 4
     lines = (trial.homes[0].path / "ledger" / "ledger").read_text().splitlines()
     uses = [entry["use"] for line in lines if "use" in (entry := json.loads(line.partition(" ")[2]))]
@@ -197,6 +195,6 @@ async def test_a_lora_model_exports_an_adapter_with_its_own_head(trial):
     base = type(task.fresh().get_base_model()).from_pretrained(folder / "base")
     loaded = peft.PeftModel.from_pretrained(base, folder).eval()
     loss = task.loss(loaded, huggingface.collate(task.test_data())).item()
-    metrics = next(p.metrics for p in read_run(shown).rounds[-1].participations if p.phase == "evaluate")
+    metrics = next(p.metrics for p in shown.rounds[-1].participations if p.phase == "evaluate")
     assert loss == pytest.approx(metrics["loss"], abs=1e-5)
     assert loss != pytest.approx(metrics["global/loss"], abs=1e-3)

@@ -79,7 +79,7 @@ async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_
         "the privacy budget of dataset site does not allow this: spent up to 0.8 of 1, round costs up to 0.4 "
         "(ε at δ = 1e-05 per example)"
     )
-    assert refused(shown, "poor") == {(n, 1): ("BudgetExhausted", told) for n in (2, 3)}
+    assert refused(shown, "poor") == {(n, "train"): ("BudgetExhausted", told) for n in (2, 3)}
     assert [len(uses(home)) for home in homes] == [3, 1]
 
 
@@ -125,10 +125,10 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
     assert not refused(shown, "open")
     assert uses(homes[0]) == [("training", "site"), ("evaluation", "site")]
     why = {name: refused(shown, name) for name in policies if policies[name]}
-    assert all("the update would have no noise" in found.pop((1, 1))[1] for found in why.values())
-    assert "forbids exact metrics" in why["strict"][1, 2][1]
+    assert all("the update would have no noise" in found.pop((1, "train"))[1] for found in why.values())
+    assert "forbids exact metrics" in why["strict"][1, "evaluate"][1]
     assert not why["lenient"]
-    assert why["few"][1, 2] == (
+    assert why["few"][1, "evaluate"] == (
         "SiteVeto",
         "metrics of dataset patients cover fewer examples than the site's min_examples 11",
     )
@@ -162,10 +162,14 @@ async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused
         assert len(trainings) == 1  # in the second round it knows what a sum costs
         assert [event["event"] for entry in sums for event in entry["use"]["events"]] == ["SkellamSum"]
         assert 8 < sums[0]["epsilon"] < 12
-        assert "the privacy budget of dataset site does not allow this: spent" in refused(shown, "site-0")[2, 1][1]
+        assert (
+            "the privacy budget of dataset site does not allow this: spent" in refused(shown, "site-0")[2, "train"][1]
+        )
     else:
         assert not sums
-        assert refused(shown, "site-0")[1, 1][1] == "policy: the noise multiplier is 0, this site expects at least 1"
+        assert (
+            refused(shown, "site-0")[1, "train"][1] == "policy: the noise multiplier is 0, this site expects at least 1"
+        )
 
 
 # Training writes a record's value to a buffer, which is then the metric of every held-out example.
@@ -191,7 +195,7 @@ async def test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_
         async with serving(local, *homes):
             shown = await local.ended(await local.submit(wanted))
     assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(0.37, abs=0.01)  # sites without a budget
-    assert "local buffers" in refused(shown, "s0")[1, 2][1]
+    assert "local buffers" in refused(shown, "s0")[1, "evaluate"][1]
     assert uses(homes[0]) == [("training", "site"), ("sum", "site")]
 
 

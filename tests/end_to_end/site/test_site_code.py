@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from foedus.client_sdk.tasks.entry import code_sha256, load_task
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from foedus.simulations.local import LocalFederation
 from opt_outs import OPEN_POLICY
 from plain_runs import plain_plan
@@ -77,7 +77,7 @@ def test_a_fix_at_two_of_three_sites_is_recorded_and_named(study):
     run = study.submit()
     study.change_in_round_2(run, ("anna", "bert"), 2)
     shown = study.wait(run, "finished")
-    described, (old, new) = describe_run(shown), (study.digests[1], study.digests[2])
+    described, (old, new) = shown.to_json(), (study.digests[1], study.digests[2])
     assert [(one["sites"], one["first_round"], one["last_round"], one["code_sha256"]) for one in described["code"]] == [
         (["anna", "bert"], 1, 2, old),
         (["carl"], 1, None, old),
@@ -90,7 +90,7 @@ def test_a_fix_at_two_of_three_sites_is_recorded_and_named(study):
     assert f"from {old[:12]} to {new[:12]} in round 3 at anna, bert" in page
 
     study.install("carl", 2)
-    again = describe_run(study.wait(study.submit(), "finished"))
+    again = study.wait(study.submit(), "finished").to_json()
     assert [one["sites"] for one in again["code"]] == [list(SITES)]
     assert not [notice for notice in again["notices"] if notice["code"].startswith(("code_", "libraries_"))]
 

@@ -21,7 +21,7 @@ from foedus.errors import ProtocolError
 from foedus.protos.messages import Hello, PrivacyReport, Welcome
 from foedus.server.services import copies
 from foedus.server.services.site_messages import SessionHandler
-from foedus.server.services.views import member_to_pb
+from foedus.server.services.views import describe_member
 from foedus.server.sessions import LiveSession
 from foedus.server.storage.privacy_reports import load_ledger_state, load_reports, save_ledger_state
 from loopback import plan, until
@@ -159,7 +159,7 @@ async def test_only_the_first_of_two_copies_trains(tmp_path):
             assert fed.sessions.get("anna") is first
             shown = await run(federation, rounds=2, privacy=DP_SGD, cohort=ALONE)
             assert [notice.code for notice in fed.runs.list_notices(shown.id)] == ["site_runs_twice:anna"]
-            assert member_to_pb(fed, fed.registry.member("site", "anna")).copy_origin == "127.0.0.1"
+            assert describe_member(fed, fed.registry.member("site", "anna")).copy_origin == "127.0.0.1"
             assert (count_uses(home).total(), count_uses(clone).total()) == (2, 0)
             await federation.disconnect()
             await federation.until(lambda: count_uses(clone) == count_uses(home), "the clone takes over", 60)

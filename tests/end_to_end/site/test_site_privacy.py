@@ -12,7 +12,6 @@ from foedus.models.modelfile import Model
 from foedus.planning.sampling import SampledCohort
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import session_pb2
-from foedus.researcher.commands.run_format import describe_run
 from foedus.server.coordinators import cohort as cohorts
 from foedus.server.rounds import dp_step as noised_step
 from foedus.server.storage.noise import load_noise_secrets
@@ -72,7 +71,7 @@ async def test_a_run_ends_with_its_budget(tmp_path, monkeypatch):
         shown = await local.ended(run)
         assert (shown.state, shown.round) == ("finished", 2)
         assert "the privacy budget is spent" in shown.reason
-        told = describe_run(shown)
+        told = shown.to_json()
         assert [round["account"]["rounds_left"] for round in told["rounds"]] == [1, 0]
         assert "of 1.2 at δ = 1e-05 for each site; the budget lasts 0 more rounds" in told["privacy"]
         assert not load_noise_secrets(local.fed.rounds.store, run)

@@ -87,8 +87,8 @@ async def test_who_does_not_evaluate_trains_all_the_same(tmp_path, names):
         assert ("no model was evaluated" in shown.reason) == ("open" not in names)
         for number, round in enumerate(shown.rounds, 1):
             parts = {(part.site, part.phase): part for part in round.participations}
-            assert all(parts[name, 1].verdict == "accepted" for name in names)
-            refused = parts["silent", 2]
+            assert all(parts[name, "train"].verdict == "accepted" for name in names)
+            refused = parts["silent", "evaluate"]
             assert (refused.verdict, refused.code) == ("refused", "SiteVeto")
             assert refused.reason == "the site's policy does not allow evaluation"
             assert not refused.metrics

@@ -10,10 +10,10 @@ import stateful_task
 from foedus.client_sdk.storage.state_store import StateStore
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api import operator
 from loopback import plan
 from restored_server import RestoreTrial
 from stateful_task import list_kept, list_marked, to_rounds
+from stub_calls import extend
 
 SOURCE = Path(stateful_task.__file__).read_text()
 KRUM = {"name": "multi-krum", "f": 1}
@@ -71,7 +71,7 @@ async def test_partial_participation_and_extension(trial, protection):
     await connect(trial, 5)
     run = await submit(trial, protection=protection, cohort={"count": 3, "minimum": 3})
     assert sum(map(len, await check(trial, run))) == 12
-    await operator.extend(trial.local.operator(), run, 2)
+    await extend(trial.local.operator(), run, 2)
     await trial.finished_model(run)
     last = trial.fed.participations.map_counted_rounds(run)
     await trial.until(

@@ -22,7 +22,7 @@ from loopback import loopback, plan
 from real_sites import TASK, enrolled, serving
 
 
-def told(shown, site, phase=1):
+def told(shown, site, phase="train"):
     return next(p for r in shown.rounds for p in r.participations if p.site == site and p.phase == phase)
 
 
@@ -62,7 +62,7 @@ async def test_an_evaluation_that_cannot_be_sent_is_a_refusal(tmp_path):
             shown = await local.ended(await local.submit(wanted))
             assert len(local.fed.sessions) == 2
         assert shown.state == "finished"
-        part = told(shown, "odd", phase=2)
+        part = told(shown, "odd", phase="evaluate")
         assert (part.verdict, part.code) == ("refused", "TaskFailed")
         assert "num_examples is -1" in part.reason
 

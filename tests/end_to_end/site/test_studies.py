@@ -19,7 +19,7 @@ from foedus.models.modelfile import Model
 from foedus.plan import LocalTraining
 from foedus.protos.messages import Assignment
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import amend, extend, operations
+from foedus.server.api.operator import operations
 from foedus.server.protection.session import collection
 from loopback import loopback, plan, until, update_bytes
 from opt_outs import set_policy
@@ -27,6 +27,7 @@ from plain_runs import plain_plan
 from query_federation import asked, query_trial
 from real_sites import enrolled, make_adder, serving, sign_roster
 from restored_server import RestoreTrial
+from stub_calls import amend, extend
 
 APPROVAL = "approve_studies = true\n"
 SHORT = {"deadline_seconds": 30, "patience_seconds": 0.2}

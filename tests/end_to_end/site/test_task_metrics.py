@@ -3,7 +3,7 @@
 import pytest
 from foedus.metrics.reported import MAX_METRICS
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from gossip_sites import gossip
 from loopback import loopback, plan, update_bytes
 from peer_sites import EVERYBODY
@@ -63,7 +63,7 @@ async def test_unusable_and_surplus_metrics_cost_nothing_else(tmp_path):
         assert [metrics[name] for name in ("loss", "auc", DICE, MARKUP)] == pytest.approx([1, AUC, BEST_DICE, 1])
     assert "'auc' is missing at a" in notices["training_metrics_missing"]
     assert "'auc' is missing at a" in notices["evaluation_metrics_missing"]
-    text, page = format_run(shown), render(describe_run(shown))
+    text, page = format_run(shown), render(shown.to_json())
     assert f'"{DICE}"=0.78' in text
     assert max(map(len, text.splitlines())) < 400
     assert "<script>" not in page

@@ -2,7 +2,7 @@
 
 import pytest
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run, format_run
+from foedus.researcher.commands.run_format import format_run
 from gossip_sites import gossip, gossiping
 from loopback import loopback, plan
 from real_sites import TASK, enrolled, serving
@@ -31,7 +31,7 @@ async def test_parameters_reach_training_and_evaluation_unless_the_policy_forbid
                 assert dict(shown.rounds[0].evaluation_metrics) == {"auc": gamma}
                 assert {p.site for p in shown.rounds[0].participations if "at most 1" in p.reason} == refusing
     assert r'parameters gamma=2.5 note="<b>\u001b"' in format_run(shown)
-    assert "gamma=2.5 note=&#34;&lt;b&gt;" in render(describe_run(shown))
+    assert "gamma=2.5 note=&#34;&lt;b&gt;" in render(shown.to_json())
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ class Site:
 
 async def read_results(local):
     reply = await local.operator().ListSites(operations_pb2.ListSitesRequest())
-    return {site.name: (site.attestation, site.attestation_detail) for site in reply.sites if site.role == "site"}
+    return {site.name: (site.attestation, site.attestation_detail) for site in reply if site.role == "site"}
 
 
 DOWNLOAD, OPEN = "/foedus.v1.Transfer/Download", "/foedus.v1.Session/Open"

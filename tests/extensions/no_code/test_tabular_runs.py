@@ -30,13 +30,13 @@ from foedus.privacy import epsilon
 from foedus.privacy.events import event_from_dict
 from foedus.protos.v1 import operations_pb2
 from foedus.researcher.dashboard.pages.budgets import list_spending
-from foedus.server.api.messages import read_run
-from foedus.server.api.operator import ask_query, extend, run_query
+from foedus.server.api.queries import run_query
 from foedus.server.storage.records import RunState
 from loopback import loopback, typed
 from opt_outs import set_policy
 from real_sites import enrolled, make_adder, serving, sign_roster
 from sklearn.metrics import r2_score
+from stub_calls import ask_query, extend
 from tabular_data import FEATURES, WARDS, make_patients, make_plan, write_sites
 
 pytestmark = pytest.mark.slow
@@ -76,7 +76,7 @@ async def test_reported_epsilon_covers_statistics_and_training(tmp_path):
     async with federation(tmp_path) as trial:
         run = await trial.submit(make_plan(epsilon=6, rounds=2))
         assert (await trial.local.ended(run.id)).state == "finished"
-        reports = (await trial.local.show(run.id)).privacy_reports
+        reports = (await trial.local.show(run.id)).privacy_by_site
         for home in trial.homes:
             uses = [use for use in list_uses(home) if use["purpose"] != "evaluation"]
             events = [event_from_dict(use["events"][0]) for use in uses]
@@ -223,7 +223,7 @@ async def test_plan_without_privacy_runs_beside_a_site_without_a_table(tmp_path)
         run = await submit_tabular(trial.local.operator(), plan, review=require_acceptance)
         shown = await trial.local.ended(run.id)
         assert shown.state == "finished", shown.reason
-        assert read_run(await trial.local.show(run.id)).verdict.beats_constant
+        assert (await trial.local.show(run.id)).verdict.beats_constant
         fetched = await asyncio.to_thread(foedus.fetch_site_model, trial.homes[0].path, path=tmp_path / "model")
     assert fetched.sha256 == shown.last_sha256
     (test := make_patients(500, seed=1)).to_csv(tmp_path / "test.csv", index=False)
@@ -251,7 +251,7 @@ async def test_second_plan_fits_the_budget_after_rows_are_added(tmp_path):
             assert (await trial.local.ended(run.id)).state == "finished"
             write_sites(tmp_path, make_patients(3300))
         assert len({use["split"] for use in list_uses(trial.homes[0]) if "split" in use}) == 2
-        shown = read_run(await trial.local.show(run.id))
+        shown = await trial.local.show(run.id)
         spending = list_spending(shown.plan, shown.to_json()["privacy_by_site"])
         assert {(one.training.budget, one.held_out.budget) for one in spending} == {(5.3, 5.3)}
         client = await asyncio.to_thread(foedus.connect, trial.local.home.operator)
@@ -280,7 +280,7 @@ async def test_metrics_obey_the_consent(tmp_path, monkeypatch, protection, min_s
         monkeypatch.setattr("foedus.extensions.no_code.submission.build_run", build_changed)
         run = await trial.submit(make_plan(rounds=1))
         await trial.local.ended(run.id)
-        shown = read_run(await trial.local.show(run.id))
+        shown = await trial.local.show(run.id)
     assert reason in json.dumps(shown.to_json())
     assert "mae" not in shown.frame()
 
@@ -347,7 +347,7 @@ async def test_a_dry_run_refuses_exactly_what_a_secure_site_would(tmp_path):
 async def test_four_secure_sites_train_with_the_rule_for_noisy_updates(tmp_path):
     async with federation(tmp_path, profile=["--profile", "secure"], shares=(0.1, 0.2, 0.3, 0.4)) as trial:
         run = await trial.submit(make_plan(epsilon=8, rounds=8, protection="auto", aggregator={"name": "robust"}))
-        while not (shown := read_run(await trial.local.show(run.id))).verdict:
+        while not (shown := await trial.local.show(run.id)).verdict:
             await asyncio.sleep(2)
         assert (shown.state, shown.reason) == ("finished", "")
         assert (shown.plan["aggregator"]["name"], shown.plan["protection"]) == ("agreement", "committee")
@@ -377,8 +377,8 @@ async def test_statistics_are_gathered_anew_after_a_correction_unless_the_run_is
             words = ["site", "data", "add", str(file), "--columns", ",".join([*FEATURES, "cost"])]
             assert CliRunner().invoke(root, [*words, "--home", str(home.path)]).exit_code == 0
         while True:  # the sites announce it when they next read their policies
-            members = (await trial.local.operator().ListSites(operations_pb2.ListSitesRequest())).sites
-            if sum(one.tables_replaced_unix_seconds > started for one in members) == len(trial.homes):
+            members = await trial.local.operator().ListSites(operations_pb2.ListSitesRequest())
+            if sum(one.tables_replaced > started for one in members) == len(trial.homes):
                 return
             await asyncio.sleep(0.1)
 
@@ -413,7 +413,7 @@ async def test_another_plan_on_the_statistics_of_an_unfinished_run_is_refused(tm
         await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action=action))
 
     async def list_runs():
-        return (await trial.local.operator().ListRuns(operations_pb2.ListRunsRequest())).runs
+        return await trial.local.operator().ListRuns(operations_pb2.ListRunsRequest())
 
     def list_queries():
         return [use for use in list_uses(trial.homes[0]) if use["purpose"] not in ("training", "evaluation")]

@@ -48,6 +48,6 @@ def test_pooled_evaluation_resumes(new_trial, step, killed):
     shown = trial.finished(run)
     expected = np.average([one["metrics"]["loss"] for one in drawn], weights=[one["num_examples"] for one in drawn])
     assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(expected, abs=1e-12)
-    assert set(shown.privacy_reports) == set(SITES)
+    assert set(shown.privacy_by_site) == set(SITES)
     assert [(home.path / "ledger/ledger").read_text().count('"evaluation"') for home in homes] == [1, 1, 1]
     assert trial.execute("SELECT * FROM secure_messages") == []

@@ -7,7 +7,8 @@ import json
 import numpy as np
 import pytest
 from foedus.extensions.analytics.answer import Answers
-from foedus.server.api.operator import ask, show_query
+from foedus.server.api.operator import ask
+from foedus.server.api.queries import show_query
 from kill_sweep import (
     MASKING_KINDS,
     find_phases,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import numpy as np
 import pytest
 from foedus.plan import Cohort, Evaluation, SitePrivacy
@@ -49,5 +47,5 @@ def test_the_same_noise_comes_again(sweep, step):
     noise = MeanNoise(deviation_of_mean(plan, PRIVACY.clip_norm, SIZE), ((key, 1),))
     expected = noise(0, np.full(SIZE, 2 * MEAN, np.float32))
     np.testing.assert_allclose(sweep.trial.model(run), expected, atol=1e-5)
-    assert [len(json.loads(round.account_json)["events"]) for round in done.rounds] == [1, 0]
+    assert [len(round.account["events"]) for round in done.rounds] == [1, 0]
     assert not read_secrets(trial, run)

@@ -42,4 +42,4 @@ def test_killed_between_rounds(trial, aggregator):
 
 
 def told(round):
-    return {p.site: (p.verdict, p.weight, p.score) for p in round.participations if p.phase == 1}
+    return {p.site: (p.verdict, p.weight, p.score) for p in round.participations if p.phase == "train"}

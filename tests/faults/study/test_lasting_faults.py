@@ -6,7 +6,6 @@ from itertools import pairwise
 import pytest
 from faulty_study import SITES, list_accepted, list_evaluators, open_study
 from faulty_study_task import write_patients
-from foedus.researcher.commands.run_format import describe_run
 from foedus.server.api.card import build_card
 from reviewed_sites import find_study, list_charges
 
@@ -111,7 +110,7 @@ def test_a_faulty_member_is_replaced_at_the_second_try_without_its_consent(study
     assert study.follow_advice("roster sign")[-1] == "north"
     shown = study.finish()
     assert list_accepted(shown.rounds[-1], "train") == list_evaluators(shown) == {*SITES}
-    card = build_card(describe_run(study.federation.show(study.run)), shown.rounds[-1].model_sha256)
+    card = build_card(study.federation.show(study.run).to_json(), shown.rounds[-1].model_sha256)
     warnings = " ".join(card.sections["Warnings"])
     assert re.search("suspected: [^.]*north", warnings)
     assert "cost privacy budget" not in warnings

@@ -1,10 +1,13 @@
 """Hints and labels in the output of the operator's commands."""
 
+from dataclasses import replace
+
 import pytest
 from foedus.errors import ConfigError
-from foedus.protos.v1 import operations_pb2
 from foedus.researcher.commands.run_format import format_event
+from foedus.server.api.results import Event, RunSummary
 from foedus.server.commands.server import server
+from made_results import make
 
 
 def test_up_before_init_suggests_init(tmp_path):
@@ -24,7 +27,7 @@ def test_up_before_init_suggests_init(tmp_path):
     ],
 )
 def test_watch_labels_training_and_evaluation_metrics(name, kind):
-    event = operations_pb2.RunEvent(name=name, round=1)
+    event = make(Event, name=name, round=1, run=make(RunSummary))
     assert format_event(event).endswith("round 1")
-    event.metrics["loss"] = 0.5
+    event = replace(event, metrics={"loss": 0.5})
     assert f"round 1  {kind}: loss=0.5" in format_event(event)

@@ -8,9 +8,10 @@ from foedus.planning.notices.secagg import describe_protection
 from foedus.privacy.accounting.run_account import attach_budget, compose_round
 from foedus.privacy.events import Gaussian
 from foedus.privacy.guarantee import Guarantee
-from foedus.protos.v1.operations_pb2 import Run
-from foedus.researcher.commands.run_format import describe_privacy, read_guarantees
+from foedus.protos.messages import PrivacyReport
+from foedus.server.api.privacy import describe_privacy, read_guarantees
 from loopback import plan
+from made_results import make
 
 
 def told(privacy: PrivacyPlan | None, *accounts: str) -> str:
@@ -41,9 +42,8 @@ def test_what_sites_promise_their_examples(privacy: ExamplePrivacy | None, promi
 
 def test_sites_without_a_report_are_unknown_if_anything_left_them():
     verdicts = {"charged": "late"} | {name: name for name in ("accepted", "late", "rejected", "refused")}
-    parts = [{"site": site, "verdict": verdict, "phase": "PHASE_TRAIN"} for site, verdict in verdicts.items()]
-    reports = {"charged": {"round": 1, "training_epsilon": 3, "delta": 1e-5}}
-    found = read_guarantees(Run(rounds=[{"number": 1, "participations": parts}], privacy_reports=reports))
+    work = [(site, "train", verdict, 1) for site, verdict in verdicts.items()]
+    found = read_guarantees({"charged": make(PrivacyReport, round=1, training_epsilon=3, delta=1e-5)}, work)
     assert found.pop("charged").training_epsilon == 3
     assert found == dict.fromkeys(["accepted", "late", "rejected"])
 

@@ -1,15 +1,16 @@
 """The lines that ``foedus run watch`` prints for a sequence of events."""
 
-from foedus.protos.v1 import operations_pb2 as pb
 from foedus.researcher.commands.run_lines import WatchLines
-from foedus.server.api.messages import read_event
+from foedus.server.api.results import Event, Notice, RunSummary
 from loopback import plan
+from made_results import make
 
 
 def format_events(events, notices=(), rounds=3, **evaluation):
-    settings = plan(rounds=rounds, evaluation={"every": 2} | evaluation).model_dump_json()
-    run, lines = pb.Run(state="running", plan_json=settings, notices=notices), WatchLines()
-    return [line for event in events for line in lines.format(read_event(pb.RunEvent(run=run, **event)))]
+    settings = plan(rounds=rounds, evaluation={"every": 2} | evaluation).model_dump(mode="json")
+    notices = [make(Notice, **one) for one in notices]
+    run, lines = make(RunSummary, state="running", plan=settings, notices=notices), WatchLines()
+    return [line for event in events for line in lines.format(make(Event, run=run, **event))]
 
 
 def test_each_round_has_one_line_also_if_its_evaluation_is_late():

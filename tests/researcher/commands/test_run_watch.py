@@ -16,10 +16,10 @@ from types import SimpleNamespace
 
 import foedus
 import pytest
-from foedus.protos.v1 import common_pb2, operations_pb2
 from foedus.researcher.commands.run_display import RunView, describe_wait, format_duration
-from foedus.server.api.messages import read_summary
+from foedus.server.api.messages import RunDetails, RunProgress, SiteProgress
 from loopback import plan
+from made_results import make
 from opt_outs import PLAIN
 from real_sites import TASK
 from rich.console import Console
@@ -37,12 +37,10 @@ GATED = TASK.replace(
 
 
 def make_view(sites=(), state="running", reason="", **changes):
-    settings = plan(rounds=100, **changes).model_dump_json()
-    run = operations_pb2.Run(id="3fa9", name="toy", state=state, reason=reason, round=4, plan_json=settings)
-    progress = operations_pb2.RunProgress(
-        unix_seconds=5000, round={"number": 5}, phase=common_pb2.PHASE_TRAIN, target=len(sites), sites=sites
-    )
-    view = RunView(read_summary(run), progress)
+    settings = plan(rounds=100, **changes).model_dump(mode="json")
+    run = make(RunDetails, id="3fa9", name="toy", state=state, reason=reason, round=4, plan=settings)
+    sites = tuple(SiteProgress(**one) for one in sites)
+    view = RunView(run, RunProgress(run=run, time=5000, round=5, phase="train", target=len(sites), sites=sites))
     for number, started in [(1, 0), (2, 60), (3, 120), (4, 4920), (5, 4980)]:  # paused during round 3
         view.note_start(number, started)
     return view
@@ -65,7 +63,7 @@ def test_time_left_follows_the_usual_pace_and_is_absent_while_paused():
 
 def test_many_sites_fit_a_small_terminal_with_the_stragglers_first():
     sites = [{"site": f"site-{n:03}", "state": "done"} for n in range(99)]
-    sites.append({"site": "slow", "state": "uploading", "awaited": True, "since_unix_seconds": 4875})
+    sites.append({"site": "slow", "state": "uploading", "awaited": True, "since": 4875})
     lines = render(make_view(sites), width=40, height=15).splitlines()
     assert len(lines) < 15
     assert lines[4].split() == ["slow", "uploading", "2", "min", "05", "s"]
@@ -75,8 +73,8 @@ def test_many_sites_fit_a_small_terminal_with_the_stragglers_first():
 def test_a_pipe_is_told_what_the_run_waits_for():
     def describe(state="running", reason=""):
         sites = [{"site": "a", "state": "done"}, {"site": "b\x1b", "state": "training", "awaited": True}]
-        progress = make_view(sites).progress
-        progress.run.state, progress.run.reason, progress.num_accepted = state, reason, 1
+        progress = make_view(sites, state, reason).progress
+        progress.num_accepted = 1
         return describe_wait(SimpleNamespace(call=lambda _: progress), "3fa9")
 
     assert describe() == r"round 5, train: 1 of 2 sites done (b\x1b training)"

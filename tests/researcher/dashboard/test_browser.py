@@ -12,7 +12,6 @@ from dashboards import TABS, open_dashboard
 from foedus.protos.messages import Hello, TaskOffer
 from foedus.protos.v1 import session_pb2
 from foedus.researcher.commands.report import render
-from foedus.researcher.commands.run_format import describe_run
 from foedus.server.sessions import LiveSession
 from foedus.server.storage.audit_log import append_event
 from foedus.server.storage.records import Notice
@@ -63,7 +62,7 @@ async def test_markup_in_every_string_stays_text(tmp_path):
             append_event(db, 1.0, MARKUP, {MARKUP: MARKUP})
         requests = []
         page.on("request", lambda request: requests.append(request))
-        (tmp_path / "report.html").write_text(render(describe_run(await local.show(run))))
+        (tmp_path / "report.html").write_text(render((await local.show(run)).to_json()))
         routes = [
             "runs",
             f"runs?filter={quote(MARKUP)}&sort={quote(MARKUP)}",

@@ -183,6 +183,6 @@ async def test_views_of_real_runs(tmp_path, changes, expected):
                     await dashboard.view(f"runs/{run}/{tab}")
         assert re.search(f"finished.*{expected}", await dashboard.read(f"runs/{run}/overview"))
         if "privacy" in changes:
-            accounts = [json.loads(round.account_json)["epsilon"] for round in (await local.show(run)).rounds]
+            accounts = [round.account["epsilon"] for round in (await local.show(run)).rounds]
             chart = read_charts(await dashboard.view(f"runs/{run}/privacy"))["Cumulative ε"]
             assert chart == {"Spent": pytest.approx(accounts), "Budget": [4] * 4}

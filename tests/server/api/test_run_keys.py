@@ -16,9 +16,11 @@ from foedus.privacy.submitters.roster import create_submitter_roster
 from foedus.privacy.submitters.sealed_keys import open_key
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
+from foedus.server.api.messages import MemberDetails
 from foedus.server.api.signing import has_run_key
 from foedus.server.commands.init import initialise
 from foedus.server.commands.roster_signing import draft, sign_members
+from made_results import make
 
 ROLES = {"a": Role.SITE, "b": Role.SITE, "c": Role.SITE, "host": Role.HOST, "worker": Role.SPLIT_WORKER}
 KEYS = {name: Ed25519PrivateKey.generate() for name in (*ROLES, "unlisted")}
@@ -32,7 +34,7 @@ class Server:
     def __init__(self, home):
         self.home = home
         self.sites = {
-            name: operations_pb2.Site(name=name, role="site", state="active", signing_key=key)
+            name: make(MemberDetails, name=name, role="site", state="active", signing_key_hex=key.hex())
             for name, key in PUBLIC.items()
         }
         self.roster = self.sign(2)
@@ -57,7 +59,7 @@ class Server:
         return self.roster
 
     async def ListSites(self, request):  # noqa: N802
-        return operations_pb2.ListSitesReply(sites=self.sites.values())
+        return list(self.sites.values())
 
     async def submit(self, run=RUN, **cohort):
         return await create_run_key(self.home, self, run, Cohort(**cohort))
@@ -92,14 +94,14 @@ async def test_an_amendment_seals_the_key_to_the_added_site_alone(server):
 
 @pytest.mark.parametrize("other", ["c", "host", "worker"])
 async def test_the_server_cannot_relabel_a_key(server, other):
-    server.sites["a"].signing_key = PUBLIC[other]
+    server.sites["a"] = replace(server.sites["a"], signing_key_hex=PUBLIC[other].hex())
     with pytest.raises(ConfigError, match=f"presents the key of {other} as that of 'a'"):
         await server.submit(sites=("a", "b"))
     assert not has_run_key(server.home, RUN)
 
 
 async def test_a_host_that_now_has_data_is_reported_before_the_run_starts(server):
-    server.sites["host"].connected = True
+    server.sites["host"] = replace(server.sites["host"], connected=True)
     with pytest.raises(ConfigError, match='host has the role "host"') as caught:
         await server.submit()
     assert "--role host=site" in caught.value.hint

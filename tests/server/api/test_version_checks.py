@@ -11,20 +11,22 @@ from foedus.extensions.no_code.submission import submit_tabular
 from foedus.models.modelfile import write_model
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api import operator
+from foedus.server.api.queries import run_query
 from foedus.server.api.review import ask_for_review
-from foedus.server.api.versions import require_same_version
+from foedus.server.api.stub import require_same_version
 from foedus.server.commands.roster_signing import draft
 from loopback import loopback, plan, toy_model
 from query_federation import asked
 from shell import Shell
+from stub_calls import amend, extend
 
 TABULAR = {"name": "t", "tabular": {"target": "y", "features": ["x"], "model": "linear"}}
 REQUESTS = {
     "submit": lambda stub: operator.submit(stub, plan(), Path("model.safetensors")),
     "review": lambda stub: ask_for_review(stub, operations_pb2.ReviewRunRequest()),
-    "extend": lambda stub: operator.extend(stub, "run", 1),
-    "amend": lambda stub: operator.amend(stub, "run", quorum=2),
-    "query": lambda stub: operator.run_query(stub, asked({"kind": "count", "column": "age"})),
+    "extend": lambda stub: extend(stub, "run", 1),
+    "amend": lambda stub: amend(stub, "run", quorum=2),
+    "query": lambda stub: run_query(stub, asked({"kind": "count", "column": "age"})),
     "tabular": lambda stub: submit_tabular(stub, TabularPlan(**TABULAR)),
     "roster": lambda stub: draft(stub, None, b""),
 }

@@ -12,6 +12,7 @@ from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.privacy.submitters.members import Role, RosterMember, create_member_roster
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
+from foedus.server.api.messages import MemberDetails
 from foedus.server.commands.roster_signing import (
     assign_roles,
     compare,
@@ -21,6 +22,7 @@ from foedus.server.commands.roster_signing import (
     read_roster_key,
 )
 from foedus.server.config import ServerHome
+from made_results import make
 
 OPERATOR, OTHER = (Ed25519PrivateKey.from_private_bytes(seed * 32) for seed in (b"o", b"p"))
 PUBLIC = OPERATOR.public_key().public_bytes_raw()
@@ -28,7 +30,7 @@ A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
 
 
 def member(name, key=b"", state="active", role="site"):
-    return operations_pb2.Site(name=name, role=role, state=state, signing_key=key)
+    return make(MemberDetails, name=name, role=role, state=state, signing_key_hex=key.hex())
 
 
 def drawn(*members, published=None):
@@ -71,8 +73,7 @@ def test_the_first_roster():
     ],
 )
 def test_only_the_operator_can_make_another_member_a_site(signed, reported, role, change):
-    published, site = roster(1, A), member("berlin", A)
-    site.MergeFrom(operations_pb2.Site(**reported))
+    published, site = roster(1, A), replace(member("berlin", A), **reported)
     previous = create_member_roster(OPERATOR, published, [RosterMember("berlin", A, signed)])
     draft = replace(compare("hearts", PUBLIC, [site], published, previous), has_members=True)
     assert [(one.role, one.change) for one in draft.listed] == [(role, change)]

@@ -8,7 +8,6 @@ import grpc
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from foedus import __version__
 from foedus.cli import root
 from foedus.core.clock import SystemClock
 from foedus.errors import AccessDenied, ConfigError, NotApproved, RunStateError, TokenRefused
@@ -25,6 +24,7 @@ from foedus.server.api import operator
 from foedus.server.commands.init import reissue_operator
 from foedus.server.storage.audit_log import verify_audit_log
 from loopback import Credentials, RawSite, loopback, plan, toy_model, typed, update_bytes
+from stub_calls import amend
 
 QUERY = {"name": "ages", "questions": [{"kind": "mean", "column": "age", "low": 0, "high": 100}]}
 
@@ -58,7 +58,7 @@ async def test_a_researcher_controls_only_own_runs_and_every_entry_names_its_act
         run = await local.submit(plan(cohort={"count": 1}), stub=stub)
         assignment = await site.hear("assignment")
         with pytest.raises(AccessDenied, match=r"submitted by ada.*needs the role administrator"):
-            await typed(operator.amend(local.enrol("eve", "researcher"), run[:6], quorum=1))
+            await typed(amend(local.enrol("eve", "researcher"), run[:6], quorum=1))
         for home, needed in ((bob, "administrator"), (vera, "researcher or administrator")):
             for words in (("pause", run), ("fetch", run, "initial", tmp_path / "model")):
                 refused = await invoke(home, "run", *words)
@@ -78,7 +78,7 @@ async def test_a_researcher_controls_only_own_runs_and_every_entry_names_its_act
         await read_json(ada, "run", "amend", run, "--deadline-seconds", 99)
         await read_json(ada, "run", "stop", run, "--yes")
         await read_json(ada, "run", "delete", run, "--yes")
-        await stub.SubmitQuery(pb.SubmitQueryRequest(query_json=json.dumps(QUERY), version=__version__))
+        await stub.SubmitQuery(pb.SubmitQueryRequest(query_json=json.dumps(QUERY)))
         assert (await read_json(vera, "analytics", "ls"))[0]["submitter"] == "ada"
 
         entries = await read_json(vera, "server", "audit-log", "--with-rounds")
@@ -215,9 +215,6 @@ async def test_tabular_statistics_are_not_reused_from_a_query_that_only_has_thei
     async with loopback(tmp_path) as local:
         stub = local.enrol("eve", "researcher")
         other = QUERY | {"questions": [QUERY["questions"][0] | {"high": 1}]}
-        listed = [
-            await stub.SubmitQuery(pb.SubmitQueryRequest(query_json=json.dumps(one), version=__version__))
-            for one in (other, QUERY)
-        ]
+        listed = [await stub.SubmitQuery(pb.SubmitQueryRequest(query_json=json.dumps(one))) for one in (other, QUERY)]
         assert await find_same_query(stub, Query.model_validate(QUERY), listed) == listed[1].id
         assert await find_same_query(stub, Query.model_validate(QUERY), listed[:1]) is None

@@ -1,22 +1,23 @@
 """One minor version per federation: whom the server refuses, whom it names, and that no claim weakens a run."""
 
-import hashlib
 import time
 
 import pytest
 from foedus import __version__
 from foedus.client_sdk.training.algorithm.features import list_features
 from foedus.core.clock import ManualClock
-from foedus.errors import UpgradeRequired
-from foedus.models.modelfile import write_model
+from foedus.errors import ProtocolError, UpgradeRequired
 from foedus.plan import Cohort, Plan
 from foedus.privacy.pki import anonymous, certificates
 from foedus.protos.messages import Phase, StudyReview, TaskCode, Work
 from foedus.protos.objections import hash_review
-from foedus.protos.v1 import common_pb2, enrolment_pb2, enrolment_pb2_grpc, session_pb2
+from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2_grpc, session_pb2
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.api import stub as stubs
 from foedus.server.rounds.assignments import list_outstanding
+from foedus.server.services import results
+from histories import store_run
 from loopback import TASK, Credentials, RawSite, loopback, plan, toy_model, typed, until, update_bytes
 
 MAJOR, MINOR = map(int, __version__.split(".")[:2])
@@ -31,7 +32,7 @@ async def refuse(site, version=EARLIER):
 
 
 async def find_listed(local, name):
-    return next(one for one in (await local.operator().ListSites(pb.ListSitesRequest())).sites if one.name == name)
+    return next(one for one in await local.operator().ListSites(pb.ListSitesRequest()) if one.name == name)
 
 
 async def find_reason(local, run):
@@ -141,41 +142,62 @@ async def test_a_dry_run_names_the_site(tmp_path):
     async with loopback(tmp_path) as local:
         await local.site("anna").connect()
         await refuse(local.site("bert"))
-        request = pb.ReviewRunRequest(
-            plan_json=plan().model_dump_json(), layout_json=toy_model().layout.to_json(), version=PATCHED
-        )
-        verdict, _, bert = [message async for message in local.operator().ReviewRun(request)]
+        request = pb.ReviewRunRequest(plan_json=plan().model_dump_json(), layout_json=toy_model().layout.to_json())
+        verdict = await local.operator().ReviewRun(request)
         assert verdict.state == "blocked"
         assert f"bert (the site {SITE_MUST_UPGRADE}" in verdict.reason
-        assert SITE_MUST_UPGRADE in bert.sites[0].absence
-
-
-def submit_as(local, version):
-    model = write_model(local.folder / "toy", toy_model()).path.read_bytes()
-    header = pb.SubmitHeader(
-        plan_json=plan().model_dump_json(),
-        model_bytes=len(model),
-        model_sha256=hashlib.sha256(model).hexdigest(),
-        version=version,
-    )
-    chunk = pb.SubmitMessage(chunk=common_pb2.Chunk(data=model))
-    return local.operator().SubmitRun(iter([pb.SubmitMessage(header=header), *[chunk] * (version == PATCHED)]))
+        assert SITE_MUST_UPGRADE in verdict.sites[1].absence
 
 
 @pytest.mark.parametrize(("version", "who"), [("", "this client"), (EARLIER, "this client"), (LATER, "the server")])
-async def test_a_client_of_another_version_can_neither_submit_nor_change_a_plan(tmp_path, version, who):
+async def test_a_client_of_another_version_can_neither_submit_nor_change_a_plan(tmp_path, monkeypatch, version, who):
     async with loopback(tmp_path) as local:
-        stub, run = local.operator(), await typed(submit_as(local, PATCHED))
+        monkeypatch.setattr(stubs, "__version__", PATCHED)
+        stub, run = local.operator(), await local.submit()
+        before = local.fed.runs.find(run).plan_json
+        monkeypatch.setattr(stubs, "__version__", version)
         for call in (
-            submit_as(local, version),
-            stub.ReviewRun(pb.ReviewRunRequest(plan_json=run.plan_json, version=version)).read(),
-            stub.SubmitQuery(pb.SubmitQueryRequest(query_json="{}", version=version)),
-            stub.ExtendRun(pb.ExtendRunRequest(run=run.id, rounds=1, version=version)),
-            stub.AmendRun(pb.AmendRunRequest(run=run.id, quorum=2, version=version)),
+            local.submit(),
+            stub.ReviewRun(pb.ReviewRunRequest(plan_json=before)),
+            stub.SubmitQuery(pb.SubmitQueryRequest(query_json="{}")),
+            stub.ExtendRun(pb.ExtendRunRequest(run=run, rounds=1)),
+            stub.AmendRun(pb.AmendRunRequest(run=run, quorum=2)),
+            stub.ListRuns(pb.ListRunsRequest()),
         ):
             with pytest.raises(UpgradeRequired, match=f"{who} must upgrade"):
                 await typed(call)
-        assert [one.plan.model_dump_json() for one in local.fed.runs.all()] == [run.plan_json]
+        assert [one.plan_json for one in local.fed.runs.all()] == [before]
+
+
+async def test_a_client_that_states_no_version_is_refused_rather_than_shown_no_runs(tmp_path):
+    async with loopback(tmp_path) as local:
+        stub = operations_pb2_grpc.OperationsStub(local.operator().channel)
+        assert (await stub.Status(pb.StatusRequest())).version == __version__
+        with pytest.raises(UpgradeRequired, match="this client must upgrade"):
+            await typed(stub.ListRuns(pb.ListRunsRequest()).read())
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "error", "words"),
+    [
+        ("__version__", "", UpgradeRequired, "the server must upgrade"),
+        ("to_json", lambda _: b'[{"id": 1}]', ProtocolError, "reply is invalid"),
+        ("to_json", lambda _: b"[" * 100_000, ProtocolError, "reply is invalid"),
+    ],
+)
+async def test_a_client_refuses_a_reply_that_it_cannot_read(tmp_path, monkeypatch, name, value, error, words):
+    async with loopback(tmp_path) as local:
+        monkeypatch.setattr(results, name, value)
+        with pytest.raises(error, match=words):
+            await local.operator().ListRuns(pb.ListRunsRequest())
+
+
+async def test_a_result_is_joined_from_its_parts(tmp_path, monkeypatch):
+    async with loopback(tmp_path) as local:
+        run = store_run(local, 2, ["anna", "bert"])
+        whole = await local.show(run)
+        monkeypatch.setattr(results, "PART_BYTES", 97)
+        assert await local.show(run) == whole
 
 
 async def test_no_claim_of_a_site_changes_the_plan(tmp_path):

@@ -8,18 +8,18 @@ import time
 
 import pytest
 from analysis_federation import EXACT, LINEAR, LOGISTIC, analysis_trial, assert_pooled, make_query
-from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RunStateError
 from foedus.extensions.analytics.analyses.results import Result, Results
 from foedus.extensions.analytics.steps import run_analyses
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import analyse_query, ask_query, read_results, show_query
+from foedus.server.api.queries import show_query
 from foedus.server.services.access import TokenBucket
 from foedus.server.storage.queries import QueryRecords
 from loopback import typed
 from real_sites import serving, start_site, stop_sites
 from shell import Shell
+from stub_calls import StubClient, analyse_query, read_results
 
 ONLY_LINEAR = '[analytics]\nexact_methods = ["linear"]\n'
 STUDY = """
@@ -71,7 +71,7 @@ async def test_a_submitted_step_is_refused(tmp_path):
         with pytest.raises(ConfigError, match="only the server sets"):
             await typed(trial.submit(next(run_analyses(make_query(LINEAR)))))
         with pytest.raises(ConfigError, match="has analyses"):
-            await ask_query(trial.local.operator(), make_query(LINEAR))
+            await asyncio.to_thread(StubClient(trial.local.operator()).query, make_query(LINEAR))
         assert trial.local.fed.queries.recent(1) == []
 
 
@@ -94,7 +94,7 @@ async def test_the_submitter_cancels_a_waiting_query(tmp_path):
     async with analysis_trial(tmp_path) as trial:
         own, other = (trial.local.enrol(name, "researcher") for name in ("rita", "ralf"))
         text = make_query(LINEAR, min_sites=3).model_dump_json()
-        id = (await own.SubmitQuery(operations_pb2.SubmitQueryRequest(version=__version__, query_json=text))).id
+        id = (await own.SubmitQuery(operations_pb2.SubmitQueryRequest(query_json=text))).id
         await wait_until(lambda: trial.local.fed.queries.find(id).step_json)
         assert "waiting for site-0, site-1, site-2 (not connected)" in (await show_query(own, id)).progress
         request = operations_pb2.QueryRequest(query=id)

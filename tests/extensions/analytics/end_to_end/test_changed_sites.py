@@ -7,9 +7,9 @@ from analysis_federation import LINEAR, LOGISTIC, analysis_trial, assert_pooled,
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import PolicyRefused
-from foedus.server.api.operator import read_results
 from opt_outs import set_policy
 from real_sites import serving
+from stub_calls import read_results
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,11 @@ from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import PolicyRefused
 from foedus.extensions.analytics.query import Query
-from foedus.server.api.operator import ask_query, run_query
+from foedus.server.api.queries import run_query
 from query_federation import ages_of, query_trial
 from real_sites import serving
 from reviewed_sites import list_charges
+from stub_calls import ask_query
 
 COUNT = {"kind": "count", "column": "age"}
 VARIANCE = {"kind": "variance", "column": "age", "low": 0, "high": 120}

@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus import __version__
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, MessageTooLarge, PolicyRefused, RoundFailed
 from foedus.extensions.analytics.answer import Answer, Answers
 from foedus.privacy.accounting.renyi import epsilon
 from foedus.privacy.events import SkellamSum
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import read_answers
+from foedus.server.api.messages import QueryDetails
+from foedus.server.api.queries import read_answers
 from loopback import loopback, typed
 from opt_outs import set_policy
 from query_federation import POLICY, ages_of, asked, query_trial, sexes_of
@@ -33,12 +33,12 @@ EVERY_KIND = (
 )
 
 
-def answers(shown: operations_pb2.Query) -> tuple[Answer, ...]:
+def answers(shown: QueryDetails) -> tuple[Answer, ...]:
     assert shown.state == "answered", (shown.reason, shown.sites)
     return Answers.from_json(shown.answer_json).answers
 
 
-def values(shown: operations_pb2.Query) -> list[list[float | None]]:
+def values(shown: QueryDetails) -> list[list[float | None]]:
     return [[one.value for one in found.estimates] for found in answers(shown)]
 
 
@@ -67,7 +67,7 @@ MEAN = {"kind": "mean"} | AGE
 COUNT = {"kind": "count", "column": "age"}
 
 
-def told(shown: operations_pb2.Query) -> dict[str, tuple[str, str]]:
+def told(shown: QueryDetails) -> dict[str, tuple[str, str]]:
     return {site.site: (site.verdict, site.code) for site in shown.sites}
 
 
@@ -243,8 +243,8 @@ async def test_what_the_server_keeps_of_an_answered_query(tmp_path):
         assert [events[0], events[1], events[-1]] == ["query_created", "query_asked", "query_answered"]
         assert store.query("SELECT * FROM secure_messages") == []
         listed = await trial.local.operator().ListQueries(operations_pb2.ListQueriesRequest())
-    (one,) = listed.queries
-    assert (one.id, one.state, one.query_json, one.answer_json) == (shown.id, "answered", "", "")
+    (one,) = listed
+    assert (one.id, one.state, hasattr(one, "answer_json")) == (shown.id, "answered", False)
 
 
 TREE = {"kind": "quantile", "column": "age", "low": 0, "high": 1, "height": 16}
@@ -261,6 +261,6 @@ TOO_MANY = json.dumps({"name": "q", "questions": [TREE, TREE]})
 )
 async def test_what_is_no_query_is_refused_when_it_is_submitted(tmp_path, text, error, words):
     async with loopback(tmp_path) as local:
-        request = operations_pb2.SubmitQueryRequest(version=__version__, query_json=text)
+        request = operations_pb2.SubmitQueryRequest(query_json=text)
         with pytest.raises(error, match=words):
             await typed(local.operator().SubmitQuery(request))

@@ -13,12 +13,13 @@ from foedus.errors import ConfigError, DiskFull
 from foedus.extensions.analytics.answer import Answers
 from foedus.privacy.secagg.client.state import Stage
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import ask_query, run_query, show_query
+from foedus.server.api.queries import run_query, show_query
 from foedus.server.storage.queries import QueryRecords
 from foedus.server.storage.secagg import SecAggRecords
 from loopback import typed
 from query_federation import POLICY, ages_of, asked, query_trial
 from real_sites import serving
+from stub_calls import ask_query
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,9 @@ from foedus.extensions.analytics.sessions import build_query_event
 from foedus.extensions.analytics.simulation import describe_session, draw_noise
 from foedus.extensions.analytics.site.records import Records
 from foedus.extensions.analytics.steps import add_units_step
-from foedus.server.api.operator import ask_query
 from query_federation import asked, query_trial
 from real_sites import serving
+from stub_calls import ask_query
 
 MEAN = {"kind": "mean", "column": "weight", "low": 0, "high": 300}
 HISTOGRAM = {"kind": "histogram", "column": "weight", "edges": [0, 80, 300]}

@@ -64,7 +64,7 @@ def test_private_statistics_on_registered_files(tmp_path, sites):
             run_site_command(federation, site, "data", "add", file, "--columns", "age,ward", "--person", "id")
 
         def count_hosts():
-            members = ask(federation.operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
+            members = ask(federation.operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest()))
             return sum(one.role == "site" and (one.without_data or not one.connected) for one in members)
 
         wait_until(lambda: not count_hosts())  # the sites have told the server of their tables

@@ -16,7 +16,8 @@ from foedus.privacy.secrets import Secret
 from foedus.privacy.submitters.sealed_keys import seal_key
 from foedus.privacy.submitters.statements import encode_bundle, sign_statement
 from foedus.protos.messages import Phase, StudyProposal, Work
-from foedus.server.api.operator import fetch, operations
+from foedus.server.api.download import fetch
+from foedus.server.api.operator import operations
 from foedus.server.rounds.assignments import build_assignment
 from opt_outs import set_policy
 from plain_runs import plain_plan

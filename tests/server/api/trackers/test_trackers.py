@@ -10,10 +10,11 @@ from dataclasses import replace
 import foedus
 import pytest
 from foedus.errors import ConfigError, ExportFailed
-from foedus.protos.v1 import operations_pb2
-from foedus.server.api.messages import read_run
+from foedus.server.api.messages import RunDetails, read_run
+from foedus.server.api.results import Round
 from foedus.server.api.trackers import following
 from loopback import plan
+from made_results import make
 from shell import Shell
 from threaded_federation import load_toy, serve
 
@@ -28,16 +29,16 @@ def make_run(num_rounds, *, evaluated=None, state="running", names=("loss",), id
         {
             "number": n,
             "state": "evaluated" if n <= evaluated else "committed",
-            "started_unix_seconds": 1000 + 10 * n,
-            "finished_unix_seconds": 1005 + 10 * n,
+            "started": 1000 + 10 * n,
+            "finished": 1005 + 10 * n,
             "training_metrics": {"loss": 1 / 2**n},
             "evaluation_metrics": {name: i - n / 4 for i, name in enumerate(names)} if n <= evaluated else {},
         }
         for n in range(1, num_rounds + 1)
     ] + [{"number": num_rounds + 1, "state": "collecting"}]
-    settings = plan(rounds=num_rounds + 1, training={"steps": 1, "parameters": {"gamma": 2.0}}).model_dump_json()
-    fields = {"id": id, "name": "toy", "state": state, "created_unix_seconds": 1000}
-    return read_run(operations_pb2.Run(**fields, plan_json=settings, rounds=rounds))
+    settings = plan(rounds=num_rounds + 1, training={"steps": 1, "parameters": {"gamma": 2.0}}).model_dump(mode="json")
+    fields = {"id": id, "name": "toy", "state": state, "created": 1000.0}
+    return read_run(make(RunDetails, **fields, plan=settings), [make(Round, **one) for one in rounds])
 
 
 @pytest.fixture(autouse=True)

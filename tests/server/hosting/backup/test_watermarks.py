@@ -18,12 +18,12 @@ from foedus.privacy.accounting.run_account import read_account
 from foedus.protos.messages import Phase, Refusal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.api import operator
 from foedus.server.config import ServerHome
 from foedus.server.hosting.backup.restore import RESTORED
 from foedus.server.rounds import dp_step
 from foedus.server.storage.audit_log import append_event
 from loopback import DAY, RawSite, loopback, plan, toy_model, until, update_bytes
+from stub_calls import extend
 
 CENTRAL_DP = {
     "privacy": {"unit": "site", "clip_norm": 9.0, "noise_multiplier": 1.0},
@@ -79,12 +79,12 @@ async def lose_extension(folder, *, copy_extended=False, **privacy):
         await train(site, 1)
         await local.ended(run)
         if copy_extended:
-            await operator.extend(local.operator(), run, 2, exceed_epsilon=True)
+            await extend(local.operator(), run, 2, exceed_epsilon=True)
             while states(local, run) != "ec":
                 await asyncio.sleep(0.01)
         shutil.copytree(local.home.folder, folder / "copy")
         if not copy_extended:
-            await operator.extend(local.operator(), run, 2, exceed_epsilon=True)
+            await extend(local.operator(), run, 2, exceed_epsilon=True)
         tokens = await train(site, 2)
         await local.ended(run)
     shutil.rmtree(local.home.folder)
@@ -113,7 +113,7 @@ async def test_a_lost_extension_is_charged_and_can_be_made_again(tmp_path, priva
         assert (found.state, found.plan.rounds, states(local, run)) == ("finished", 1, "ell")
         assert_epsilon(local, run, spent)
         assert f"foedus run extend {run}" in local.fed.runs.list_notices(run)[0].text
-        await operator.extend(local.operator(), run, 1, exceed_epsilon=True)
+        await extend(local.operator(), run, 1, exceed_epsilon=True)
         await train(site, 1)
         assert ((await local.ended(run)).state, states(local, run)) == ("finished", "elle")
         assert_epsilon(local, run, spent + 1)
@@ -143,10 +143,10 @@ async def test_a_certificate_that_was_renewed_after_the_backup_is_not_listed_as_
         recorded = local.member("site", "a", age=2 * DAY)
         renewed = local.certified("site", "a", key=recorded.key_pem)
         await RawSite("a", local.open(renewed), renewed).connect()
-        sites = (await local.operator().ListSites(operations_pb2.ListSitesRequest())).sites
+        sites = await local.operator().ListSites(operations_pb2.ListSitesRequest())
         (site,) = (site for site in sites if site.name == "a")
         assert not site.renewal
-        assert site.certificate_expires_unix_seconds > time.time()
+        assert site.certificate_expires > time.time()
 
 
 async def test_forged_and_current_watermarks_change_nothing(tmp_path):

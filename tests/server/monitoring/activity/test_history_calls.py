@@ -11,20 +11,21 @@ from foedus.errors import ConfigError
 from foedus.protos.channel import MAX_MESSAGE_BYTES
 from foedus.protos.v1 import common_pb2, session_pb2
 from foedus.protos.v1 import operations_pb2 as pb
-from foedus.server.monitoring.activity import queries
+from foedus.server.services import summaries
 from foedus.server.storage.audit_log import append_event, verify_audit_log
 from histories import store_run
 from loopback import loopback, plan, typed, update_bytes
+from pydantic_core import to_json
 from real_sites import enrolled, serving
 
 
 async def list_work(stub, run, first, last):
     request = pb.SiteWorkRequest(run=run, first_round=first, last_round=last)
-    return [work async for batch in stub.ListSiteWork(request) for work in batch.work]
+    return await stub.ListSiteWork(request)
 
 
 async def list_totals(stub, run):
-    return {one.site: one async for batch in stub.ListSiteTotals(pb.RunRequest(run=run)) for one in batch.sites}
+    return {one.site: one for one in await stub.ListSiteTotals(pb.RunRequest(run=run))}
 
 
 async def until(call, condition):
@@ -48,13 +49,13 @@ async def test_real_sites_report_activities_and_traffic_survives_a_restart(tmp_p
         shown, stub = await local.ended(run), local.operator()
         work = await until(lambda: list_work(stub, run, 1, 1), lambda work: sum(len(w.activities) for w in work) == 10)
         for one in work:
-            trains = one.participation.phase == common_pb2.PHASE_TRAIN
+            trains = one.participation.phase == "train"
             kinds = ["download", "train", "upload"] if trains else ["download", "evaluate"]
-            assert [activity.kind for activity in one.activities] == kinds
-            assert one.activities[0].started_unix_seconds > shown.rounds[0].started_unix_seconds - 0.01
+            assert [kind for kind, _, _ in one.activities] == kinds
+            assert one.activities[0][1] > shown.rounds[0].started - 0.01
         model_bytes = local.fed.blobs.path(shown.last_sha256).stat().st_size
     async with loopback(tmp_path) as local:
-        expected = pb.Traffic(download_bytes=2 * model_bytes, upload_bytes=len(update_bytes(0)))
+        expected = (2 * model_bytes, len(update_bytes(0)))
         assert [one.traffic for one in (await list_totals(local.operator(), run)).values()] == [expected] * 2
         await local.operator().DeleteRun(pb.RunRequest(run=run))
         assert not local.fed.runs.store.query("SELECT site FROM traffic UNION SELECT site FROM timelines")
@@ -79,8 +80,8 @@ async def test_progress_shows_each_sites_state_and_the_time_limit(tmp_path):
             lambda progress: {one.site: one.state for one in progress.sites} == expected,
         )
         assert [one.site for one in progress.sites if one.awaited] == ["gone", "new", "old"]
-        assert progress.sites[1].since_unix_seconds == pytest.approx(progress.unix_seconds - 20, abs=0.01)
-        assert (progress.phase, progress.num_accepted, progress.quorum, progress.target) == (1, 1, 2, 4)
+        assert progress.sites[1].since == pytest.approx(progress.time - 20, abs=0.01)
+        assert (progress.phase, progress.num_accepted, progress.quorum, progress.target) == ("train", 1, 2, 4)
         assert progress.seconds_left == pytest.approx(60)
         assert progress.timed_round == 1  # not the round that the site made up
         assert [len(one.activities) for one in await list_work(stub, run, 1, 1)] == [0, 2, 0, 0]
@@ -107,7 +108,7 @@ async def test_summaries_of_a_stored_run(tmp_path, monkeypatch):
             (site, t.latest.verdict): (t.count, t.latest_round)
             for site in totals
             for t in totals[site].tallies
-            if t.latest.phase == 1
+            if t.latest.phase == "train"
         }
         assert tallies == {
             ("a", "accepted"): (9, 10),
@@ -116,7 +117,7 @@ async def test_summaries_of_a_stored_run(tmp_path, monkeypatch):
             ("eve", "rejected"): (10, 10),
         }
         # A long run is thinned out to the evaluated rounds.
-        monkeypatch.setattr(queries, "MAX_POINTS", 4)
+        monkeypatch.setattr(summaries, "MAX_POINTS", 4)
         local.fed.runs.store.query("UPDATE rounds SET evaluation_metrics = '{}' WHERE number % 3 <> 1")
         thinned = await stub.ShowCurves(pb.CurvesRequest(run=run))
         assert (thinned.stride, [point.round for point in thinned.points]) == (3, [1, 4, 7, 10])
@@ -129,7 +130,7 @@ async def test_a_run_from_before_the_upgrade_has_gaps_and_no_zeros(tmp_path):
     async with loopback(tmp_path) as local:
         run, stub = store_run(local, 1, ["a"], timed=False), local.operator()
         assert not (await stub.ShowCurves(pb.CurvesRequest(run=run))).points[0].HasField("traffic")
-        assert not (await list_totals(stub, run))["a"].HasField("traffic")
+        assert (await list_totals(stub, run))["a"].traffic is None
 
 
 async def test_audit_pages_cover_the_log_once_and_are_bounded(tmp_path):
@@ -143,8 +144,8 @@ async def test_audit_pages_cover_the_log_once_and_are_bounded(tmp_path):
         while not numbers or before:
             page = await stub.ListAuditEntries(pb.AuditRequest(before=before, with_rounds=True))
             assert (page.head, page.head_sha256) == (count, head)
-            assert page.ByteSize() < MAX_MESSAGE_BYTES / 4
+            assert len(to_json(page)) < MAX_MESSAGE_BYTES / 4
             numbers, before = numbers + [entry.number for entry in page.entries], page.next
         assert numbers == list(range(count, 0, -1))
         page = await stub.ListAuditEntries(pb.AuditRequest(before=2**64 - 1))
-        assert {(entry.name, entry.truncated) for entry in page.entries} == {("site_revoked", True)}
+        assert {(entry.name, "truncated" in entry.fields) for entry in page.entries} == {("site_revoked", True)}

@@ -13,7 +13,6 @@ from foedus.core.output import format_share
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.researcher.commands.report import render
 from foedus.researcher.commands.run_format import format_run
-from foedus.server.api.messages import read_run
 from foedus.server.storage.run_sites import RunSite, SiteStatus
 from histories import store_run
 from loopback import loopback, plan, update_bytes
@@ -21,9 +20,9 @@ from loopback import loopback, plan, update_bytes
 
 async def count(local, run):
     """Return the rounds counted by site, on which the client and the dashboard's totals must agree."""
-    counted = {one.site: one.num_counted for one in read_run(await local.show(run)).sites}
-    batches = local.operator().ListSiteTotals(pb.RunRequest(run=run))
-    assert {one.site: one.num_counted async for batch in batches for one in batch.sites} == counted
+    counted = {one.site: one.num_counted for one in (await local.show(run)).sites}
+    totals = await local.operator().ListSiteTotals(pb.RunRequest(run=run))
+    assert {one.site: one.num_counted for one in totals} == counted
     return counted
 
 
@@ -33,8 +32,7 @@ async def test_all_views_include_a_site_that_was_never_asked(tmp_path):
         records = [RunSite(name, SiteStatus.MEMBER, 1) for name in ("a", "b", "eve")]
         local.fed.run_sites.save(run, [*records, RunSite("zoe", SiteStatus.EXPECTED, 1)], Notice("none", ""))
         assert await count(local, run) == {"a": 2, "b": 3, "eve": 0, "zoe": 0}
-        message, page = await local.show(run), await dashboard.read(f"runs/{run}/updates")
-    shown = read_run(message)
+        shown, page = await local.show(run), await dashboard.read(f"runs/{run}/updates")
     assert [tuple(one.values()) for one in shown.to_json()["sites"]] == [
         ("a", "member", 3, 2, 0, 2 / 3),
         ("b", "member", 3, 3, 0, 1.0),
@@ -71,7 +69,7 @@ async def test_a_buffered_update_counts_in_the_round_that_aggregates_it(tmp_path
             await fast.upload(await fast.hear("assignment"), update_bytes(1))
         await fast.hear("assignment")
         await slow.upload(stale, update_bytes(1))
-        shown = read_run(await local.ended(run))
+        shown = await local.ended(run)
         assert await count(local, run) == {"fast": 2, "slow": 1}
     assert {part.site: part.counted_in for part in shown.rounds[0].participations} == {"fast": 1, "slow": 3}
 

@@ -1,7 +1,5 @@
 """Plans with only ``protection = "auto"`` and a rule run with real sites, on the terms that ``plan check`` states."""
 
-import json
-
 import committee_task as reference
 import numpy as np
 import pytest
@@ -38,7 +36,7 @@ async def test_an_ordinary_plan_runs_and_names_its_mode(world, rule, num_sites):
     run = await world.submit(validate(Plan, make_values(rule), "plan"))
     assert_close((await world.finished(run)).trainable_D, follow(RULES[rule], 1, range(num_sites), (1,)))
     shown, mode = await world.local.show(run), "masks" if rule == "mean" else "committee"
-    assert json.loads(shown.plan_json)["protection"] == mode
+    assert shown.plan["protection"] == mode
     assert f'protection = "auto" selected "{mode}" for the rule {rule}.' in [notice.text for notice in shown.notices]
 
 

@@ -5,7 +5,6 @@ import numpy as np
 import pytest
 from committee_federation import make_plan
 from committee_task import assert_close, follow
-from foedus import __version__
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.storage.audit_log import verify_audit_log
@@ -114,7 +113,7 @@ async def test_pause_resume_extend_and_delete(world):
     await change(world, run, "pause")
     await change(world, run, "resume")
     await world.finished(run)
-    await world.local.operator().ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=1, version=__version__))
+    await world.local.operator().ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=1))
     model = await world.finished(run)
     assert_close(model.trainable_D, follow(reference.trimmed_mean, 1, range(4), (1, 2)))
     assert world.trained(run) == [[1, 2]] * 4

@@ -9,10 +9,10 @@ from foedus.core.configuration import validate
 from foedus.plan import Plan
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import amend
 from foedus.server.progress import describe_progress
 from opt_outs import set_policy
 from plain_runs import plain_keys
+from stub_calls import amend
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from foedus.core.clock import ManualClock
 from foedus.errors import NotFound, RunStateError, StoreError
 from foedus.privacy.secrets import new_token, token_hash
 from foedus.protos.messages import Phase, Work
-from foedus.server.monitoring.activity.queries import read_audit_page
+from foedus.server.services.summaries import read_audit_page
 from foedus.server.storage.audit_log import append_event, verify_audit_log
 from foedus.server.storage.database import Store, matching
 from foedus.server.storage.database.schema import EVENTS, METADATA, ROUNDS

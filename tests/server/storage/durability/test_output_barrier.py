@@ -9,13 +9,13 @@ import pytest
 from foedus.errors import DatabaseUnavailable, RunStateError, ServerUnreachable
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import delete
 from foedus.server.rounds.assignments import list_outstanding
 from foedus.server.storage.database import Store
 from foedus.server.storage.records import RoundState, RunState, Verdict
 from foedus.server.storage.rounds import RoundRecords
 from held_sync import Disk, until
 from loopback import loopback, plan, typed, update_bytes
+from stub_calls import delete
 
 
 @pytest.fixture

@@ -23,21 +23,20 @@ from sqlalchemy import (
     true,
 )
 
-from ....core.output import rank_metrics
-from ....plan import Plan
-from ....protos.assignments import PHASES
-from ....protos.messages import Phase
-from ....protos.v1 import operations_pb2 as pb
-from ...storage.audit_log import read_head
-from ...storage.database import Row, Store, json_members, json_value, matching
-from ...storage.database.schema import EVENTS, PARTICIPATIONS, ROUNDS, TIMELINES, TRAFFIC
-from ...storage.privacy_reports import list_latest_work, load_reports
-from ...storage.records import EXCLUDED, Run
-from .shares import count_rounds
+from ...core.output import rank_metrics
+from ...plan import Plan
+from ...protos.v1 import operations_pb2 as pb
+from ..api.messages import MAX_CURVES, AuditPage, RunFigures, SiteTotals, SiteWork, Tally
+from ..api.privacy import find_privacy_loss, read_guarantees, read_site_level
+from ..api.results import AuditEntry, Participation
+from ..monitoring.activity.shares import count_rounds
+from ..storage.audit_log import read_head
+from ..storage.database import Row, Store, json_members, json_value, matching
+from ..storage.database.schema import EVENTS, PARTICIPATIONS, ROUNDS, TIMELINES, TRAFFIC
+from ..storage.privacy_reports import list_latest_work, load_reports
+from ..storage.records import EXCLUDED, Run
 
 MAX_POINTS = 2000
-MAX_CURVES = 6  # with names of 128 characters, the reply stays below the message size limit
-MAX_ROUNDS = 50  # per request for the sites' work
 MAX_ENTRIES = 100
 MAX_FIELDS_LENGTH = 2000  # characters of an audit entry
 # The audit entries that every round writes. One that names suspects is not routine.
@@ -103,37 +102,36 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
     )
 
 
-def read_summary(store: Store, run: Run) -> pb.Run:
-    """Return a run's summary. See ``SummariseRuns`` in ``operations.proto``."""
+def read_figures(store: Store, run: Run) -> RunFigures:
+    """Return what a table of runs shows of this one."""
     best, reports, metric = run.best_value, load_reports(store, run.id), run.plan.evaluation.metric
     if best is None:  # a gossip run has no best model
         ((lowest, highest),) = store.query(_select_extremes, run=run.id, metric=metric)
         best = highest if run.plan.evaluation.larger_is_better else lowest
-    plan_json = run.plan_json if run.retired else run.plan.model_dump_json()
-    summary = pb.Run(id=run.id, plan_json=plan_json, best_value=best, privacy_reports=reports)
-    for site, phase, verdict, number in list_latest_work(store, run.id) if reports else ():
-        summary.rounds.add(number=number).participations.add(site=site, phase=PHASES[Phase(phase)], verdict=verdict)
+    error = 0.0
     for (pooled,) in store.query(_select_pooled, run=run.id, metric=metric, value=best):
-        if errors := _select(_read_errors(pooled), [metric]):
-            summary.rounds.add(evaluation_metrics={metric: best}, pooled_json=json.dumps({"standard_errors": errors}))
-    summary.rounds.add(account_json=_read_account(store, run.id))
-    return summary
+        error = _read_errors(pooled).get(metric, 0.0)
+    plan = json.loads(run.plan_json if run.retired else run.plan.model_dump_json())
+    site_level = read_site_level([_read_account(store, run.id)])
+    guarantees = read_guarantees(reports, list_latest_work(store, run.id) if reports else ())
+    loss = find_privacy_loss(plan, site_level[0] if site_level else None, guarantees)
+    return RunFigures(id=run.id, plan=plan, best=best, best_error=error, loss=loss)
 
 
-def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, str]) -> list[pb.SiteTotals]:
+def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, str]) -> list[SiteTotals]:
     """Return the totals of each site that has a status, an assignment or traffic in a run, by name."""
     rows = store.query(_select_tallies, run=run)
     tallies = {
-        site: [pb.Tally(count=row["count"], latest_round=row["latest"], latest=_to_pb(row)) for row in group]
+        site: [Tally(count=row["count"], latest_round=row["latest"], latest=_read_participation(row)) for row in group]
         for site, group in groupby(rows, itemgetter("site"))
     }
     traffic = _map_traffic(store.query(lambda: _sum_traffic("site"), run=run))
     num_rounds, counted = count_rounds(store, run, plan)
     return [
-        pb.SiteTotals(
+        SiteTotals(
             site=site,
-            tallies=tallies.get(site),
-            traffic=traffic.get(site),
+            tallies=tuple(tallies.get(site, ())),
+            traffic=(traffic[site].download_bytes, traffic[site].upload_bytes) if site in traffic else None,
             status=statuses.get(site, ""),
             num_counted=counted.get(site, 0),
             num_rounds=num_rounds,
@@ -144,41 +142,32 @@ def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, 
 
 def read_site_work(
     store: Store, run: str, first: int, last: int, *, scores_only: bool, metrics: Sequence[str] = ()
-) -> list[pb.SiteWork]:
+) -> list[SiteWork]:
     """Return the participations of rounds ``first`` to ``last`` with their activities and these ``metrics``."""
     rows = store.query(
         _select_work, run=run, first=first, last=last, scores_only=scores_only, with_metrics=bool(metrics)
     )
     return [
-        pb.SiteWork(
+        SiteWork(
             round=row["round"],
-            participation=_to_pb(row, _select(json.loads(row["metrics"] or "{}"), metrics)),
-            activities=parse_activities(row["activities"]),
+            participation=_read_participation(row, _select(json.loads(row["metrics"] or "{}"), metrics)),
+            activities=tuple((kind, start, end or 0.0) for kind, start, end in json.loads(row["activities"] or "[]")),
         )
         for row in rows
     ]
 
 
-def parse_activities(text: str | None) -> list[pb.Activity]:
-    """Convert the column ``timelines.activities``."""
-    return [
-        pb.Activity(kind=kind, started_unix_seconds=started, ended_unix_seconds=ended)
-        for kind, started, ended in (json.loads(text) if text else ())
-    ]
-
-
-def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.AuditPage:
+def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> AuditPage:
     """Return the newest audit entries before the number ``before``, or before the end if it is 0."""
     head, digest = read_head(store)
     rows = store.query(_select_entries, before=min(before or head + 1, head + 1), with_rounds=with_rounds)
-    entries = [
-        pb.AuditEntry(
-            number=seq, unix_seconds=time, name=name, fields_json=text, truncated=bool(cut), sha256=sha256, actor=actor
-        )
-        for seq, time, name, text, cut, sha256, actor in rows[:MAX_ENTRIES]
-    ]
+    entries = []
+    for seq, time, name, text, is_cut, sha256, actor in rows[:MAX_ENTRIES]:
+        fields = {"truncated": f"{text}…"} if is_cut else json.loads(text)
+        fields.pop("actor", None)
+        entries.append(AuditEntry(number=seq, time=time, actor=actor, name=name, fields=fields, sha256=sha256))
     more = entries[-1].number if len(rows) > MAX_ENTRIES else 0
-    return pb.AuditPage(entries=entries, next=more, head=head, head_sha256=digest)
+    return AuditPage(entries=tuple(entries), next=more, head=head, head_sha256=digest)
 
 
 def _read_account(store: Store, run: str) -> str:
@@ -221,17 +210,18 @@ def _select(metrics: Mapping[str, float], names: Iterable[str]) -> dict[str, flo
     return {name: metrics[name] for name in names if name in metrics}
 
 
-def _to_pb(row: Row, metrics: Mapping[str, float] | None = None) -> pb.Participation:
-    return pb.Participation(
+def _read_participation(row: Row, metrics: Mapping[str, float] | None = None) -> Participation:
+    return Participation(
         site=row["site"],
-        phase=PHASES[Phase(row["phase"])],
+        phase=row["phase"],
         verdict=row["verdict"],
         code=row["code"],
         reason=row["reason"],
         num_examples=row["num_examples"],
-        metrics=metrics,
+        metrics=metrics or {},
         weight=row["weight"],
         score=row["score"],
+        seal=None,
     )
 
 
