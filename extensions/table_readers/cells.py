@@ -1,36 +1,92 @@
-"""Tidy a column's cells and find its missing values. Each distinct cell is handled once."""
+"""Tidy a column's cells and find its missing values. Each distinct cell is handled once.
+
+Shape suffixes: R rows, D distinct cells.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...client_sdk.policy.tables.options import ReadOptions, list_settings
 from ...columns.cells import normalise
 from ...errors import ConfigError
-from .buffer import RawColumn
-from .grid import STORED_NUMBER, Indices, Mask, Strings, name_column, show
+from .grid import STORED_NUMBER, Indices, Mask, Strings, name_column, show, too_large
 from .strings import (
     find_among,
     find_filled,
-    find_other_bytes,
+    find_final_digits,
+    find_other_characters,
     find_substrings,
-    get_edge_bytes,
     rewrite,
-    select,
     to_mask,
 )
 from .vocabulary import MISSING, MISSING_UNLESS_TEXT, VALUES_AMONG_TEXT
 
-_NUMBER_BYTES = b"0123456789.,-+' "
-_TIDY_BYTES = bytes(byte for byte in range(32, 127) if byte not in b"='") + STORED_NUMBER.encode()
+_JUDGED_CELLS = 10_000
+_MAX_COLUMN_BYTES = (1 << 31) - 1  # Arrow's offsets have 32 bits
+_IN_NUMBERS = "0123456789.,-+' "
+_TIDY = "".join(chr(code) for code in range(32, 127) if chr(code) not in "='") + STORED_NUMBER
 _PROTECTED = re.compile(r"""="([^"]*)"|'([-+]?\d[\d.,]*)""")  # how exports keep Excel from reading text as a number
 _RAISED_DIGITS = re.compile(r"([¹²³⁰⁴-⁹₀-₉①-⑳¼-¾⅐-⅞]+)")  # NFKC would turn 10² into 102
 _NO_BREAK_SPACES = "\u00a0\u202f"
+
+
+@dataclass(frozen=True, slots=True)
+class RawColumn:
+    """The cells of a column. ``codes_R`` indexes ``text_D``; it is None if few cells repeat, so that D equals R."""
+
+    text_D: Strings
+    codes_R: Indices | None = None
+
+    def to_strings(self) -> Strings:
+        """Return each row's cell as it is shown, without the mark of a stored number."""
+        text_D = pc.ascii_ltrim(self.text_D, STORED_NUMBER)
+        return text_D if self.codes_R is None else text_D.take(self.codes_R)
+
+
+class ColumnBuffer:
+    """A growing column. It stores each block's distinct cells, unless the first cells show that few cells repeat."""
+
+    def __init__(self) -> None:
+        self._texts: list[Strings] = []
+        self._codes: list[Indices] = []
+
+    def append(self, cells: Strings) -> None:
+        """Add a block of cells."""
+        if not len(cells):
+            return
+        if self._codes or (not self._texts and 2 * len(pc.unique(cells[:_JUDGED_CELLS])) <= _JUDGED_CELLS):
+            cells, codes = _find_distinct(cells)
+            self._codes.append(codes)
+        self._texts.append(cells)
+
+    def finish(self, keep_R: Mask | None = None) -> RawColumn:
+        """Return the column, or its marked rows."""
+        if sum(text.nbytes for text in self._texts) > _MAX_COLUMN_BYTES:
+            raise too_large("2 GiB of text in one column")
+        text, keeps_all = pa.chunked_array(self._texts, pa.string()), keep_R is None or keep_R.all()
+        if not self._codes:
+            return RawColumn((text if keeps_all else text.filter(keep_R)).combine_chunks())
+        text_D, merged = _find_distinct(text.combine_chunks())
+        starts = accumulate(map(len, self._texts), initial=0)
+        codes_R = np.concatenate([merged[at:].take(codes) for at, codes in zip(starts, self._codes, strict=False)])
+        if keeps_all:
+            return RawColumn(text_D, codes_R)
+        codes_R, used_D = codes_R[keep_R], np.zeros(len(text_D), np.bool_)
+        used_D[codes_R] = True
+        return RawColumn(text_D.filter(used_D), (np.cumsum(used_D) - 1).astype(codes_R.dtype)[codes_R])
+
+
+def _find_distinct(cells: Strings) -> tuple[Strings, Indices]:
+    encoded = cells.dictionary_encode()
+    return encoded.dictionary, encoded.indices.to_numpy().astype(np.min_scalar_type(len(encoded.dictionary)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +139,18 @@ class Cells:
         return list(self.text_D.take(indices[:: len(indices) // limit + 1]).to_pylist())
 
 
+def collect_column(chunks: Strings, keep_R: Mask | None = None) -> RawColumn:
+    """Return the cells of a chunked array, or its marked rows."""
+    buffer = ColumnBuffer()
+    for chunk in chunks.chunks:
+        buffer.append(chunk)
+    return buffer.finish(keep_R)
+
+
 def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, options: ReadOptions) -> Cells:
     """Tidy a column's cells, and apply the options ``replace``, ``missing`` and ``keep``."""
     text, stored = column.text_D, np.zeros(len(column.text_D), np.bool_)
-    wordy = find_other_bytes(text, _NUMBER_BYTES)
+    wordy = find_other_characters(text, _IN_NUMBERS)
     if wordy.any() or find_substrings(text, " ", "'"):
         text, stored = _tidy(text)
     for replacements in list_settings(options.replace, name):
@@ -95,11 +159,10 @@ def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, 
         replaced = find_among(text, new)
         text, stored = rewrite(text, replaced, new.__getitem__), stored | replaced
     if text is not column.text_D:
-        wordy = find_other_bytes(text, _NUMBER_BYTES)
-    last = get_edge_bytes(text, -1)
+        wordy = find_other_characters(text, _IN_NUMBERS)
     missing, unknown = ~find_filled(text), np.zeros(len(text), np.bool_)
-    if (candidates := ~missing & ((last < ord("0")) | (last > ord("9")))).any():  # no spelling ends in a digit
-        lower = pc.utf8_lower(select(text, candidates))
+    if (candidates := ~missing & ~find_final_digits(text)).any():  # no spelling ends in a digit
+        lower = pc.utf8_lower(text.filter(candidates))
         missing[candidates], unknown[candidates] = find_among(lower, MISSING), find_among(lower, MISSING_UNLESS_TEXT)
     if (spelled := missing & wordy).any():
         missing[spelled] = ~find_among(text.filter(spelled), VALUES_AMONG_TEXT)
@@ -133,7 +196,7 @@ def _tidy(text: Strings) -> tuple[Strings, Mask]:
         text = pc.replace_substring(text, space, " ")
     if found - {STORED_NUMBER}:
         text = pc.ascii_trim_whitespace(text)
-    untidy = find_other_bytes(text, _TIDY_BYTES)
+    untidy = find_other_characters(text, _TIDY)
     if found and find_substrings(text, "  "):
         untidy |= to_mask(pc.match_substring(text, "  "))
     return rewrite(text, untidy, _tidy_cell), stored

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -29,17 +29,7 @@ from .numbers import (
     looks_numeric,
     prepare_numbers,
 )
-from .parallel import map_in_threads
-from .strings import (
-    find_among,
-    find_filled,
-    find_matches,
-    find_substrings,
-    get_edge_bytes,
-    get_offsets,
-    list_slices,
-    select,
-)
+from .strings import find_among, find_filled, find_matches, find_substrings, get_offsets, to_mask
 from .vocabulary import BOOLEAN_PAIRS, BOOLEANS, PEERS_OF_NA, WRITTEN_FOR_EMPTY
 
 _MIN_DIFFERENT_NUMBERS = 8
@@ -153,7 +143,7 @@ def infer_kind(cells: Cells, kept: Collection[str] = ()) -> Kind:
 
 
 def convert_columns(
-    columns: Iterable[Callable[[], Cells]],
+    columns: Iterable[Cells],
     options: ReadOptions,
     delimiter: str,
     *,
@@ -163,7 +153,6 @@ def convert_columns(
     """Convert the columns of one table.
 
     Args:
-        columns: For each column, a function that prepares its cells. It is called in the thread that converts them.
         delimiter: The file's delimiter. A comma implies a decimal point unless a cell contradicts it.
         other_mark: The decimal mark of the file's other columns, if that may be used.
         spellings: Keep the text of number columns.
@@ -171,7 +160,7 @@ def convert_columns(
     Raises:
         ConfigError: a cell is ambiguous or does not fit its column.
     """
-    drafts = list(map_in_threads(lambda prepare: _convert_alone(prepare(), options, delimiter, spellings), columns))
+    drafts = [_convert_alone(cells, options, delimiter, spellings) for cells in columns]
     done = {draft.name: draft.result for draft in drafts if isinstance(draft.result, Column)}
     marks = {column.mark for column in done.values() if column.mark}
     for draft in drafts:
@@ -206,7 +195,7 @@ def _convert_alone(cells: Cells, options: ReadOptions, delimiter: str, spellings
     numbers, doubt, implied = prepare_numbers(cells, options), None, False
     if get_setting(options.decimal, cells.name) is None and (ambiguous := numbers.find_ambiguous()).any():
         # A comma-separated file has decimal points, but a quoted "1,234" may come from any locale.
-        implied = delimiter == "," and bool(find_substrings(select(numbers.bare_D, ambiguous), "."))
+        implied = delimiter == "," and bool(find_substrings(numbers.bare_D.filter(ambiguous), "."))
         doubt = explain_ambiguous(numbers, ambiguous)
     result = numbers if doubt and not numbers.mark else _finish_numbers(numbers, numbers.mark, options, spellings)
     return _Draft(cells.name, result, doubt, {"."} if implied else set())
@@ -223,7 +212,7 @@ def describe_column(column: Column) -> str:
 def _make_column(kind: Kind, cells: Cells, numbers: Floats | None = None, text: Strings | None = None) -> Column:
     missing = cells.missing_D if kind == "text" else cells.missing_D | cells.unknown_D
     filled = find_filled(cells.text_D)
-    spelled = pc.unique(select(cells.text_D, missing & filled)).to_pylist()
+    spelled = pc.unique(cells.text_D.filter(missing & filled)).to_pylist()
     if text is not None and missing.any():
         text = pc.if_else(missing, pa.scalar(None, pa.string()), text)
     column = Column(
@@ -243,25 +232,18 @@ def _finish_numbers(numbers: NumberCells, mark: str, options: ReadOptions, spell
 
 def _has_identifiers(cells: Cells, present: Mask) -> bool:
     """Return whether a cell is an integer with too many digits for a float, or a leading zero among integers."""
-    parts = list_slices(cells.text_D)
-    whole = not any(find_substrings(select(cells.text_D[part], present[part]), *MARKS) for part in parts)
-    for part in parts:
-        text = cells.text_D[part]
-        lengths = np.diff(get_offsets(text))
-        suspect = lengths > EXACT_DIGITS
-        if whole:
-            suspect |= (lengths > 1) & (get_edge_bytes(text, 0) == ord("0"))
-        if suspect.any() and pc.any(pc.ascii_is_decimal(text.filter(suspect & present[part]))).as_py():
-            return True
-    return False
+    integers = cells.text_D.filter(pc.and_(pc.ascii_is_decimal(cells.text_D), pa.array(present)))
+    lengths = np.diff(get_offsets(integers))
+    if (lengths > EXACT_DIGITS).any():
+        return True
+    has_zeros = (to_mask(pc.starts_with(integers, "0")) & (lengths > 1)).any()
+    return bool(has_zeros) and not find_substrings(cells.text_D.filter(present), *MARKS)
 
 
 def _has_bands(cells: Cells, present: Mask) -> bool:
-    if not cells.wordy_D.any() and not find_substrings(cells.text_D, "-", "+", ".."):
-        return False
     if len(pc.unique(cells.text_D[: 10 * MAX_BANDS])) > MAX_BANDS:  # saves hashing a large column of numbers
         return False
-    distinct = pc.unique(select(cells.text_D, present))
+    distinct = pc.unique(cells.text_D.filter(present))
     return len(distinct) <= MAX_BANDS and are_bands(distinct.to_pylist())
 
 
@@ -298,7 +280,7 @@ def _refuse_error_cells(cells: Cells, options: ReadOptions) -> None:
 def _refuse_doubtful_missing(cells: Cells, missing_elsewhere: Collection[str], options: ReadOptions) -> None:
     """Refuse "NA", "-" or "None" in a text column if the table suggests the less usual meaning."""
     settled = {*collect_spellings(options.missing, cells.name), *collect_spellings(options.keep, cells.name)}
-    used = set(pc.unique(select(cells.text_D, cells.missing_D | cells.unknown_D)).to_pylist()) - settled
+    used = set(pc.unique(cells.text_D.filter(cells.missing_D | cells.unknown_D)).to_pylist()) - settled
     for spelling in sorted(used):
         if spelling in ("NA", "na"):
             others = pc.utf8_lower(cells.text_D.filter(~cells.missing_D))

@@ -23,8 +23,6 @@ MAX_BYTES = 1 << 30  # of a file, and of its content after decompression
 MAX_COLUMNS = 16_384  # Excel's limit
 MAX_ROWS = 50_000_000
 MAX_CELLS = 500_000_000
-# For large allocations. Arrow's default pool takes huge pages for each thread, which needs more time and memory.
-MEMORY_POOL = pa.system_memory_pool()
 # Starts a cell that the file stores as a number, so that it is never read with a decimal comma.
 STORED_NUMBER = "\x01"
 

@@ -20,8 +20,8 @@ import pyarrow.compute as pc
 from ...client_sdk.policy.tables.options import ReadOptions, get_setting
 from ...errors import ConfigError
 from .cells import Cells, collect_spellings
-from .grid import MEMORY_POOL, Floats, Mask, Strings, flag
-from .strings import find_matches, find_substrings, get_bytes, get_edge_bytes, get_offsets, list_slices, rewrite, select
+from .grid import Floats, Mask, Strings, flag
+from .strings import find_matches, find_substrings, get_last_bytes, get_offsets, join_bytes, rewrite
 from .units.conversion import are_same, convert_unit, is_known
 from .vocabulary import BOOLEANS, UNITS
 
@@ -71,9 +71,9 @@ class NumberCells:
 
     def find_ambiguous(self) -> Mask:
         """Mark the cells that are numbers with either decimal mark, but different ones."""
-        fourth = get_edge_bytes(self.bare_D, -4)
+        fourth = get_last_bytes(self.bare_D, 4)
         found = self.typed_D & ((fourth == ord(".")) | (fourth == ord(",")))
-        found[found] = find_matches(select(self.bare_D, found), _AMBIGUOUS)
+        found[found] = find_matches(self.bare_D.filter(found), _AMBIGUOUS)
         return np.asarray(found)
 
 
@@ -138,7 +138,7 @@ def prepare_numbers(cells: Cells, options: ReadOptions) -> NumberCells:
 
 def find_mark(text: Strings, typed: Mask) -> str:
     """Return the decimal mark of the first marked cell that is a number with only one of them, or ""."""
-    for part in (slice(0, _PROBE_CELLS), *list_slices(text)):
+    for part in (slice(0, _PROBE_CELLS), slice(_PROBE_CELLS, None)):
         if not find_substrings(text[part], *MARKS):
             continue
         point, comma = (find_matches(text[part], _PATTERNS[mark]) for mark in ".,")
@@ -156,10 +156,8 @@ def convert_numbers(numbers: NumberCells, mark: str, options: ReadOptions) -> Fl
     cells, values = numbers.cells, np.full(len(numbers.typed_D), np.nan)
     present = ~(cells.missing_D | cells.unknown_D)
     for mask, its_mark in ((numbers.typed_D, mark), (present & cells.stored_D, ".")):
-        for part in list_slices(numbers.bare_D):
-            if (chosen := mask[part]).any():
-                parsed = _parse(select(numbers.bare_D[part], chosen), its_mark)
-                values[part][slice(None) if chosen.all() else chosen] = parsed
+        if mask.any():
+            values[mask] = _parse(numbers.bare_D.filter(mask), its_mark)
     if (wrong := present & ~np.isfinite(values)).any():
         raise explain_non_number(cells, wrong, mark)
     values[np.isin(values, _list_missing_codes(cells.name, options))] = np.nan
@@ -224,11 +222,11 @@ def _parse(text: Strings, mark: str) -> Floats:
 
 
 def _cast(text: Strings, mark: str) -> Floats:
-    if mark == ",":
+    if mark == ",":  # pc.replace_substring would take four times as long as the cast
         offsets = get_offsets(text)
-        buffers = [None, pa.py_buffer(offsets - offsets[0]), pa.py_buffer(get_bytes(text).replace(b",", b"."))]
-        text = pa.Array.from_buffers(pa.string(), len(text), buffers)
-    return np.asarray(pc.cast(text, pa.float64(), memory_pool=MEMORY_POOL).to_numpy(), np.float64)
+        buffers = map(pa.py_buffer, (offsets - offsets[0], join_bytes(text).replace(b",", b".")))
+        text = pa.StringArray.from_buffers(len(text), *buffers)
+    return np.asarray(text.cast(pa.float64()))
 
 
 def _remove_units(numbers: NumberCells, present: Mask, wordy: Mask, options: ReadOptions) -> NumberCells:

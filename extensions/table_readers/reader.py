@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import csv
 import gzip
 import os
 import stat
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import IO, cast
 from zipfile import BadZipFile, ZipFile
@@ -20,13 +18,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...client_sdk.policy.tables.options import ReadOptions, get_setting, list_settings, list_sources
+from ...core.memory import reuse_freed_blocks
 from ...errors import ConfigError
-from .buffer import ColumnBuffer, RawColumn, collect_column
-from .cells import Cells, prepare_cells
+from .cells import Cells, RawColumn, collect_column, prepare_cells
 from .columns import Column, convert_columns
 from .derived import apply_expressions
 from .formats.delimited import DelimitedFile
-from .formats.encoding import NOT_A_TABLE, is_garbled, suggest_encoding
+from .formats.encoding import CHUNK_BYTES, NOT_A_TABLE, is_garbled, suggest_encoding
 from .formats.labels import interpret
 from .formats.parquet import ParquetTable, convert_directly, to_cells
 from .formats.statistical import MAGIC_BYTES, StatisticalFile, detect_format
@@ -34,14 +32,12 @@ from .formats.workbook import Worksheet, open_worksheet
 from .grid import MAX_BYTES, Grid, Indices, Mask, Strings, damaged, name_column, too_large
 from .header import list_names, locate_columns, require_header_row
 from .numbers import find_mark, looks_numeric
-from .parallel import use_threads
 from .rows import RecordScanner
-from .strings import find_among, find_other_bytes
+from .strings import find_among, join_bytes, to_mask
 from .table import Table
 
 MAX_EXPANSION = 500  # ratio of a zip archive's content to its size; tables reach about 30
 _MIN_SUMMED = 4  # among fewer numbers, the last can be the sum of the others by chance
-_ASCII = bytes(range(128))
 _DEFAULT_OPTIONS = ReadOptions()
 _Source = Grid | ParquetTable | StatisticalFile
 
@@ -102,6 +98,7 @@ def read_table(
     sources = None if columns is None else list_sources(options, [*columns, *filter(None, [person])])
     wanted = None if sources is None else {name: get_setting(options.rename, name) or name for name in sources}
     table = _read(path, _Request(wanted, options, original, spellings, isolated))
+    pa.default_memory_pool().release_unused()
     if not len(table):
         raise ConfigError("the table is empty", hint="it has a header, but no records")
     _refuse_unlabelled_total(table)
@@ -140,14 +137,17 @@ def _open(path: str | os.PathLike[str], request: _Request) -> Iterator[_Source]:
             raise ConfigError(NOT_A_TABLE, hint=f"{path} is a folder, a pipe or a device")
         if before.st_size > MAX_BYTES:
             raise too_large(f"{MAX_BYTES >> 30} GiB")
+        if before.st_size > CHUNK_BYTES:
+            reuse_freed_blocks()
         with ExitStack() as stack:
             file = stack.enter_context(Path(path).open("rb"))
-            stack.enter_context(use_threads(before.st_size))
             yield _detect_format(file, before.st_size, request, stack)
             after = os.fstat(file.fileno())
     except (BadZipFile, gzip.BadGzipFile, zlib.error, EOFError, NotImplementedError) as error:
         raise damaged("compressed", error) from None
-    except (csv.Error, pa.ArrowException) as error:
+    except MemoryError:  # Arrow's is also an ArrowException, but says nothing about the file
+        raise
+    except pa.ArrowException as error:
         raise damaged("table's", error) from None
     except OSError as error:
         raise ConfigError("the table's file cannot be read", hint=f"{path}: {error.strerror or error}") from None
@@ -201,8 +201,7 @@ def _read_grid(grid: Grid, request: _Request) -> Table:
         header_row = grid.find_header_end(header_row)
         grid.resolve_merged_cells(header_row, positions.values(), options)
     named, used = list_names(header) if request.original else {}, set(positions.values())
-    buffers = {index: ColumnBuffer() for index in used | set(named.values())}
-    scanner = RecordScanner(header, used, buffers, options, bounded=bool(grid.delimiter))
+    scanner = RecordScanner(header, used, used | set(named.values()), options, bounded=bool(grid.delimiter))
     rows, cells = scanner.scan(grid.read_blocks(header_row))
     original = {name: cells[index].to_strings() for name, index in named.items()}
     legacy = grid.text.legacy_sample if isinstance(grid, DelimitedFile) else b""
@@ -220,21 +219,20 @@ def _read_grid(grid: Grid, request: _Request) -> Table:
 
 def _prepare(
     positions: Mapping[str, int], cells: dict[int, RawColumn], rows: Indices, options: ReadOptions, legacy: bytes
-) -> Iterator[Callable[[], Cells]]:
-    """Yield a function that prepares each column, in order, and holds the last reference to its text."""
+) -> Iterator[Cells]:
+    """Prepare each column in turn, and remove it from ``cells`` to free its text."""
     last_use = {position: name for name, position in positions.items()}
-
-    def prepare(name: str, column: RawColumn) -> Cells:
-        if legacy:
-            _refuse_garbled(name, positions[name], column, rows, legacy)
-        return prepare_cells(name, positions[name], column, rows, options)
-
     for name, at in positions.items():
-        yield partial(prepare, name, cells.pop(at) if last_use[at] == name else cells[at])
+        column = cells.pop(at) if last_use[at] == name else cells[at]
+        if legacy:
+            _refuse_garbled(name, at, column, rows, legacy)
+        yield prepare_cells(name, at, column, rows, options)
 
 
 def _refuse_garbled(name: str, position: int, column: RawColumn, rows: Indices, sample: bytes) -> None:
-    foreign = column.text_D.filter(find_other_bytes(column.text_D, _ASCII))
+    if join_bytes(column.text_D).isascii():
+        return
+    foreign = column.text_D.filter(~to_mask(pc.string_is_ascii(column.text_D)))
     if garbled := [cell for cell in pc.unique(foreign).to_pylist() if is_garbled(cell)]:
         row = rows[find_among(column.to_strings(), garbled[:1]).argmax()]
         raise ConfigError(
@@ -301,7 +299,7 @@ def _convert_stored(
         raw = collect_column(to_cells(values), keep)
         if legacy:
             _refuse_garbled(name, position, raw, rows, legacy)
-        cells.append(partial(prepare_cells, name, position, raw, rows, options))
+        cells.append(prepare_cells(name, position, raw, rows, options))
     columns |= convert_columns(cells, options, "", spellings=request.spellings)
     return Table({name: columns[name] for name in names}, rows, format, options=options)
 

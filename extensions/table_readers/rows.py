@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 import pyarrow as pa
@@ -14,14 +15,13 @@ import pyarrow.compute as pc
 from ...client_sdk.policy.tables.options import ReadOptions, fold_name
 from ...columns.cells import normalise
 from ...errors import ConfigError
-from .buffer import ColumnBuffer, RawColumn
-from .grid import MAX_CELLS, MAX_ROWS, STORED_NUMBER, Block, Indices, Mask, Strings, flag, name_column, show, too_large
-from .parallel import map_in_threads
-from .strings import find_filled, find_matches, find_other_bytes, find_substrings, get_edge_bytes, list_cells
+from .cells import ColumnBuffer, RawColumn
+from .grid import MAX_CELLS, MAX_ROWS, STORED_NUMBER, Block, Indices, Mask, flag, name_column, show, too_large
+from .strings import find_filled, find_final_digits, find_matches, find_other_characters, find_substrings, to_mask
 from .units.conversion import is_known
 from .vocabulary import NOTE_START, TOTAL_LABEL, TOTAL_PHRASE, UNITS
 
-_NUMBER_BYTES = b"0123456789.,-+" + STORED_NUMBER.encode()
+_IN_NUMBERS = "0123456789.,-+" + STORED_NUMBER
 _TOTAL, _PHRASE = re.compile(TOTAL_LABEL), re.compile(TOTAL_PHRASE)
 _NUMBER_START = re.compile(rf"{STORED_NUMBER}|\s*[-+<>$€£]?[.,]?\d")
 _UNIT = re.compile(r"%|\[[^\]]*\]|\(\D*\)")
@@ -43,21 +43,21 @@ class _OddRow:
     ragged: bool
 
 
-@dataclass(slots=True)
+@dataclass
 class RecordScanner:
     """Collect the records of a table, block by block.
 
     Args:
         header: The header's cells.
         used: The indices of the columns that will be interpreted.
-        kept: An empty buffer for the index of each column to return, which include ``used``. The scan removes them.
+        kept: The indices of the columns to return, which include ``used``.
         bounded: Whether the header's length limits the rows, as in a text file. A worksheet may have unnamed columns.
         units: Receives the cells of a row of units, by column index.
     """
 
     header: Sequence[str]
     used: Collection[int]
-    kept: dict[int, ColumnBuffer]
+    kept: Collection[int]
     options: ReadOptions
     bounded: bool
     notes: list[str] = field(default_factory=list)
@@ -76,30 +76,31 @@ class RecordScanner:
         Raises:
             ConfigError: a row is ambiguous.
         """
-        for encoded in map_in_threads(self._encode, map(self._select_records, blocks)):
-            for position, column in encoded.items():
-                self.kept[position].append(column)
+        buffers = {position: ColumnBuffer() for position in self.kept}
+        for block in blocks:
+            keep = self._find_records(block)
+            mask = None if keep.all() else pa.array(keep)
+            for position, buffer in buffers.items():
+                column = block.columns[position] if position < len(block.columns) else pa.repeat("", len(keep))
+                buffer.append(column if mask is None else column.filter(mask))
         rows = np.concatenate(self._rows) if self._rows else np.zeros(0, np.int32)
-        keep = None
+        keep = np.ones(len(rows), np.bool_)
         if notes := self._find_notes(rows):
-            self._skipped["notes"], keep = notes, np.ones(len(rows), np.bool_)
+            self._skipped["notes"] = notes
             keep[np.searchsorted(rows, np.array(notes, np.int32))] = False
             rows = rows[keep]
-        cells = dict(map_in_threads(lambda index: (index, self.kept.pop(index).finish(keep)), list(self.kept)))
+        cells = {at: buffers.pop(at).finish(keep) for at in self.kept}
         self._check_ragged()
         self.notes += [f"skipped {what} in {_list_rows(numbers)}" for what, numbers in self._skipped.items()]
         return rows, cells
 
-    @property
+    @cached_property
     def _num_named(self) -> int:
         return max((index + 1 for index, cell in enumerate(self.header) if cell.strip()), default=1)
 
-    def _encode(self, records: dict[int, Strings]) -> dict[int, RawColumn]:
-        return {position: self.kept[position].encode(column) for position, column in records.items()}
-
-    def _select_records(self, block: Block) -> dict[int, Strings]:
-        """Return the kept columns of the rows that are or may be records. Blocks must come in order."""
-        last = block.first_row + len(block.columns[0])
+    def _find_records(self, block: Block) -> Mask:
+        """Mark the rows that are or may be records. Blocks must come in order."""
+        last = block.first_row + len(block.columns[0]) - 1
         if last > MAX_ROWS or last * len(block.columns) > MAX_CELLS:
             raise too_large(f"{MAX_ROWS:,} rows and {MAX_CELLS:,} cells")
         keep, odd = self._screen(block)
@@ -107,7 +108,7 @@ class RecordScanner:
             self._inspect_start(block, keep, odd)
         regular, certain = keep.copy(), keep.copy()
         indices = np.flatnonzero(odd)
-        odd_columns = [list_cells(column, indices) for column in block.columns]
+        odd_columns = [column.take(indices).to_pylist() for column in block.columns] if len(indices) else []
         for index, *cells in zip(indices.tolist(), *odd_columns, strict=True):
             row = _describe_row(block.first_row + index, block.ragged.get(index, cells), index in block.ragged)
             keep[index] = row is not None and not self._skip(row)
@@ -121,12 +122,7 @@ class RecordScanner:
             self._last_record = block.first_row + int(np.flatnonzero(certain)[-1])
         self._has_blank_ends |= bool((regular & ~find_filled(block.columns[self._num_named - 1])).any())
         self._rows.append(np.flatnonzero(keep).astype(np.int32) + np.int32(block.first_row))
-        mask, records = None if keep.all() else pa.array(keep), {}
-        for position in self.kept:
-            column = block.columns[position] if position < len(block.columns) else pa.repeat("", len(keep))
-            records[position] = column if mask is None else column.filter(mask)
-            self.kept[position].inspect(records[position])
-        return records
+        return keep
 
     def _inspect_start(self, block: Block, keep: Mask, odd: Mask) -> None:
         """Note which columns hold numbers, and unmark a row of units below the header."""
@@ -158,19 +154,18 @@ class RecordScanner:
                 continue
             filled = find_filled(column)
             if find_substrings(column, " "):
-                filled = find_filled(pc.utf8_trim_whitespace(column))
+                filled &= ~to_mask(pc.utf8_is_space(column))
             num_filled += filled
             if self.bounded and position >= len(self.header):
                 odd |= filled
             if not (leading := filled & undecided).any():
                 continue
             undecided &= ~filled
-            if (words := leading & find_other_bytes(column, _NUMBER_BYTES)).any():
+            if (words := leading & find_other_characters(column, _IN_NUMBERS)).any():
                 wordy |= words
-                last = get_edge_bytes(column, -1)
                 # The first cell is often an ID such as P0012. A label ends in a digit only if it has several words.
                 if not find_substrings(column, "=", ":", " ") and not self._name(position)[-1:].isdigit():
-                    words &= (last < ord("0")) | (last > ord("9"))
+                    words &= ~find_final_digits(column)
                 if words.any():
                     pattern = f"{TOTAL_LABEL}|{TOTAL_PHRASE}|^$|{_match_label(self._name(position))}"
                     odd[words] |= find_matches(pc.utf8_trim_whitespace(column.filter(words)), pattern)

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -19,19 +18,14 @@ import pyarrow.compute as pc
 from ...client_sdk.policy.tables.layout import ColumnLayout
 from ...client_sdk.policy.tables.options import EVERY_COLUMN, Kind, ReadOptions, fold_name, get_setting
 from ...errors import ConfigError
-from .buffer import collect_column
-from .cells import prepare_cells
+from .cells import collect_column, prepare_cells
 from .columns import Column, convert_columns
 from .dates import UNKNOWN_DATE
 from .flow import Flow
 from .grid import Floats, Indices, Mask, Strings, name_column
-from .parallel import map_in_threads, use_threads
-from .strings import find_among, find_filled, find_matches, list_slices, to_mask
+from .strings import find_among, find_filled, find_matches, to_mask
 from .units.captions import find_stated_unit
 from .vocabulary import BOOLEANS, MISSING_UNLESS_TEXT
-
-if TYPE_CHECKING:
-    import pandas
 
 _AFTER_MIDNIGHT = 1e-9  # days; less than the millisecond to which durations are rounded
 
@@ -120,8 +114,8 @@ class Table:
         words = find_among(pc.utf8_lower(raw.text_D), [*BOOLEANS, *MISSING_UNLESS_TEXT, "0", "1"])
         kind = "boolean" if words.all() else "number"
         options = self.options.model_copy(update={"types": {EVERY_COLUMN: kind}, "replace": {}})
-        prepare = partial(prepare_cells, name, column.position, raw, self.rows, options)
-        return replace(convert_columns([prepare], options, self.delimiter)[name], captions=column.captions)
+        cells = prepare_cells(name, column.position, raw, self.rows, options)
+        return replace(convert_columns([cells], options, self.delimiter)[name], captions=column.captions)
 
     def find_unit(self, name: str) -> str:
         """Return the unit that an option, the cells or a caption such as "Weight (lb)" states, or ""."""
@@ -256,27 +250,6 @@ class Table:
         """Return only these columns, under these names."""
         return replace(self, columns={name: self.get_column(name) for name in names})
 
-    def to_pandas(self) -> pandas.DataFrame:
-        """Return the columns as a data frame, indexed by row number. It may share memory with the table.
-
-        Text is categorical, unless a large table has few repeated cells.
-        """
-        import pandas
-
-        def convert(column: Column) -> Any:
-            if column.numbers_D is not None:
-                return column.numbers_D if column.codes_R is None else _expand(column, column.numbers_D)
-            assert column.text_D is not None  # noqa: S101
-            text = column.text_D.to_pandas().array
-            if column.codes_R is None:
-                return text
-            distinct = pandas.Categorical(text)
-            return pandas.Categorical.from_codes(_expand(column, distinct.codes), dtype=distinct.dtype, validate=False)
-
-        with use_threads(8 * len(self) * len(self.columns)):
-            data = dict(zip(self.columns, map_in_threads(convert, self.columns.values()), strict=True))
-        return pandas.DataFrame(data, index=self.rows, copy=False)
-
     def _encode_people(self) -> pa.Array:
         assert self.people is not None  # noqa: S101
         if self.people.dtype.kind == "i":
@@ -296,9 +269,4 @@ def _to_objects(text: Strings) -> npt.NDArray[Any]:
 
 
 def _expand(column: Column, values_D: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    if column.codes_R is None:
-        return values_D.copy()
-    values_R = np.empty(len(column.codes_R), values_D.dtype)
-    for part in list_slices(values_R):  # take widens the codes, which for a whole column costs more than the copy
-        values_D.take(column.codes_R[part], out=values_R[part], mode="clip")
-    return values_R
+    return values_D.copy() if column.codes_R is None else values_D[column.codes_R]

@@ -1,45 +1,48 @@
-"""Split a delimited text file into cells.
+"""Split a delimited text file into cells with Arrow's CSV parser.
 
-Arrow parses each chunk. A chunk with rows of unequal length goes to the ``csv`` module instead, so that title rows and
-footnotes slow down only their own chunk.
+The parser gets one chunk at a time, so that the columns which are not read take no memory.
 """
 
 from __future__ import annotations
 
-import csv
-import io
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice, tee
-from typing import IO, Literal
+from itertools import chain
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.csv as arrow_csv
 
 from ....client_sdk.policy.tables.options import ReadOptions
 from ....errors import ConfigError
-from ..grid import HEAD_ROWS, MAX_COLUMNS, MEMORY_POOL, Block, Strings, make_block, name_column, too_large
+from ..grid import HEAD_ROWS, MAX_COLUMNS, Block, make_block, name_column, too_large
 from ..header import find_header_row, score_header
-from ..parallel import map_in_threads
-from ..strings import find_matches, get_bytes
+from ..strings import find_matches, find_substrings
 from .encoding import MAX_ROW_BYTES, NOT_A_TABLE, Utf8Chunks
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 _ONE_COLUMN = "\x1f"  # the delimiter of a file that has none
-_END = "\x1eend"  # a row appended to a chunk; it stays a row only if the chunk ends outside quotation marks
-_SEP_LINE = re.compile(rb'(?i)"?sep=([\t -~])"?[,;\t]*(\r\n?|\n)')
+_NUL = "\ufdd0"  # a noncharacter that stands for NUL, after which older versions of Arrow can miss a delimiter
+_SEP_LINE = re.compile(rb'(?i)"?sep=([\t !#-~])"?[,;\t]*(\r\n?|\n)')
 _MARKUP = re.compile(rb"(?i)\s*(<\?xml|<!doctype|<html|<table|%PDF|[\[{]\s*[{\"].*\":)")
-_PIECE_BYTES = 1 << 16
-_MAX_PADDED_CELLS = 1 << 20
+_MAX_BLOCK_CELLS = 1 << 24
+
+
+class _UnevenRow(NamedTuple):
+    """A row with too many or too few cells: its index among the parsed rows, its number of cells, and its text."""
+
+    position: int
+    length: int
+    text: str
 
 
 class DelimitedFile:
     """A CSV or similar file, as a ``Grid``. ``headers`` are the requested ones, which help to find the delimiter."""
 
     def __init__(self, file: IO[bytes], max_bytes: int, headers: Sequence[str], options: ReadOptions) -> None:
-        csv.field_size_limit(max(csv.field_size_limit(), 2 * MAX_ROW_BYTES))
         self.text, self._options = Utf8Chunks(file, max_bytes, options.encoding), options
         chunks = iter(self.text)
         first = next(chunks, b"")
@@ -50,7 +53,6 @@ class DelimitedFile:
             declared, first = declared or line[1].decode(), first[line.end() :]
         self._chunks, self._padded = chain([first], chunks), False
         self.delimiter = declared or self._choose_delimiter(first, headers)
-        # Arrow cannot skip the space in `a, "b, c"`.
         self._padded = self.delimiter != " " and b'"' in first and f'{self.delimiter} "'.encode() in first
         self.head = self._read_head(first, self.delimiter)
 
@@ -61,30 +63,19 @@ class DelimitedFile:
 
     def read_blocks(self, header_row: int) -> Iterator[Block]:
         """Yield the rows below the header."""
-        width, row, rest = self._choose_width(header_row), header_row + 1, b""
-        first = next(self._chunks)
-        lines, recorded = tee(_split_lines(first))
-        reader = self._parse(lines, self.delimiter)
-        list(islice(reader, header_row))
-        consumed = "".join(islice(recorded, reader.line_num)).encode()  # type: ignore[attr-defined]
-        chunks = chain([first[len(consumed) :]], self._chunks)
-        for chunk, columns in map_in_threads(lambda one: (one, self._parse_columns(one, width)), chunks):
-            if rest:  # the chunk starts inside a quoted cell, so parsing it alone was wrong
-                columns = self._parse_columns(rest + chunk, width)
-            whole = [Block(row, columns, {})] if columns else []
-            for piece in [chunk] if whole or rest else _divide(chunk):
-                piece = rest + piece
-                blocks: Iterable[Block] = whole or self._split_with_arrow(piece, row, width)
-                blocks, rest = (blocks, b"") if blocks else self._split_with_csv(piece, row, width)
-                for block in blocks:
-                    if b'"' in piece:
-                        self._check_line_breaks(block)
-                    if not piece.endswith((b"\n", b"\r")):
-                        self._check_last_row(block)
-                    row += len(block.columns[0])
-                    yield block
-            if len(rest) > MAX_ROW_BYTES:
-                break
+        width = self._choose_width(header_row)
+        # The parser expands each blank line to a full row.
+        pieces = chain.from_iterable(_divide(chunk, _MAX_BLOCK_CELLS // width) for chunk in self._chunks)
+        row, rest = 1, b""
+        for text, block, rest in self._split_all(pieces, self.delimiter, width):
+            row = block.first_row + len(block.columns[0])
+            if row > max(header_row + 1, block.first_row):
+                below = _drop_rows(block, max(header_row + 1 - block.first_row, 0))
+                if b'"' in text:
+                    self._check_line_breaks(below)
+                if not rest and not text.endswith((b"\n", b"\r")):
+                    self._check_last_row(below)
+                yield below
         if rest:
             raise ConfigError(
                 "a quotation mark in the table is never closed",
@@ -105,15 +96,14 @@ class DelimitedFile:
                 "--allow ragged-rows",
             )
 
-    def _parse(self, lines: Iterator[str], delimiter: str) -> Iterator[list[str]]:
-        quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if self._options.quotes else csv.QUOTE_NONE
-        return csv.reader(lines, delimiter=delimiter, quoting=quoting, skipinitialspace=self._padded)
-
     def _read_head(self, sample: bytes, delimiter: str) -> list[list[str]]:
-        head = list(islice(self._parse(_split_lines(sample), delimiter), HEAD_ROWS))
-        if any(len(row) > MAX_COLUMNS for row in head):
-            raise too_large(f"{MAX_COLUMNS:,} columns")
-        return head
+        """Return the first rows, whatever their lengths. One that is unfinished ends with the sample."""
+        head, rest = list[list[str]](), b""
+        for _, block, rest in self._split_all(_divide(sample, HEAD_ROWS), delimiter, 1):  # noqa: B007
+            head += _list_rows(block)
+            if len(head) >= HEAD_ROWS:
+                return head[:HEAD_ROWS]
+        return head + _list_rows(self._split(rest + b'"', delimiter, 1, 1)[0]) if rest else head
 
     def _choose_delimiter(self, sample: bytes, headers: Sequence[str]) -> str:
         """Return the delimiter that reveals most requested headers, and then gives most rows the header's length."""
@@ -139,60 +129,84 @@ class DelimitedFile:
         lengths = Counter(len(row) for row in self.head[header_row:] if len(row) >= named)
         return lengths.most_common(1)[0][0] if lengths else named
 
-    def _split_with_csv(self, chunk: bytes, row: int, width: int) -> tuple[Iterator[Block], bytes]:
-        """Return the complete rows of a chunk, and the start of a row that continues in the next chunk."""
-        lines = [*_split_lines(chunk), _END]
-        reader = self._parse(iter(lines), self.delimiter)
-        rows, ends = [], [0]
-        for cells in reader:
-            rows.append(cells)
-            ends.append(reader.line_num)  # type: ignore[attr-defined]
-        rows.pop()  # the end marker, or the unfinished row that has swallowed it
-        step = max(1, _MAX_PADDED_CELLS // width)
-        blocks = (make_block(row + start, rows[start : start + step], width) for start in range(0, len(rows), step))
-        return blocks, "".join(lines[ends[-2] : -1]).encode()
+    def _split_all(self, pieces: Iterable[bytes], delimiter: str, width: int) -> Iterator[tuple[bytes, Block, bytes]]:
+        """Yield each text that was parsed, with the result of ``_split``."""
+        row, rest = 1, b""
+        for piece in pieces:
+            if len(rest) > MAX_ROW_BYTES:
+                return
+            if rest and b'"' not in piece:
+                rest += piece
+                continue
+            text = rest + piece
+            block, rest = self._split(text, delimiter, width, row)
+            row += len(block.columns[0])
+            yield text, block, rest
 
-    def _split_with_arrow(self, chunk: bytes, row: int, width: int) -> list[Block]:
-        """Return the chunk as one block, or nothing if it needs ``_split_with_csv``."""
-        columns = self._parse_columns(chunk, width)
-        return [Block(row, columns, {})] if columns else []
+    def _split(self, text: bytes, delimiter: str, width: int, first_row: int) -> tuple[Block, bytes]:
+        """Return the complete rows of some lines, and the start of a row whose last quoted cell is still open."""
+        if self._padded and self._options.quotes:  # Arrow cannot skip the space in `a, "b, c"`
+            cell = rf"""(?<![^{re.escape(delimiter)}\r\n]) *+("(?:[^"]++|"")*+"?)"""
+            text = re.sub(cell.encode(), rb"\1", text)
+        # This line is too long for a row. Its quotation mark closes an open cell, whose row then becomes too long.
+        end = ("" if text.endswith((b"\n", b"\r")) else "\n") + '\x1e"' + delimiter * width
+        table, (*uneven, last) = self._parse([text, end.encode()], delimiter, width)
+        rest = last.text.removesuffix(end.lstrip("\n")).encode()
+        ragged = self._split_uneven(uneven, delimiter, width)
+        if ragged:
+            padded = pa.table(make_block(0, list(ragged.values()), width).columns, table.column_names)
+            indices = [np.delete(np.arange(len(table) + len(ragged)), list(ragged)), list(ragged)]
+            table = pa.concat_tables([table, padded]).take(np.argsort(np.concatenate(indices), kind="stable"))
+        columns = [one.chunk(0) if one.num_chunks == 1 else one.combine_chunks() for one in table.columns]
+        return Block(first_row, columns, ragged), rest
 
-    def _parse_columns(self, chunk: bytes, width: int) -> list[Strings]:
-        """Return the columns of a chunk of whole rows of equal length, or nothing for any other chunk."""
-        if self._padded or not chunk.endswith((b"\n", b"\r")):
-            return []
-        names = [str(index) for index in range(width)]
-        if width > 64 and chunk.count(self.delimiter.encode()) * 8 < chunk.count(b"\n") * width:
-            return []  # Arrow would expand each blank line to a full row
-        quoted = self._options.quotes and b'"' in chunk
-        content = chunk + (_END + self.delimiter * (width - 1) + "\n").encode() if quoted else chunk
-        try:
-            table = arrow_csv.read_csv(
-                pa.BufferReader(content),
-                arrow_csv.ReadOptions(column_names=names, use_threads=False, block_size=len(content) + 1),
-                arrow_csv.ParseOptions(
-                    delimiter=self.delimiter,
-                    quote_char='"' if quoted else False,
-                    newlines_in_values=quoted,
-                    ignore_empty_lines=False,
-                ),
-                arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False),
-                memory_pool=MEMORY_POOL,
-            )
-        except pa.ArrowInvalid:
-            return []
-        if quoted and table.column(0)[-1].as_py() != _END:
-            return []
-        columns = (column.chunk(0) if column.num_chunks == 1 else column.combine_chunks() for column in table.columns)
-        return [column[:-1] if quoted else column for column in columns]
+    def _split_uneven(self, uneven: Iterable[_UnevenRow], delimiter: str, width: int) -> dict[int, list[str]]:
+        """Return the cells of each row, by its position. Short rows are padded, so that they need one call."""
+        by_length, ragged = defaultdict(list), {}
+        for row in uneven:
+            by_length[max(row.length, width)].append(row)
+        for length, rows in by_length.items():
+            if length > MAX_COLUMNS:
+                raise too_large(f"{MAX_COLUMNS:,} columns")
+            text = "\n".join(row.text + delimiter * (length - row.length) for row in rows)
+            columns = (column.to_pylist() for column in self._parse([text.encode()], delimiter, length)[0].columns)
+            ragged |= {row.position: cells[: row.length] for row, *cells in zip(rows, *columns, strict=True)}
+        return ragged
+
+    def _parse(self, parts: Sequence[bytes], delimiter: str, width: int) -> tuple[Any, list[_UnevenRow]]:
+        """Return a table of the rows that have ``width`` cells, and the other rows."""
+        content = b"".join([b"\n", *parts])  # Arrow would drop a byte order mark from the first row alone
+        has_nul = b"\0" in content
+        content = content.replace(b"\0", _NUL.encode()) if has_nul else content
+        names, uneven = [str(index) for index in range(width)], list[_UnevenRow]()
+
+        def set_aside(row: Any) -> str:
+            text = row.text.replace(_NUL, "\0") if has_nul else row.text
+            uneven.append(_UnevenRow(row.number - 2, row.actual_columns, text))
+            return "skip"
+
+        table = arrow_csv.read_csv(
+            pa.BufferReader(content),
+            arrow_csv.ReadOptions(column_names=names, use_threads=False, block_size=len(content) + 1),
+            arrow_csv.ParseOptions(
+                delimiter=delimiter,
+                quote_char='"' if self._options.quotes else False,
+                newlines_in_values=True,
+                ignore_empty_lines=False,
+                invalid_row_handler=set_aside,
+            ),
+            arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False),
+        )
+        if has_nul:
+            table = pa.table([pc.replace_substring(column, _NUL, "\0") for column in table.columns], names)
+        return table[1:], uneven
 
     def _check_line_breaks(self, block: Block) -> None:
         """Refuse a cell that seems to hold whole rows, which is what a stray quotation mark produces."""
         if "line-breaks" in self._options.allow:
             return
         for position, column in enumerate(block.columns):
-            data = get_bytes(column)
-            if b"\n" not in data and b"\r" not in data:
+            if not find_substrings(column, "\n", "\r"):
                 continue
             indices = np.flatnonzero(find_matches(column, r"[\r\n]"))
             for index, cell in zip(indices.tolist(), column.take(indices).to_pylist(), strict=True):
@@ -208,14 +222,19 @@ class DelimitedFile:
                     )
 
 
-def _split_lines(chunk: bytes) -> IO[str]:
-    return io.TextIOWrapper(io.BytesIO(chunk), "utf-8", newline="")
+def _list_rows(block: Block) -> list[list[str]]:
+    """Return the cells of each row of a block that has one column."""
+    return [block.ragged.get(index, [cell] if cell else []) for index, cell in enumerate(block.columns[0].to_pylist())]
 
 
-def _divide(chunk: bytes) -> Iterator[bytes]:
-    """Yield a chunk in pieces that end with a line."""
-    start = 0
-    while start < len(chunk):
-        end = chunk.find(b"\n", start + _PIECE_BYTES) + 1 or len(chunk)
-        yield chunk[start:end]
-        start = end
+def _drop_rows(block: Block, num: int) -> Block:
+    ragged = {index - num: cells for index, cells in block.ragged.items() if index >= num}
+    return Block(block.first_row + num, [column[num:] for column in block.columns], ragged) if num else block
+
+
+def _divide(chunk: bytes, max_lines: int) -> Iterator[bytes]:
+    """Yield a chunk in pieces of at most this many lines."""
+    if np.count_nonzero(np.frombuffer(chunk, np.uint8) <= ord("\r")) < max_lines:
+        yield chunk
+    else:
+        yield from (lines[0] for lines in re.finditer(rb"(?:[^\r\n]*+(?:\r\n?|\n)|.++){1,%d}+" % max_lines, chunk))

@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import codecs
-import io
+import math
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import IO
 
 import numpy as np
 import pyarrow as pa
+from charset_normalizer import from_bytes
 
 from ....columns.cells import to_normal_form
-from ....core.inputs import detect_encoding
 from ....errors import ConfigError
 from ..grid import too_large
 
 CHUNK_BYTES = 1 << 21
-_CHUNK_ROWS = 25_000  # each column of a chunk has a fixed cost, so long rows get chunks of up to twice the size
 _SAMPLE_BYTES = 1 << 16
 MAX_ROW_BYTES = 16 << 20
 NOT_A_TABLE = "the file is not a CSV, Excel, Parquet, SPSS, Stata or SAS table"
 
+_BYTE_ORDER_MARKS = {  # UTF-32 first: its little-endian mark starts with that of UTF-16
+    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+    "utf-8": (codecs.BOM_UTF8,),
+}
+_UNMARKED = ["utf_16_le", "utf_16_be", "utf_32_le", "utf_32_be"]
 _LINE = re.compile(rb"[^\r\n]*")
 _STRAY_BYTES = {0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(128, 256)}
 # Text in another code page, read as Windows-1252, has symbols inside words, rare letters or long runs of accents.
@@ -33,7 +39,9 @@ _GARBLED = re.compile(
 class Utf8Chunks:
     """The content of a text file as UTF-8.
 
-    Without a byte order mark or an ``encoding``, bytes that are not valid UTF-8 are read as Windows-1252.
+    Without a byte order mark or an ``encoding``, bytes that are not valid UTF-8 are read as Windows-1252. A
+    detector would choose one of the two for the whole file. One new row could then change the values of all others,
+    which the sensitivity of a query rules out.
 
     Attributes:
         encoding: The encoding that was given or detected.
@@ -42,32 +50,22 @@ class Utf8Chunks:
 
     def __init__(self, file: IO[bytes], max_bytes: int, encoding: str | None) -> None:
         self._file, self._max_bytes, self._start = file, max_bytes, file.read(CHUNK_BYTES)
-        detected = detect_encoding(self._start)
-        if detected == "utf-8" and self._start[:4096].count(0) > len(self._start[:4096]) / 8:
-            # UTF-16 that starts with non-Latin characters. Digits and delimiters still show the byte order.
-            even, odd = self._start[0:4096:2].count(0), self._start[1:4096:2].count(0)
-            detected = "utf-16-le" if odd > 4 * even else "utf-16-be" if even > 4 * odd else detected
-        marked = self._start.startswith(codecs.BOM_UTF8) or detected != "utf-8"
-        self.encoding = detected if marked or encoding is None else encoding
+        self.encoding = _detect_encoding(self._start[:_SAMPLE_BYTES]) or encoding or "utf-8"
         self.legacy_sample = b""
         self._guess = self.encoding == "utf-8" and encoding is None
 
     def __iter__(self) -> Iterator[bytes]:
         pending = b""
         for index, data in enumerate(self._decode()):
-            if index == 0:
-                if data[:_SAMPLE_BYTES].count(0) > len(data[:_SAMPLE_BYTES]) / 100:
-                    raise ConfigError(NOT_A_TABLE, hint="it holds binary data; export the table as CSV")
-                while data.startswith(codecs.BOM_UTF8):
-                    data = data[3:]
-            end = data.rfind(b"\n") + 1 or data.rfind(b"\r", 0, -1) + 1
-            if pending and end and len(pending) + _LINE.match(data).end() > MAX_ROW_BYTES:  # type: ignore[union-attr]
+            if index == 0 and _has_zeros(data[:_SAMPLE_BYTES]):
+                raise ConfigError(NOT_A_TABLE, hint="it holds binary data; export the table as CSV")
+            while index == 0 and data.startswith(codecs.BOM_UTF8):
+                data = data[3:]
+            if len(pending) + _LINE.match(data).end() > MAX_ROW_BYTES:  # type: ignore[union-attr]
                 raise too_large(f"{MAX_ROW_BYTES >> 20} MiB in one row")
-            if end:
-                yield self._repair(pending + memoryview(data)[:end] if pending or end < len(data) else data)
+            if end := data.rfind(b"\n") + 1 or data.rfind(b"\r", 0, -1) + 1:
+                yield self._repair(pending + memoryview(data)[:end])
             pending = data[end:] if end else pending + data
-            if len(pending) > MAX_ROW_BYTES:
-                raise too_large(f"{MAX_ROW_BYTES >> 20} MiB in one row")
         if pending := pending.rstrip(b"\x1a"):  # the end-of-file mark of DOS programs
             yield self._repair(pending)
 
@@ -77,32 +75,21 @@ class Utf8Chunks:
 
     def _decode(self) -> Iterator[bytes]:
         decoder, data, size = codecs.getincrementaldecoder(self.encoding)(), self._start, 0
-        row_bytes = len(data[:_SAMPLE_BYTES]) // (data.count(b"\n", 0, _SAMPLE_BYTES) + 1)
-        chunk_bytes = min(max(CHUNK_BYTES, _CHUNK_ROWS * row_bytes), 2 * CHUNK_BYTES)
         try:
             while data:
                 if (size := size + len(data)) > self._max_bytes:
                     raise too_large(f"{self._max_bytes >> 20} MiB after decompression for a file of this size")
                 yield data if self._guess else decoder.decode(data).encode()
-                data = self._file.read(self._extend_to_line_end(chunk_bytes))
+                data = self._file.read(CHUNK_BYTES)
             decoder.decode(b"", final=True)
         except UnicodeError as error:
-            raise ConfigError(
-                "the file's encoding is not the expected one", hint=f"{error}; name the right one with --encoding"
-            ) from None
-
-    def _extend_to_line_end(self, size: int) -> int:
-        """Return how much to read so that the chunk probably ends with a line, which saves copying it."""
-        if not isinstance(self._file, io.BufferedReader):  # seeking in compressed data starts from the beginning
-            return size
-        start = self._file.tell()
-        self._file.seek(start + size)
-        size += len(self._file.readline(_SAMPLE_BYTES))
-        self._file.seek(start)
-        return size
+            raise explain_encoding(str(error)) from None
 
     def _repair(self, chunk: bytes) -> bytes:
-        if not self._guess or chunk.isascii() or _is_utf8(chunk):
+        if not self._guess or chunk.isascii():
+            return chunk
+        with suppress(pa.ArrowInvalid):
+            pa.array([chunk], pa.binary()).cast(pa.string())  # several times faster than decoding
             return chunk
         self.legacy_sample = self.legacy_sample or chunk
         # Most Western text has no byte from 0x80 to 0xBF. Then it has no UTF-8 either, and Latin-1 is faster.
@@ -113,13 +100,24 @@ class Utf8Chunks:
         return chunk.decode(errors="surrogateescape").translate(_STRAY_BYTES).encode()  # joined from two exports
 
 
-def _is_utf8(chunk: bytes) -> bool:
-    buffers = [None, pa.py_buffer(np.array([0, len(chunk)], np.int32)), pa.py_buffer(chunk)]
-    try:
-        pa.Array.from_buffers(pa.string(), 1, buffers).validate(full=True)  # several times faster than decoding
-    except pa.ArrowInvalid:
-        return False
-    return True
+def _detect_encoding(sample: bytes) -> str | None:
+    """Return the encoding that a byte order mark states, or the form of UTF-16 or UTF-32 that explains zero bytes."""
+    marked = next((name for name, marks in _BYTE_ORDER_MARKS.items() if sample.startswith(marks)), None)
+    if marked or not _has_zeros(sample):
+        return marked
+    best = from_bytes(sample, cp_isolation=_UNMARKED, threshold=math.inf).best()  # a table need not look like prose
+    return codecs.lookup(best.encoding).name if best else None
+
+
+def _has_zeros(sample: bytes) -> bool:
+    return sample.count(0) > len(sample) / 100
+
+
+def explain_encoding(reason: str) -> ConfigError:
+    """Return the error for text that cannot be decoded."""
+    return ConfigError(
+        "the file's encoding is not the expected one", hint=f"{reason}; name the right one with --encoding"
+    )
 
 
 def is_garbled(cell: str) -> bool:
@@ -129,8 +127,6 @@ def is_garbled(cell: str) -> bool:
 
 def suggest_encoding(sample: bytes) -> str:
     """Return advice on choosing a legacy code page. Detection is too unreliable to act on without asking."""
-    from charset_normalizer import from_bytes
-
     best = from_bytes(sample).best()
     guess = f"possibly {best.encoding}; " if best else ""
     return (

@@ -21,7 +21,7 @@ from ....errors import ConfigError
 from ..grid import MAX_BYTES, MAX_COLUMNS, Strings, damaged, too_large
 from ..strings import rewrite, to_mask
 from . import readstat_worker
-from .encoding import NOT_A_TABLE
+from .encoding import NOT_A_TABLE, explain_encoding
 
 MAGIC_BYTES = 512
 MAX_READ_CELLS = 50_000_000  # pyreadstat makes a Python object of each
@@ -176,7 +176,7 @@ class StatisticalFile:
         if answer.get("error") == "MemoryError":
             raise too_large(f"{MAX_BYTES >> 30} GiB after decompression")
         if answer.get("error") == "UnicodeDecodeError" or "encoding" in answer.get("message", ""):
-            raise _explain_encoding(answer["message"])
+            raise explain_encoding(answer["message"])
         if "error" in answer:
             raise damaged(self.format.name, ValueError(answer["message"]))
         return table, answer
@@ -198,13 +198,7 @@ class StatisticalFile:
             return codecs.getincrementaldecoder(self._encoding)().decode(data)
         except UnicodeError as error:
             if self._encoding is not None:
-                raise _explain_encoding(str(error)) from None
+                raise explain_encoding(str(error)) from None
         if len(self.legacy_sample) < 1 << 16:
             self.legacy_sample += data + b"\n"
         return data.decode("cp1252", "replace")
-
-
-def _explain_encoding(reason: str) -> ConfigError:
-    return ConfigError(
-        "the file's encoding is not the expected one", hint=f"{reason}; name the right one with --encoding"
-    )

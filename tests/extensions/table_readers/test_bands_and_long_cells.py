@@ -16,7 +16,8 @@ from foedus.extensions.table_readers.reader import read_table
 def read_cells(folder, cells, header="x"):
     path = folder / "table.csv"
     path.write_text(f"{header},id\n" + "".join(f'"{cell}",{index % 7}\n' for index, cell in enumerate(cells)))
-    return read_table(path).to_pandas().iloc[:, 0].tolist()
+    table = read_table(path)
+    return table.values(next(iter(table.columns))).tolist()
 
 
 @pytest.mark.parametrize(

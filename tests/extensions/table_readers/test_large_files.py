@@ -1,10 +1,8 @@
-"""A file of several chunks, which threads parse and convert, gives the values that were written."""
+"""A file of several chunks gives the values that were written."""
 
 from __future__ import annotations
 
 import csv
-import os
-import threading
 
 import numpy as np
 import pytest
@@ -36,23 +34,24 @@ def write(path, columns):
     return path
 
 
-@pytest.mark.parametrize("cpus", [1, 4])
-def test_values_do_not_depend_on_the_number_of_cores(tmp_path, monkeypatch, columns, cpus):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _pid: range(cpus), raising=False)
-    table = read_table(write(tmp_path / "t.csv", columns | {"note": ["seen today" * 4] * NUM_ROWS}))
-    frame = table.to_pandas()
-    assert frame.index.tolist() == list(range(2, NUM_ROWS + 2))
+@pytest.mark.parametrize(("chunk_bytes", "num_rows"), [(encoding.CHUNK_BYTES, NUM_ROWS), (1 << 12, 6000)])
+def test_values_do_not_depend_on_the_chunks(tmp_path, monkeypatch, columns, chunk_bytes, num_rows):
+    monkeypatch.setattr(encoding, "CHUNK_BYTES", chunk_bytes)
+    part = {name: cells[:num_rows] for name, cells in columns.items()}
+    table = read_table(write(tmp_path / "t.csv", part))
+    assert table.rows.tolist() == list(range(2, num_rows + 2))
     for name in ("id", "sex", "ward", "code", "year"):
-        assert frame[name].tolist() == columns[name]
-    np.testing.assert_array_equal(frame["level"], np.array(columns["level"], float))
+        assert table.values(name).tolist() == part[name]
+    np.testing.assert_array_equal(table.values("level"), np.array(part["level"], float))
 
 
-def test_columns_that_outgrow_their_buffers_keep_every_cell(tmp_path, monkeypatch, columns):
-    monkeypatch.setattr(encoding, "CHUNK_BYTES", 1 << 12)
-    part = {name: columns[name][:6000] for name in ("id", "code", "level")}
-    frame = read_table(write(tmp_path / "t.csv", part)).to_pandas()
-    assert (frame["id"].tolist(), frame["code"].tolist()) == (part["id"], part["code"])
-    np.testing.assert_array_equal(frame["level"], np.array(part["level"], float))
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_nearly_every_chunk_may_end_in_a_quoted_cell(tmp_path, monkeypatch, end):
+    monkeypatch.setattr(encoding, "CHUNK_BYTES", 100)
+    notes = [f'letter {index}{end}{end}he said "no"{end * (index % 90)}end' for index in range(100)]
+    table = read_table(write(tmp_path / "t.csv", {"n": range(100), "note": notes}), original=True)
+    assert table.original["note"].to_pylist() == notes
+    assert table.rows.tolist() == list(range(2, 102))
 
 
 def test_a_quoted_cell_may_span_chunks(tmp_path, columns):
@@ -63,14 +62,20 @@ def test_a_quoted_cell_may_span_chunks(tmp_path, columns):
     assert table.values("year").tolist() == columns["year"]
 
 
-def test_a_refusal_names_the_row_and_leaves_no_thread(tmp_path, columns):
+@pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+def test_a_nul_after_a_long_cell_hides_no_delimiter(tmp_path, quoting):
+    rows = [[index, "a long cell" * 2 + "x" * (index % 9) + "\0" * (index % 4 == 0), "b"] for index in range(20_000)]
+    with (path := tmp_path / "t.csv").open("w", newline="") as file:
+        csv.writer(file, quoting=quoting).writerows([["n", "a", "b"], *rows, rows[0][:2]])
+    assert read_table(path).values("a").tolist() == [row[1] for row in [*rows, rows[0]]]
+
+
+def test_a_refusal_names_the_row(tmp_path, columns):
     levels = list(columns["level"])
     levels[60_000] = "<0.01"
-    before = threading.enumerate()
     with pytest.raises(ConfigError) as refusal:
         read_table(write(tmp_path / "t.csv", columns | {"level": levels}))
     assert "row 60002, column F is '<0.01'" in refusal.value.hint
-    assert set(threading.enumerate()) <= set(before)
 
 
 def test_a_cell_beyond_the_header_of_a_wide_table_is_refused(tmp_path):

@@ -81,6 +81,10 @@ ORDINARY = {
     "unknown beside yes and no": ("x,y\nyes,1\nno,2\nunknown,3\n", ["yes", "no", "unknown"]),
     "unknown among numbers": ("x,y\n1,a\nunbekannt,b\n", [1, None]),
     "a space before quotes": ('y, x\n1, "a, b"\n2, c\n', ["a, b", "c"]),
+    "a quoted comma at the end of a padded cell": ('y, x\n1, "a,"\n2, "b, ""c"", d"\n', ["a,", 'b, "c", d']),
+    "a declared delimiter": ('sep=_\nx_y\n1_"a_b"\n', [1]),
+    "a title of several lines": ('"Ward 3,\nMay"\n\ny,x\n1,2\n', [2]),
+    "short rows around a quoted line break": ('x,y,z\n1\n2,"a\nb",c\n"3","d, e"\n4\n', [1, 2, 3, 4]),
     "inches": ('y,x\n5\'11",1\n6",2\n', [1, 2]),
     "empty last cells are omitted": ("y,x\n1,2\n3\n4,5\n", [2, None, 5]),
     "only rows end in a delimiter": ("x,y\n1,2,\n3,4,\n", [1, 3]),
@@ -101,6 +105,7 @@ ORDINARY = {
     "total as a later category": ("y,x\n1,partial\n2,total\n", ["partial", "total"]),
     "trouble in other columns": (b"x,y,y,z\n1,<5,#REF!,\xcf\xf0\xe8\xe2\n2,01/02/03,1%,\x81\n", [1, 2]),
     "UTF-16 without a mark or Latin start": ("Возраст,x\n50,1\n60,2\n".encode("utf-16-le"), [1, 2]),
+    "UTF-16 that has few zero bytes": (("x,y\n1," + "東京都" * 500 + "\n").encode("utf-16"), [1]),
     "stored numbers beside German text": (make_workbook([["x"], [1.234], ["0,5"], ["1.000"]]), [1.234, 0.5, 1000]),
     "Excel's #N/A": (make_workbook([["x", "y"], [1, "#REF!"], ["#N/A", 2]]), [1, None]),
     "a saved formula": (make_workbook(FORMULA, edit=save_result(b"8")), [1, 8]),
@@ -192,6 +197,11 @@ def test_other_code_pages_are_not_read_as_western(read, encoding, word):
     assert read(content, f"--encoding {encoding}") == ["plain", word]
 
 
+def test_a_row_in_another_encoding_does_not_change_the_others(read):
+    content = "x,y\ncafé,1\nZürich,2\n".encode()
+    assert read(content + "Genève,3\n".encode("cp1252")) == [*read(content), "Genève"]
+
+
 def test_options_recode_cells(read):
     flags = "--missing x:999 --replace 'x:<=5=2.5' --delimiter space --header-row 2"
     assert read('x x\nx y\n"<=5" a\n999,0 b\n7,5 c\n', flags) == [2.5, None, 7.5]
@@ -219,7 +229,6 @@ def test_numbers_and_categories_of_one_column(tmp_path):
     assert table.original["smoker"].to_pylist() == ["ja", "nein", "ja"]
     path.write_text("x\nja\nunknown\nno\n")
     assert str(read_table(path).numbers("x")) == "[ 1. nan  0.]"
-    assert table.to_pandas().loc[3].tolist() == [250.1, "12", 0.0]
 
 
 def test_one_more_row_never_changes_how_the_others_are_read(read):
