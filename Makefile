@@ -36,7 +36,7 @@ NEED_DATA := fine_tuning joining layer_choice modes private_language_model priva
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
-.PHONY: help demo test test-middle test-changed test-slow test-tiers test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos bench wheel wheels clean
+.PHONY: help demo test test-middle test-changed test-slow test-tiers test-costs test-mutations test-gpu test-deploy test-floors test-newest test-py314 smoke-py314 test-all services slurm browsers flower check format docs docs-serve protos bench wheel wheels clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -78,8 +78,8 @@ test-changed: $(VENV)/.installed-dev
 	$(PYTEST) --tier=middle --guards $(CHANGED) $(ARGS)
 	$(PYTEST) --tier=slow '--sample=$(SEED)' $(CHANGED) $(if $(SHARD),--shard=$(SHARD)) $(ARGS)
 
-test-all: $(VENV)/.installed-dev services slurm chromium
-	REQUIRE_SERVICES=1 REQUIRE_SLURM=1 REQUIRE_CHROMIUM=1 REQUIRE_RELEASES=1 \
+test-all: $(VENV)/.installed-dev services slurm browsers
+	REQUIRE_SERVICES=1 REQUIRE_SLURM=1 REQUIRE_BROWSERS=1 REQUIRE_RELEASES=1 \
 	    $(BIN)/python tests/support/everything.py '--seed=$(SEED)' $(RESUMING) -- '$(subst ','\'',$(ARGS))'
 
 test-tiers: $(VENV)/.installed-dev
@@ -120,8 +120,8 @@ services:
 slurm:
 	tests/support/install_slurm.sh
 
-chromium:
-	tests/support/install_chromium.sh
+browsers:
+	tests/support/install_browsers.sh
 
 flower: .venv-flower/.installed
 	.venv-flower/bin/python -c 'import flwr'

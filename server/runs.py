@@ -35,6 +35,7 @@ from .run_files import fetch_models, fetch_received
 from .storage.best_models import upgrade_best_models
 from .storage.records import ALIVE, Round, RoundState, Run, RunState, Verdict
 from .studies.proposals import announce_end, propose_run
+from .studies.status import send_status
 
 log = logging.getLogger(__name__)
 
@@ -285,6 +286,8 @@ class RunManager:
         self._fed.feed.publish(f"run_{run.state}", run=run.id, detail=run.reason)
         if run.state.terminal:
             announce_end(self._fed, run.id, str(run.state))
+        else:
+            send_status(self._fed, run.id)
 
 
 def verify_inbox(fed: Federation) -> None:

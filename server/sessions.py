@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from ..protos.messages import SPLIT_WORKER, Hello, ServerMessage, StudyReview, TaskSchema, Work
+from ..protos.messages import SPLIT_WORKER, Hello, ServerMessage, StudyReview, StudyStatus, TaskSchema, Work
 from ..protos.versions import describe_mismatch
 
 MAX_QUEUED = 256  # outgoing messages per site
@@ -46,6 +46,7 @@ class LiveSession:
     schema_requests: dict[asyncio.Future[TaskSchema], str] = field(default_factory=dict)  # awaited replies' tasks
     proposals: dict[str, str] = field(default_factory=dict)  # digest of the one last sent, by open run or query
     reviews: dict[str, AskedReview] = field(default_factory=dict)  # by open run or dry run
+    statuses: dict[str, StudyStatus] = field(default_factory=dict)  # the one last sent, by open run or query
     answered: asyncio.Event = field(default_factory=asyncio.Event)  # set by the reply to a Ping, and at the end
     last_copy: tuple[str, float] | None = None  # the address and time of the last copy of the site that was turned away
     is_queued: bool = False  # on its cluster, according to the latest heartbeat

@@ -178,14 +178,14 @@ def ci(checkout: Path):
         pytest.skip("CI needs GNU Make 4, and macOS has 3.81")
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
     tool = (
-        'line="$(basename "$0") $*${REQUIRE_CHROMIUM:+ browser-required}${REQUIRE_SERVICES:+ services-required}"; '
+        'line="$(basename "$0") $*${REQUIRE_BROWSERS:+ browser-required}${REQUIRE_SERVICES:+ services-required}"; '
         'echo "$line DEMO_JSON=" >> calls; echo .; '
         'case "$line" in *"$FAIL"*) exit 1; esac'
     )
     for name in ("python", "pip", "pytest", "ruff", "mypy", "lint-imports"):
         script(checkout / ".venv" / "bin" / name, tool)
     script(checkout / "protos" / "check.sh", tool)
-    for name in ("chromium", "services"):
+    for name in ("browsers", "services"):
         script(checkout / "tests" / "support" / f"install_{name}.sh", tool)
     return lambda fail, **environment: run(checkout, ".ci/run", FAIL=fail, **environment)
 
@@ -210,7 +210,7 @@ def test_ci_takes_the_base_commit_from_the_environment(checkout: Path, ci) -> No
 
 @pytest.mark.parametrize(
     "fail",
-    [".[test]", "--tier=quick", ".[dev]", "mypy", "install_services", "install_chromium", "--guards", "--tier=slow"],
+    [".[test]", "--tier=quick", ".[dev]", "mypy", "install_services", "install_browsers", "--guards", "--tier=slow"],
 )
 def test_ci_stops_at_a_failed_install_check_or_test(checkout: Path, ci, fail: str) -> None:
     ran = ci(fail)

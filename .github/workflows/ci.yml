@@ -17,7 +17,7 @@ concurrency:
 
 jobs:
   ci:
-    # This image has the sudo, conda, npm and Chromium that .ci/run uses.
+    # This image has the sudo, conda, npm, Chromium and Firefox that .ci/run uses.
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 45 || 360 }}
     env:

@@ -18,7 +18,8 @@ from .options import home_option
 
 if TYPE_CHECKING:
     from ..storage.home import SiteHome
-    from ..studies.overview import State, Study
+    from ..studies.overview import Study
+    from ..studies.state import State
 
 MAX_STEPS_SHOWN = 10
 _reason_option = click.option("--reason", default="", help="An explanation, which is sent to the server.")
@@ -31,15 +32,15 @@ _reason_option = click.option("--reason", default="", help="An explanation, whic
 def studies(context: click.Context, home: Path, as_json: bool) -> None:
     """List, approve and decline studies.
 
-    Without a command, lists the runs and queries that are waiting, running or done. STUDY is an ID or a name.
+    Without a command, lists the runs and queries with their states. STUDY is an ID or a name.
     """
     if context.invoked_subcommand is not None:
         if as_json or context.get_parameter_source("home") is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"give the options after '{context.invoked_subcommand}'")
         return
     from ..storage.home import SiteHome
-    from ..studies.display import format_state
-    from ..studies.overview import review_studies
+    from ..studies.display import describe_service, format_state
+    from ..studies.overview import list_other_committees, review_studies
 
     found = review_studies(SiteHome(home))
     rows = [
@@ -47,9 +48,8 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
         for one in found
     ]
     parts = [table(("study", "name", "state", "asked by", "data", "budget"), rows)] if rows else ["no study yet"]
-    parts += [
-        part for one in found if one.state in ("waiting", "running") for part in _format_study(SiteHome(home), one)
-    ]
+    parts += [escape(describe_service(*one)) for one in list_other_committees(SiteHome(home)).items()]
+    parts += [part for one in found if one.is_open for part in _format_study(SiteHome(home), one)]
     if waiting := [one.id for one in found if one.needs_decision]:
         parts.append(f"Next: foedus site studies approve {waiting[0]} --home {home}")
     emit([one.to_json() for one in found], "\n\n".join(parts), as_json=as_json)
@@ -115,10 +115,11 @@ def approve(
     announce("reading the study and computing its privacy cost")
     from ..connection.reviewer.data_survey import compare_again
     from ..diagnostics.example_trial import require_sound_records
-    from ..studies.decisions import approve_study, choose_epsilon
+    from ..studies.decisions import approve_study, choose_epsilon, require_affordable
     from ..studies.display import format_decision, format_epsilon
 
     site_home, found = _find(home, study)
+    require_affordable(found)
     with divert_output():
         compare_again(site_home, found.id, found.task)
     if found.task:
@@ -126,6 +127,7 @@ def approve(
         with divert_output():
             require_sound_records(site_home, found)
         found = _find(home, found.id)[1]
+    revision = None
     if digest is None:
         share = choose_epsilon(found, epsilon)
         limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
@@ -135,10 +137,16 @@ def approve(
         if found.exposures:
             question = "\n".join(["", *found.exposures.values(), f"Accept that, and approve this study{limit}?"])
         click.confirm(question, abort=True, err=True)
-        digest = found.sha256
+        digest, revision = found.sha256, found.revision
         accept_exposure = bool(found.exposures)
     decision = approve_study(
-        site_home, found.id, digest, epsilon, accept_exposure=accept_exposure, accept_columns=accept_columns
+        site_home,
+        found.id,
+        digest,
+        epsilon,
+        accept_exposure=accept_exposure,
+        accept_columns=accept_columns,
+        revision=revision,
     )
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
@@ -183,7 +191,7 @@ def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, St
 def _format_study(home: SiteHome, study: Study) -> list[str]:
     """Return the summary with the decision, followed by the sections of details."""
     from ..policy.code_approval import load_policy
-    from ..studies.display import format_state, group_facts
+    from ..studies.display import group_facts
     from ..studies.summary import summarise_study
 
     def format_facts(facts: dict[str, list[str]]) -> list[str]:
@@ -193,7 +201,7 @@ def _format_study(home: SiteHome, study: Study) -> list[str]:
     lines = [f"study {study.id} {study.name}".rstrip(), *format_facts(alerts)]
     for answer in summarise_study(home, load_policy(home, keep_copies=False), study):
         lines += [answer.question, *(f"  {'- ' * answer.is_list}{line}" for line in answer.lines)]
-    lines += ["Decision", *format_facts({"state": [format_state(study)], **decision})]
+    lines += ["Decision", *format_facts(decision)]
     parts = [lines, *([title, *format_facts(facts)] for title, facts in sections.items())]
     return ["\n".join(map(escape, part)) for part in parts]
 

@@ -60,6 +60,7 @@ from ...protos.messages import (
     StudyEnd,
     StudyProposal,
     StudyReview,
+    StudyStatus,
     TaskOffer,
     Watermark,
     Welcome,
@@ -187,7 +188,9 @@ class ServerConnection:
         self.reviewer = Reviewer(assessor, self._send, is_notified=True)
         self.studies = StudyLiaison(self.accounts.studies, self._send, self._stop_run, notify=self.reviewer.notify)
         candidate = CandidateIdentity(self.peer_transport.identity)
-        self.member = CommitteeMember(self.home, candidate, self.sum_store, lambda: self._channel)
+        self.member = CommitteeMember(
+            self.home, candidate, self.sum_store, lambda: self._channel, self.accounts.studies
+        )
         self.secagg = SecAggClient(self.home, self.sum_store, self._send, self._cancel)
         self.queries = QueryResponder(self.home, self.records, self.secagg, self.accounts, self._send, self.workers)
         if self.attestation is not None and self.records is not None:
@@ -455,6 +458,9 @@ class ServerConnection:
                             return
                         case StudyProposal() | StudyEnd() as study:
                             await self._handle_study(study)
+                        case StudyStatus() as status:
+                            with suppress(FoedusError):  # the gate refuses all work with this error
+                                await asyncio.to_thread(self.studies.gate.note_status, status)
                         case ReviewRequest() as draft if not self.is_split_worker:
                             self.reviewer.review_draft(draft)
                         case InlineReceipt() as receipt:
@@ -474,10 +480,7 @@ class ServerConnection:
                             self.peer_transport.handle(notice)
                         case Watermark() as mark:
                             self.outbox.record_watermark(mark)
-                        case CommitteeRequest() as request:
-                            self._exit.note_service("MemberMessage")
-                            self.member.handle(request)
-                        case CommitteeRelease() as request:
+                        case CommitteeRequest() | CommitteeRelease() as request:
                             self.member.handle(request)
                         case KeysInUse() as in_use:
                             self.member.retire_keys(in_use, self._send)
@@ -551,6 +554,7 @@ class ServerConnection:
     def _stop_run(self, run: str, reason: str) -> None:
         self.worker.stop_run(run, reason)
         self.queries.stop_run(run, reason)
+        self.member.stop_run(run)
 
     def _find_code(self, task: str) -> str:
         """Return the digest of a task's code as it is now on disk, or "" if that is unknown."""

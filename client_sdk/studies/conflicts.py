@@ -16,11 +16,13 @@ from ..policy.ledger.entries import Entry
 from ..policy.ledger.forecast import read_budget
 from ..policy.site_ledger import open_ledger
 from ..storage.home import SiteHome
+from .cost import GROWTH_MARGIN
 from .entries import Proposal
 from .history import History
 from .review import RunRequest, check_policy, outline_work, review_run
 from .review_notes import read_notes
 from .server_seat import SEAT_TAKEN
+from .status import read_refusal
 from .terms import find_first_rounds, read_terms
 
 
@@ -54,6 +56,9 @@ class SiteFiles:
 def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan: Plan) -> Outlook:
     """Review a run as the running site does before it reads any record. ``plan`` may be a tabular plan's outline."""
     policy, notes = files.policy, read_notes(files.home, proposal.run)
+    rounds_done = notes.rounds_done
+    if not policy.approve_studies:  # such a site keeps no notes on the rounds
+        rounds_done = max((one.round for one in history.disclosures.values() if one.run == proposal.run), default=0)
     request = RunRequest(
         plan=plan,
         federation=files.federation,
@@ -61,7 +66,7 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
         num_sites=proposal.num_sites,
         code_sha256=proposal.code_sha256 or None,
         has_roster_key=files.home.pinned_roster_key() is not None,
-        rounds_done=notes.rounds_done,
+        rounds_done=rounds_done,
         rounds_trained=notes.rounds_trained,
         calibrated_rounds=notes.calibrated_rounds or find_first_rounds(history, proposal.run),
         earlier_uses=read_model_uses(files.home, notes.model_sha256, proposal.run) if notes.model_sha256 else (),
@@ -86,6 +91,16 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
             (*objections, *held.objections), held.metrics, held.metrics_epsilon, is_disjoint([work.use], limits)
         )
     return Outlook(review.objections, review.cost.metrics, review.cost.metrics_epsilon, is_disjoint([work.use], limits))
+
+
+def find_later_objections(files: SiteFiles, history: History, run: str, least_epsilon: float | None) -> list[Objection]:
+    """Return why the site refuses an approved run that passes ``review_open_run``, or that has begun."""
+    limit = history.approval.epsilon if history.approval else None
+    if limit and least_epsilon and limit * GROWTH_MARGIN < least_epsilon:
+        reason = f"its approval allows ε = {limit:.3g}, but its plan needs {least_epsilon:.3g}"
+        return [Objection("budget/share", reason, fix="approve a higher limit, or withdraw", remedy="approval")]
+    reason = read_refusal(files.home, run)
+    return [Objection("review/refused", reason, remedy="time")] if reason else []
 
 
 def _asks_only_for_seat(history: History, proposal: Proposal) -> bool:

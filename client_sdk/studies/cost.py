@@ -34,7 +34,7 @@ EXACT_BUFFERS = (
 )
 _METRICS_SHARES = (1, 1 / 2, 1 / 4, 1 / 8)  # of the default ε, tried in turn
 _CALIBRATION_MARGIN = 1.005  # the search for a noise multiplier has a tolerance
-_GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
+GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +155,7 @@ def compose_targets(targets: Collection[Target], delta: float, *, disjoint: bool
     if len(known) == 1 and not is_extended:
         return known[0]
     events = [event for one in targets for event in one.list_events()]
-    margin = _GROWTH_MARGIN if is_extended else _CALIBRATION_MARGIN
+    margin = GROWTH_MARGIN if is_extended else _CALIBRATION_MARGIN
     return max(*known, margin * epsilon(events, delta))
 
 

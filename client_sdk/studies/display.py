@@ -22,8 +22,14 @@ _INSISTS = (
     "The plan sets privacy.ignore_noise_limit, so it spends our budget even if the noise drowns the gradients and the "
     "model is useless. Ask the researcher for a simulation which shows that the model learns."
 )
+_OUTCOMES = {
+    "stopped": "The run was stopped.",
+    "failed": "The study has failed.",
+    "cancelled": "The query was cancelled.",
+    "removed": "The researcher has removed this site from the study.",
+}
 ALERTS = ("plan insists", "refused", "waits because", "conflict", "column differs")  # they precede the summary
-DECISION = ("decision", "digest")
+DECISION = ("state", "progress", "decision", "digest")
 SECTIONS = {  # a label that is in none of them goes to the first
     "Request": (),
     "Data and code": (
@@ -66,6 +72,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         ("exposure", study.server_seat),
         *(("exposure", f"{text} {_EXPOSED}") for text in noisy),
         ("state", format_state(study)),
+        ("progress", " ".join(describe_progress(study))),
         ("waits because", study.waiting_reason),
         ("waits because", _COLUMNS_DIFFER * study.basis.column_check.is_waiting),
         ("new set of sites", study.new_sites),
@@ -104,8 +111,27 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
 
 
 def format_state(study: Study) -> str:
-    """Return the state, with the outcome of a study that has ended."""
-    return f"{study.state} ({study.outcome})" if study.outcome else study.state
+    """Return the state, with the outcome of a study that has ended after a refusal."""
+    return f"{study.label} ({study.outcome})" if study.outcome not in ("", study.label) else study.label
+
+
+def describe_progress(study: Study) -> list[str]:
+    """Say what the study waits for or how it has ended, and whether the site serves on its committee."""
+    status, lines = study.status, []
+    if study.outcome:
+        lines.append(_OUTCOMES.get(study.outcome, ""))
+    elif study.connection:
+        lines.append(f"{study.connection}, so the study may have changed or ended.")
+    elif study.state == "running" and status.is_paused:
+        lines.append("The run is paused.")
+    elif study.state == "running" and (status.pending or status.has_more_pending):
+        lines.append(f"Yet to decide: {', '.join(status.pending) or 'many other sites'}.")
+    if study.state in ("declined", "withdrawn"):
+        lines.append("This site does no work for the study, not even on its committee.")
+    is_left_out = study.state in ("blocked", "done") and not study.disclosures
+    if study.served_without_data or (study.served_committee and is_left_out):
+        lines.append("This site has served on the study's committee without its data.")
+    return list(filter(None, lines))
 
 
 def format_data(study: Study) -> str:
@@ -122,6 +148,11 @@ def format_request(study: Study) -> str:
     if study.noisy_epsilon is not None and study.noisy_epsilon < study.requested_epsilon:
         return f"{format_epsilon(study.noisy_epsilon, study.max_epsilon, suffix)}, and exact metrics, which no ε covers"
     return format_epsilon(study.requested_epsilon, study.max_epsilon, suffix)
+
+
+def describe_service(run: str, unix_seconds: float) -> str:
+    """Say that the site serves on the committee of a run that it has no study for."""
+    return f"This site has served on the committee of run {run} without its data, from {format_time(unix_seconds)}."
 
 
 def format_epsilon(epsilon: float, budget: float | None, suffix: str = "") -> str:

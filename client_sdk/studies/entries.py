@@ -27,6 +27,8 @@ DisclosureKind: TypeAlias = Literal[
     "masked answer",  # the counts and totals of a query, or of one step of an analysis
 ]
 Verdict: TypeAlias = Literal["approved", "declined", "withdrawn"]
+COMMITTEE_SERVICE = "MemberMessage"  # the kind of ``Message`` that a committee member sends
+WITHOUT_DATA = "served without its data"  # the text of such a message, if the site does not take part otherwise
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -98,6 +98,7 @@ def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> bo
     elif message.body[0] == Kind.VOTE:  # the other messages of secure aggregation carry keys and signatures
         kind, content = "masked ranges", message.body
     else:
+        gate.admit_service(work.run)
         return False
     sha256 = hashlib.sha256(content).hexdigest()
     gate.disclose(work.run, work.round, kind, len(content), sha256, model_sha256=model_sha256)

@@ -21,7 +21,7 @@ from ...planning.consents import NO_DP
 from ...privacy.peers.records import SERVER_NAME
 from ...privacy.queries.differencing import Cohort
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
-from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal, Work
+from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal, StudyStatus, Work
 from ...protos.objections import AWAITS_APPROVAL
 from ..config import SiteConfig
 from ..policy import Policy
@@ -30,7 +30,7 @@ from ..policy.ledger.balance import Share
 from ..policy.ledger.entries import Use
 from ..storage.home import SiteHome
 from .cohorts import ADDED, has_consent, hash_cohort, is_announced, is_same_request, object_to_cohort
-from .entries import Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
+from .entries import COMMITTEE_SERVICE, WITHOUT_DATA, Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
 from .history import Consent, Histories, History, Result, identify, identify_result
 from .intake import (
     EXPIRED,
@@ -41,6 +41,7 @@ from .intake import (
     place_proposal,
 )
 from .members import save_members
+from .outgoing import TOPICS
 from .record import StudyRecord
 from .releases import (
     EVALUATIONS,
@@ -55,6 +56,7 @@ from .run_keys import has_run_key
 from .server_seat import SEAT_TAKEN, record_seat, request_seat
 from .sessions import find_pooling_excess, find_session_excess
 from .size import PublicTerms, read_public_terms
+from .status import save_server_status
 from .terms import dump_priced_keys, find_excess, find_first_rounds, find_retirement, read_terms, restore_sizes
 
 log = logging.getLogger(__name__)
@@ -104,6 +106,13 @@ class StudyGate:
             # A failed run can be resumed, so that outcome must not replace a final one.
             if outcome != "failed" or not history.has_ended(run):
                 self._set_outcome(history, run, outcome)
+
+    def note_status(self, status: StudyStatus) -> None:
+        """Keep what the server says about the other sites of a run or query, if the site knows it."""
+        with self._record.read() as histories:
+            if status.run in histories.by_run:
+                others = tuple(site for site in status.pending if site != self._name)
+                save_server_status(self._home, replace(status, pending=others))
 
     def admit(self, assignment: Assignment) -> None:
         """Check an assignment before anything is read or sent for it."""
@@ -193,6 +202,21 @@ class StudyGate:
                 check = partial(find_session_excess, session=session, num_sites=num_sites)
                 excess = _check_round(history, Work(run, session.round, Phase.TRAIN), policy, plan, check)
             self._handle_excess(history, run, policy, excess)
+
+    def admit_service(self, run: str) -> None:
+        """Check work that reads no data, such as a committee's job. It needs no approval, but a refusal ends it."""
+        with self._record.read() as histories:
+            _require_no_refusal(histories.by_run.get(run) or History(run))
+
+    def note_service(self, run: str) -> None:
+        """Durably record that the site serves on a run's committee, also if it has no study for that run."""
+        fields = [name for name in TOPICS if name.startswith(f"{COMMITTEE_SERVICE}.")]
+        policy, text = self.policy.read(), f"run {run}"
+        with self._record.read() as histories:
+            if (history := histories.by_run.get(run)) is not None:
+                is_approved = history.get_consent(needs_approval=policy.approve_studies) == "approved"
+                text = "" if is_approved and not history.has_ended(run) else WITHOUT_DATA
+        self.note_message(run, COMMITTEE_SERVICE, fields, text)
 
     def admit_server_seat(self, run: str) -> None:
         """Check that the server may hold shares of a run's updates, and otherwise ask the administrator."""
@@ -411,11 +435,15 @@ class StudyGate:
             return None
 
     def list_decisions(self) -> list[StudyDecision]:
-        """Return the site's position on each open run and query that needs approval or has been decided on."""
+        """Return the site's position on each open run and query that needs approval or has been decided on.
+
+        A refusal also counts after the site's removal from a run, which may still call it for the committee.
+        """
         policy, decisions = self.policy.read(), []
         with self._record.read() as histories:
             for run, history in histories.by_run.items():
-                if history.outcomes[run] or not (policy.approve_studies or history.decisions):
+                is_open = not history.outcomes[run] or (history.outcomes[run] == "removed" and history.refusal)
+                if not is_open or not (policy.approve_studies or history.decisions):
                     continue
                 latest, reason = history.find_latest(run), history.decisions[-1].reason if history.decisions else ""
                 sha256 = StudyProposal.hash(latest.request_json if latest else "")
@@ -442,14 +470,7 @@ class StudyGate:
 
     def _require_consent(self, history: History, run: str, policy: Policy) -> Proposal | None:
         """Return the proposal whose terms apply. An approval stays in force while a later version waits."""
-        consent = history.get_consent(needs_approval=policy.approve_studies)
-        if consent in ("declined", "withdrawn"):
-            verb = {"declined": "declined", "withdrawn": "withdrawn from"}[consent]
-            text = f"the site's administrator has {verb} study {history.id}"
-            reason = history.decisions[-1].reason
-            if reason:
-                text += f": {reason}"
-            raise _veto(Objection(f"study/{consent}", text))
+        _require_no_refusal(history)
         retired = find_retirement(history, run)
         if retired is not None:
             raise _veto(retired)
@@ -522,6 +543,17 @@ class StudyGate:
 
 def _veto(objection: Objection) -> SiteVeto:
     return SiteVeto(objection.reason, objections=[objection])
+
+
+def _require_no_refusal(history: History) -> None:
+    decision = history.refusal
+    if decision is None:
+        return
+    verb = {"declined": "declined", "withdrawn": "withdrawn from"}[decision.verdict]
+    text = f"the site's administrator has {verb} study {history.id}"
+    if decision.reason:
+        text += f": {decision.reason}"
+    raise _veto(Objection(f"study/{decision.verdict}", text))
 
 
 def _find_early_refusal(history: History, run: str, policy: Policy) -> PolicyRefused | None:

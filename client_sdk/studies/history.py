@@ -57,6 +57,11 @@ class History:
         return self.decisions[-1] if self.decisions and self.decisions[-1].verdict == "approved" else None
 
     @property
+    def refusal(self) -> Decision | None:
+        """The decision in force, if it declines the study or withdraws from it."""
+        return self.decisions[-1] if self.decisions and self.approval is None else None
+
+    @property
     def training(self) -> Proposal | None:
         """The latest proposal of the study's run, if it has one."""
         return next((one for one in reversed(self.proposals) if one.kind == "training"), None)
@@ -70,6 +75,21 @@ class History:
         return not awaits_run or self.outcomes[self.proposals[-1].run] != "answered"
 
     @property
+    def outcome(self) -> str:
+        """How the study has ended, or "" if it is open or that is unknown."""
+        return self.outcomes[self.proposals[-1].run] if self.proposals and self.is_done else ""
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the study's run has failed. The researcher can resume it without a new approval."""
+        return self.outcome == "failed" and self.training is not None
+
+    @property
+    def revision(self) -> str:
+        """A text that changes with each decision, and when the study ends or is reopened."""
+        return f"{len(self.decisions)}:{self.outcome or 'open'}"
+
+    @property
     def waiting_reason(self) -> str:
         """Why the study needs another approval, if its plan does not show that."""
         version = self.approval.version if self.approval else 0
@@ -81,8 +101,8 @@ class History:
 
     def get_consent(self, *, needs_approval: bool) -> Consent:
         """Return the site's position on the study's latest version."""
-        if self.decisions and self.approval is None:
-            return self.decisions[-1].verdict
+        if self.refusal is not None:
+            return self.refusal.verdict
         is_covered = self.approval and self.subject and self.approval.version == self.subject.version
         return "approved" if is_covered or not needs_approval else "waiting"
 

@@ -45,8 +45,12 @@ class StudyLiaison:
         """Record a message, or return why that failed. Await this before the next one, which may be an assignment."""
         try:
             if isinstance(message, StudyEnd):
-                self._reported.pop(message.run, None)
+                if message.outcome != "failed":  # a removed site gets no proposal when the run is resumed
+                    self._reported.pop(message.run, None)
                 await asyncio.to_thread(self.gate.end, message.run, message.outcome)
+                if message.outcome == "removed":  # the server must still learn of a refusal, for the committee
+                    self._reported[message.run] = None
+                    self._report()
                 return None
             await asyncio.to_thread(self.gate.receive, message, find_code)
             self._reported[message.run] = None

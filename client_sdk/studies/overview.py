@@ -24,6 +24,7 @@ from ...errors import ConfigError, NotFound
 from ...planning.epsilon_meaning import FITS_NOTHING, explain_epsilon
 from ...planning.notices.robustness import check_discarded_updates
 from ...privacy.events import NoiselessRelease
+from ...protos.messages import StudyStatus
 from ..config import SiteConfig
 from ..config.data_rules import DataNotes
 from ..policy import Policy
@@ -38,7 +39,7 @@ from ..storage.run_labels import LabelStore
 from ..task_source.fitting import quote_fitting
 from ..task_source.snapshot import read_code
 from .cohorts import awaits_consent, describe_cohort
-from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
+from .conflicts import Outlook, SiteFiles, describe_conflict, find_later_objections, review_open_run
 from .cost import Target, compose_targets, cover_all, list_targets
 from .description import (
     describe_learning,
@@ -49,7 +50,7 @@ from .description import (
     list_properties,
 )
 from .earlier_studies import describe_earlier
-from .entries import Decision, Disclosure, DisclosureKind, Proposal
+from .entries import COMMITTEE_SERVICE, WITHOUT_DATA, Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
@@ -60,11 +61,12 @@ from .record import StudyRecord
 from .remainder import describe_remainder
 from .review_notes import read_notes
 from .server_seat import SERVER_SEAT, describe_seat
+from .state import OPEN, Action, Conditions, State, find_state
+from .status import describe_connection, read_server_status
 from .surveys import SurveyStore
 from .terms import Terms, find_first_rounds, find_retirement, outline_tabular, read_terms
 
 LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
-State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
 
 MAX_POINTS = 16  # of a budget's total over time; each one runs the accountant
 _KIND_BY_PURPOSE: dict[str, DisclosureKind] = {"evaluation": "metrics", "answer": "masked answer"}
@@ -73,12 +75,12 @@ _UPDATE_KINDS = ("update", "masked update", "encrypted update", "secret shares",
 
 @dataclass(frozen=True, slots=True)
 class StudyBasis:
-    """A study's parsed plan, what leaves the site, the ε that it may spend or has spent, and its column check."""
+    """A study's parsed plan, what leaves the site, its column check, and the least ε with which the site trains."""
 
     terms: Terms = field(default_factory=Terms)
     properties: frozenset[When] = frozenset()
-    epsilon: float | None = None
     column_check: ColumnRecord = field(default_factory=ColumnRecord)
+    least_epsilon: float | None = None
 
     @property
     def has_private_updates(self) -> bool:
@@ -98,7 +100,19 @@ class Study:
     Attributes:
         id: The ID of its first run or query.
         kind: "tabular" stands for a tabular plan's queries and run together.
+        state: "blocked" if only the site's policy, budget or data keep it from taking part. An approved study is
+            otherwise "running", even while it waits for other sites.
+        label: The state as it is shown. It is the outcome of a study that is done, and "approved" for a running
+            one that cannot work now.
+        cost: The ε that it may spend if it is approved, or that it has spent if it is over. It is infinite without DP,
+            and None if it cannot be known in advance.
+        actions: The decisions that are offered.
+        revision: The state that a decision can name, so that it changes nothing in any other.
         outcome: How the server says that it ended, such as "finished"; empty if unknown.
+        connection: Why the site has no news of a study that has not ended, or "".
+        status: What the server says about the other sites.
+        served_committee: Whether this site has served on its committee.
+        served_without_data: Whether it has done so while it did not take part otherwise.
         runs: The IDs of its queries and its run.
         submitter: Who asks; empty if unknown.
         is_verified: Whether the site has verified the submitter's signature.
@@ -145,7 +159,15 @@ class Study:
     name: str = ""
     kind: Literal["training", "query", "tabular"]
     state: State
+    label: str = "done"
+    cost: float | None = None
+    actions: tuple[Action, ...] = ()
+    revision: str = ""
     outcome: str = ""
+    connection: str = ""
+    status: StudyStatus = field(default_factory=lambda: StudyStatus(""))
+    served_committee: bool = False
+    served_without_data: bool = False
     runs: tuple[str, ...]
     federation: str
     submitter: str = ""
@@ -209,8 +231,13 @@ class Study:
 
     @property
     def needs_decision(self) -> bool:
-        """Whether it waits for an approval, or for another one because the site's columns differ."""
-        return self.state == "waiting" or (self.state == "running" and self.basis.column_check.is_waiting)
+        """Whether it waits for an approval."""
+        return self.state == "waiting"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has neither ended nor been declined or withdrawn from."""
+        return self.state in OPEN
 
     @property
     def has_analyses(self) -> bool:
@@ -220,8 +247,9 @@ class Study:
     @property
     def budget_share(self) -> float | None:
         """The fraction of the budget that it has taken or, until it ends, may take; None if there is no such figure."""
-        limit = self.approved_epsilon if self.state == "running" else None
-        taken = (limit or self.requested_epsilon) if self.state in ("waiting", "running") else self.spent_epsilon
+        taken = self.spent_epsilon
+        if self.is_open:
+            taken = self.requested_epsilon if self.needs_decision or not self.approved_epsilon else self.cost
         return taken / self.max_epsilon if self.max_epsilon and taken is not None and math.isfinite(taken) else None
 
     def to_json(self) -> dict[str, Any]:
@@ -270,12 +298,10 @@ def list_studies(home: SiteHome) -> list[Study]:
     for entry in entries:
         by_study[histories[entry.use.run if isinstance(entry, Charge) else entry.run].id].append(entry)
     unique = {history.id: history for history in histories.values()}
-    studies = []
+    studies, connection = [], describe_connection(home)
     for id, history in unique.items():
-        study = _summarise(history, by_study[id], files)
-        if study.sha256 and awaits_consent(history, unique.values()):
-            study = replace(study, state="waiting", outcome="", waiting_reason=history.waiting_reason)
-        if study.state in ("waiting", "running"):
+        study = _summarise(history, by_study[id], files, awaits_consent(history, unique.values()), connection)
+        if study.is_open or (study.actions == ("approve",) and not study.outcome):
             earlier = describe_earlier(files, histories, id, study.dataset)
             study = replace(study, earlier_studies=tuple(earlier))
         studies.append(study)
@@ -292,8 +318,8 @@ def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") ->
     """
     found = [study for study in studies if key in study.runs]
     found = found or [one for one in studies if one.name == key or any(run.startswith(key) for run in one.runs)]
-    for state in (prefer, "waiting", "running"):
-        if chosen := [study for study in found if study.state == state]:
+    for states in (("running", "blocked") if prefer == "running" else (prefer,), ("waiting",), OPEN):
+        if chosen := [study for study in found if study.state in states]:
             found = chosen
             break
     if len(found) == 1 and key:
@@ -347,6 +373,16 @@ def list_other_messages(home: SiteHome) -> tuple[SentMessages, ...]:
         return summarise_messages(histories.messages)
 
 
+def list_other_committees(home: SiteHome) -> dict[str, float]:
+    """Return each run that was not proposed to the site but had it on the committee, with the time of the first job."""
+    runs: dict[str, float] = {}
+    with StudyRecord(home).read() as histories:
+        for message in histories.messages:
+            if message.kind == COMMITTEE_SERVICE and message.text.startswith("run "):
+                runs.setdefault(message.text.removeprefix("run "), message.unix_seconds)
+    return runs
+
+
 def read_record_sha256(home: SiteHome) -> str:
     """Verify the record's hash chain, and return its last hash; "" if it is empty."""
     record = StudyRecord(home)
@@ -365,7 +401,9 @@ def _gather_histories(home: SiteHome, entries: Sequence[LedgerEntry]) -> dict[st
     return by_run
 
 
-def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFiles) -> Study:
+def _summarise(
+    history: History, entries: Sequence[LedgerEntry], files: SiteFiles, asks_consent: bool, connection: str
+) -> Study:
     policy, federation = files.policy, files.federation
     uses = [entry.use for entry in entries if isinstance(entry, Charge)]
     dataset = uses[-1].dataset if uses else ""
@@ -378,6 +416,10 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFile
         id=history.id,
         kind="query" if uses and uses[-1].purpose == "answer" else "training",
         state="done",
+        revision=history.revision,
+        connection="" if history.is_done else connection,
+        served_committee=any(one.kind == COMMITTEE_SERVICE for one in history.messages),
+        served_without_data=any(one.text == WITHOUT_DATA for one in history.messages),
         runs=tuple(history.outcomes),
         federation=uses[0].federation if uses else federation,
         code_sha256=next((use.code_sha256 for use in reversed(uses) if use.code_sha256), ""),
@@ -392,26 +434,44 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFile
         messages=summarise_messages(history.messages),
     )
     if history.subject is None:
-        return study
+        return replace(study, cost=study.spent_epsilon)
+    conditions = Conditions(
+        needs_approval=policy.approve_studies,
+        asks_consent=asks_consent,
+        spent_epsilon=study.spent_epsilon,
+        max_epsilon=limits.max_epsilon,
+    )
     retired = find_retirement(history, history.training.run) if history.training else None
     try:
         if retired is not None:
-            return _describe_retired(study, history, history.subject, files, retired.reason)
-        return _describe(study, history, history.subject, files)
+            return _describe_retired(study, history, history.subject, files, conditions, retired.reason)
+        return _describe(study, history, history.subject, files, conditions)
     except ConfigError as error:  # such as a plan whose plugin was removed, which must not hide the other studies
-        state: State = "done" if history.is_done else "running"
-        study = replace(study, privacy_unit=study.privacy_unit or "unknown")
-        return replace(study, name=history.subject.name, state=state, objection=f"its plan cannot be read: {error}")
+        state = find_state(history, replace(conditions, needs_approval=False, is_refused=True))
+        state = replace(state, actions=tuple(action for action in state.actions if action != "approve"))
+        study = replace(study, privacy_unit=study.privacy_unit or "unknown", **asdict(state))
+        return replace(study, name=history.subject.name, objection=f"its plan cannot be read: {error}")
 
 
-def _describe_retired(study: Study, history: History, subject: Proposal, files: SiteFiles, reason: str) -> Study:
+def _describe_retired(
+    study: Study, history: History, subject: Proposal, files: SiteFiles, conditions: Conditions, reason: str
+) -> Study:
     """Describe a study that this version cannot run. It has ended here, even if the server has not said so."""
     ended = replace(history, outcomes={run: outcome or "retired" for run, outcome in history.outcomes.items()})
-    study = _describe(study, ended, subject, files)
-    return replace(study, retired=reason, objection="" if history.is_done else reason, waiting_reason="")
+    study = _describe(study, ended, subject, files, conditions)
+    objection = "" if history.is_done else reason
+    return replace(
+        study,
+        retired=reason,
+        objection=objection,
+        waiting_reason="",
+        connection="",
+        actions=(),
+        cost=study.spent_epsilon,
+    )
 
 
-def _describe(study: Study, history: History, subject: Proposal, files: SiteFiles) -> Study:
+def _describe(study: Study, history: History, subject: Proposal, files: SiteFiles, conditions: Conditions) -> Study:
     policy = files.policy
     latest, limits = history.training or history.proposals[-1], policy.limits_of(study.dataset)
     terms, consent = read_terms(latest), history.get_consent(needs_approval=policy.approve_studies)
@@ -430,26 +490,39 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         terms.query is not None and not study.dataset and study.disclosures
     ):  # a stored query that was not charged by itself
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
-    state: State = "running" if consent == "approved" else consent
-    if history.is_done and state in ("waiting", "running"):
-        state = "done"
+    training = [target for name, target in targets.items() if name != "held-out"] or list(targets.values())
+    least = compose_targets(training, limits.delta)
+    column_check = ColumnRecord() if history.is_done else ColumnStore(files.home, study.id).read()
+    refusal = None if history.is_done else check_proposal(policy, latest)
+    objections = list(outlook.objections)
+    if consent == "approved" and not history.is_done and all(one.scope != "study" for one in objections):
+        objections += find_later_objections(files, history, latest.run, least)
+    status = read_server_status(files.home, latest.run)
+    if history.is_done:
+        status = StudyStatus(latest.run, without_data=status.without_data)
+    awaits_others = bool(status.pending or status.has_more_pending) and not study.disclosures
+    conditions = replace(
+        conditions,
+        columns_differ=column_check.is_waiting,
+        is_refused=refusal is not None or any(one.scope == "study" for one in objections),
+        is_idle=bool(study.connection) or status.is_paused or awaits_others,
+        needed_epsilon=noisy,
+        spent_epsilon=spent,
+    )
+    found = find_state(history, conditions)
+    state, cost = found.state, found.cost
     unit = find_study_unit(files, latest, terms, charged=study.privacy_unit, metrics=outlook.metrics, state=state)
     stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
     changes = read_notes(files.home, latest.run).changes
     data = _describe_data(files, history, latest)
-    exposures = policy.list_exposures(terms.plan, latest.num_sites) if terms.plan and not history.is_done else {}
+    exposures = policy.list_exposures(terms.plan, latest.num_sites) if terms.plan and "approve" in found.actions else {}
     server_seat = describe_seat(latest, terms.plan)
     if server_seat and latest.server_seat == "added":
         exposures = {SERVER_SEAT: server_seat, **exposures}
     plan = None if terms.tabular else terms.plan
     properties = list_properties(terms, outlook.metrics)
     forecast = forecast_noise(files.home, latest, plan) if plan and not history.is_done else ()
-    column_check = ColumnRecord() if history.is_done else ColumnStore(files.home, study.id).read()
-    cost: float | None = spent
-    if state in ("waiting", "running"):
-        cost = noisy
-        if state == "running" and history.approval:
-            cost = history.approval.epsilon or noisy
+    if not history.is_done:
         remainder = describe_remainder(
             files, study.dataset, study.runs, cost, plan=plan, per_person=unit == "person", disjoint=outlook.disjoint
         )
@@ -460,22 +533,22 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         study,
         name=latest.name,
         kind="tabular" if terms.tabular else latest.kind,
-        state=state,
-        outcome=history.outcomes[history.proposals[-1].run] if history.is_done else "",
+        **asdict(found),
+        status=status,
         submitter=latest.submitter,
         is_verified=latest.is_verified and not history.deviation,
         unverified_reason="the work differs from the plan" if history.deviation else latest.unverified_reason,
         changed_by=tuple(latest.changed_by.split()),
-        objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
+        objection=refusal.reason if refusal else "",
         exposures=exposures,
         server_seat=server_seat,
-        conflicts=tuple(map(describe_conflict, outlook.objections)),
+        conflicts=tuple(map(describe_conflict, objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
         cautions=(*forecast, *_list_cautions(terms, latest.num_sites)),
         training_changes=(*changes.warnings, *changes.notes),
         records=data.facts,
         questions=data.questions,
-        waiting_reason=history.waiting_reason if consent == "waiting" else "",
+        waiting_reason=history.waiting_reason if consent == "waiting" or conditions.asks_consent else "",
         new_sites=describe_cohort(subject),
         deviation=history.deviation,
         purpose=latest.purpose,
@@ -497,7 +570,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         privacy_unit=unit,
         spent_epsilon=spent,
-        basis=StudyBasis(terms, frozenset(properties), cost, column_check),
+        basis=StudyBasis(terms, frozenset(properties), column_check, least),
         epsilon_meaning=tuple(explain_epsilon(cost, limits.delta, plan.model_dump(mode="json") if plan else None)),
     )
 
@@ -571,12 +644,12 @@ def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms
     if plan is None:
         return Outlook((), "")
     held = open_ledger(files.home, files.ledger).find_reservation(files.federation, latest.run)
-    is_waiting = history.get_consent(needs_approval=files.policy.approve_studies) == "waiting"
+    is_approved = history.get_consent(needs_approval=files.policy.approve_studies) == "approved"
     has_begun = held is not None or any(one.run == latest.run for one in study.disclosures)
     uses = [use for use in list_uses(files.entries, study.dataset) if use.run == latest.run]
     known = [*uses, *(one.use for one in held.planned)] if held else uses
     disjoint = is_disjoint(known, limits) if known else limits.split != "shared"
-    if not history.is_done and (is_waiting or not has_begun):
+    if not history.is_done and not (is_approved and has_begun):
         outlook = review_open_run(files, history, latest, plan)
         return replace(outlook, disjoint=outlook.disjoint and disjoint)
     if held is not None:

@@ -24,14 +24,31 @@ _UNITS = {
     "example": "ε protects single records. A patient with several records is protected less.",
     "unknown": "ε may protect only single records. A patient with several records would be protected less.",
 }
+_COMMITTEE = (
+    "Any two committee members together can read our update, and the server may be one of them. "
+    "The merged update can also show it."
+)
+_SAME_EPSILON = " This would not raise ε."
+_SHORT = {
+    _FITTING: "Preprocessing fitted on our records would void ε.",
+    _UNITS["example"]: "A patient with several records is protected less.",
+    _UNITS["unknown"]: "A patient with several records may be protected less.",
+    _COMMITTEE: "Two committee members together, or the merged update, can reveal our update.",
+    _COMMITTEE + _SAME_EPSILON: "Two committee members together can read our noisy update.",
+}
 
 
-def list_risks(study: Study) -> list[str]:
-    """Return the risks that apply to a study."""
+def list_opt_outs(study: Study) -> list[str]:
+    """Return what an approval must accept, and the defences that a study's plan has given up."""
     consents = sorted(study.exposures, key=lambda name: name != NO_DP)
     # The details and the JSON keep the technical term.
     risks = [CONSENT + study.exposures[name].replace("The rule's result", "The merged update") for name in consents]
-    risks += (one.text for one in list_defences_off(study))
+    return risks + [one.text for one in list_defences_off(study)]
+
+
+def list_risks(study: Study) -> list[str]:
+    """Return the risks that apply to a study, beginning with ``list_opt_outs``."""
+    risks = list_opt_outs(study)
     risks += _list_exact_results(study)
     risks += (f"It can reveal: {finding}" for finding in study.findings)
     risks.append(study.new_sites)
@@ -42,12 +59,18 @@ def list_risks(study: Study) -> list[str]:
         risks.append(f"The server has asked for {study.deviation}, which the plan does not state.")
     if not study.is_verified:
         risks.append("The server may have made up who asks, and why.")
-    if study.basis.epsilon != math.inf:
+    if study.cost != math.inf:
         if study.assumption and not study.suspect_lines:
             risks.append(_FITTING)
         risks.append(_UNITS.get(study.privacy_unit or "", ""))
     risks += _list_readers(study)
     return [risk for risk in (*risks, *study.cautions) if risk]
+
+
+def shorten_risks(study: Study) -> list[str]:
+    """Return ``list_risks`` without the opt-outs, and with the risks that nearly every study has in fewer words."""
+    risks = list_risks(study)[len(list_opt_outs(study)) :]
+    return [_SHORT.get(risk, risk).removesuffix(_SAME_EPSILON) for risk in risks]
 
 
 def list_defences_off(study: Study) -> list[MissingDefence]:
@@ -84,7 +107,7 @@ def _list_readers(study: Study) -> Iterator[str]:
     is_named = any(one.name == "secure aggregation" for one in list_missing_defences(plan))
     if not is_named and not study.exposures.keys() - {SERVER_SEAT}:  # any other exposure names the readers too
         has_own_noise = plan.example_privacy is not None and not plan.shares_noise and plan.split is None
-        yield _describe_readers(plan) + " This would not raise ε." * has_own_noise
+        yield _describe_readers(plan) + _SAME_EPSILON * has_own_noise
 
 
 def _describe_readers(plan: Plan) -> str:
@@ -95,8 +118,5 @@ def _describe_readers(plan: Plan) -> str:
     if plan.buffer is not None:
         return "A malicious server alone can read our update, because the run is asynchronous."
     if plan.protection == "committee":
-        return (
-            "Any two committee members together can read our update, and the server may be one of them. "
-            "The merged update can also show it."
-        )
+        return _COMMITTEE
     return "The server can read our update if other sites help it, or estimate it by comparing sums."

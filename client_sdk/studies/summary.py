@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -21,10 +22,14 @@ from ..storage.home import SiteHome
 from .members import read_members
 from .outgoing import When
 from .overview import Study
-from .risks import list_risks
+from .risks import list_risks, shorten_risks
 from .surveys import SurveyStore
 
 MAX_NAMES = 12
+MAX_SHORT_NAMES = 5
+MAX_QUOTED = 90  # characters of the researcher's text in a short answer
+_COMMITTEE = "A few of the partners, called the committee, merge all updates into one. "
+_ANY_NOISE = "That percentage holds for any kind of noise, so the true one may be much lower."
 _UPDATES = {
     When.PLAIN: "updates (our changes to the model)",
     When.MASKED: "updates (our changes to the model, hidden among other sites' changes)",
@@ -36,25 +41,39 @@ _UPDATES = {
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A question, and the sentences that answer it. With ``is_list``, each stands alone."""
+    """A question, the few words that the approval page shows at first, and the whole answer.
+
+    With ``is_list``, each of the ``lines`` stands alone.
+    """
 
     question: str
+    short: str
     lines: Sequence[str]
     is_list: bool = False
 
 
 def summarise_study(home: SiteHome, policy: Policy, study: Study) -> list[Answer]:
     """Answer the questions on which a decision rests, from the plan and the site's own files."""
-    server = load(SiteConfig, home.config).server
-    parties = [*_describe_sites(study, read_members(home, study.id), server), _describe_recipients(study)]
+    server, members = load(SiteConfig, home.config).server, read_members(home, study.id)
+    parties = [*_describe_sites(study, members, server), _describe_service(study), _describe_recipients(study)]
     return [
-        Answer("Who asks, and for what?", _describe_request(study)),
-        Answer("Which data is used?", describe_data(home, policy, study)),
-        Answer("What leaves this site?", _describe_outgoing(study)),
-        Answer("Who takes part, and gets the result?", list(filter(None, parties))),
-        Answer("What does it cost?", list(filter(None, _describe_cost(study)))),
-        Answer("What could go wrong?", list_risks(study), is_list=True),
+        Answer("Who asks?", _shorten_request(study), _describe_request(study)),
+        Answer("Which data is used?", *_describe_data(home, policy, study)),
+        Answer("What leaves this site?", _shorten_outgoing(study), _describe_outgoing(study)),
+        Answer("Who takes part?", _shorten_sites(study, members), list(filter(None, parties))),
+        Answer("What does it cost?", _shorten_cost(study), list(filter(None, _describe_cost(study)))),
+        Answer("What could go wrong?", " ".join(shorten_risks(study)) or "See above.", list_risks(study), is_list=True),
     ]
+
+
+def _shorten_request(study: Study) -> str:
+    who = f"{'Verified' if study.is_verified else 'Unverified'}: “{study.submitter or 'unknown'}”"
+    purpose = f"Purpose: “{_cut(study.purpose)}”." if study.purpose else "No purpose is stated."
+    return f"{who} wants to {_cut(_describe_goal(study))}. {purpose}"
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= MAX_QUOTED else text[:MAX_QUOTED].rsplit(" ", 1)[0] + " …"
 
 
 def _describe_request(study: Study) -> list[str]:
@@ -82,16 +101,15 @@ def _describe_goal(study: Study) -> str:
     return "test a model" if terms.plan is not None and not terms.plan.trains else "train a model"
 
 
-def _describe_outgoing(study: Study) -> list[str]:
-    if not study.request:
-        return ["Unknown, because the site does not have the plan."]
+def _list_outgoing(study: Study) -> dict[str, bool]:
+    """Return each kind of result, and whether differential privacy covers it."""
     basis, found = study.basis, study.basis.properties
     is_noisy = {text: basis.has_private_updates for route, text in _UPDATES.items() if route in found}
     if When.SPLIT in found:
         is_noisy["our layers of the model, and activations and possibly labels of each record"] = False
     if found & {When.NOISY_QUERY, When.EXACT_QUERY}:
         is_noisy["counts and totals (added to those of other sites)"] = (
-            When.NOISY_QUERY in found and basis.epsilon != math.inf
+            When.NOISY_QUERY in found and study.cost != math.inf
         )
     if When.SCALED in found:
         is_noisy["column histograms"] = When.DP_SGD in found  # without it, their slight noise protects nobody
@@ -108,6 +126,18 @@ def _describe_outgoing(study: Study) -> list[str]:
     elif When.ACCOUNTED in found or When.SIZE_KEPT in found:
         is_noisy["our approximate record count"] = False
     is_noisy["status reports"] = False
+    return is_noisy
+
+
+def _shorten_outgoing(study: Study) -> str:
+    text = re.sub(r" \([^)]*\)| themselves", "", " ".join(_describe_outgoing(study)))
+    return text.replace("Without differential privacy", "Without it") if text.startswith("With ") else text
+
+
+def _describe_outgoing(study: Study) -> list[str]:
+    if not study.request:
+        return ["Unknown, because the site does not have the plan."]
+    is_noisy, found = _list_outgoing(study), study.basis.properties
     lines = [
         f"{label}: {', '.join(texts)}."
         for label, wanted in (
@@ -125,6 +155,26 @@ def _describe_outgoing(study: Study) -> list[str]:
         if is_exact
         else "Never: the records themselves.",
     ]
+
+
+def _shorten_sites(study: Study, members: MemberRoster | None) -> str:
+    plan, query = study.basis.terms.plan, study.basis.terms.query
+    names = list(plan.cohort.sites if plan else (query.sites or ()) if query else ())
+    if not names and members is not None:
+        names = [name for name, role in members.roles.items() if role is Role.SITE]
+        names = [name for name in names if plan is None or plan.cohort.admits(name)]
+    names = [name for name in names if name not in study.status.without_data]
+    # The signed names do not show which sites lack the task, or have been removed.
+    sites = f"{study.num_sites} sites, says the server." if study.num_sites else ""
+    if len(names) == study.num_sites <= MAX_SHORT_NAMES and names:
+        sites = f"{', '.join(names)}."
+    recipients = _describe_recipients(study).removeprefix(_COMMITTEE).replace(", and could share it.", ".")
+    return " ".join(filter(None, (sites, _describe_service(study), recipients)))
+
+
+def _describe_service(study: Study) -> str:
+    names = study.status.without_data
+    return f"On the committee without data: {', '.join(names)}." if names else ""
 
 
 def _describe_sites(study: Study, members: MemberRoster | None, server: str) -> list[str]:
@@ -156,12 +206,19 @@ def _describe_recipients(study: Study) -> str:
         holders = "The sites, the split worker, the researcher and the server's administrators"
     text = f"{holders} get the model, and could share it."
     if plan is not None and plan.protection == "committee":
-        return f"A few of the partners, called the committee, merge all updates into one. {text}"
+        return _COMMITTEE + text
     return text
 
 
+def _shorten_cost(study: Study) -> str:
+    first, *others = _describe_cost(study)
+    first = re.sub(r": an attacker .*", ".", first)
+    others = [line for line in others if line != _ANY_NOISE]
+    return " ".join(filter(None, (first, *others))).partition(" Several studies")[0].replace("the privacy b", "the b")
+
+
 def _describe_cost(study: Study) -> list[str]:
-    epsilon, terms = study.basis.epsilon, study.basis.terms
+    epsilon, terms = study.cost, study.basis.terms
     if not study.request:
         epsilon = study.spent_epsilon or None
     left = study.remainder.partition(" To leave room")[0]  # that advice has another ε, and stays in the details
@@ -181,41 +238,53 @@ def _describe_cost(study: Study) -> list[str]:
     )
     if percentage == 100:
         meaning = "at this level, foedus cannot rule out that an attacker recognises every record that was used"
-    lines = [f"Privacy loss ε = {epsilon:.3g} (lower is safer): {meaning}."]
+    subject = "Privacy loss"
+    if not study.is_open and "approve" in study.actions:
+        subject = f"If it is {'resumed' if study.state == 'done' else 'approved'}: privacy loss"
+    lines = [f"{subject} ε = {epsilon:.3g} (lower is safer): {meaning}."]
     if percentage < 100 and percentage == math.ceil(100 * bound_detection(epsilon, study.delta, None)):
-        lines.append("That percentage holds for any kind of noise, so the true one may be much lower.")
+        lines.append(_ANY_NOISE)
     if When.EXACT_METRICS in study.basis.properties:
         lines.append("This does not cover the exact accuracy figures.")
     return [*lines, left]
 
 
-def _join_names(names: Sequence[str], separator: str = ", ") -> str:
-    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-    return separator.join(names[:MAX_NAMES]) + more
+def _join_names(names: Sequence[str], separator: str = ", ", limit: int = MAX_NAMES) -> str:
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return separator.join(names[:limit]) + more
 
 
-def describe_data(home: SiteHome, policy: Policy, study: Study) -> list[str]:
-    """Return the number of records and patients, and the columns. This reads a registered table once per version."""
+def _describe_data(home: SiteHome, policy: Policy, study: Study) -> tuple[str, list[str]]:
+    """Return the number of records and patients, and the columns, in short and in full.
+
+    This reads a registered table once per version.
+    """
     survey = SurveyStore(home).read(study.task, study.code_sha256) if study.task in policy.tasks else None
     names = study.columns or (survey.columns if survey else ())
-    columns = f"Columns: {', '.join(names) or 'not declared'}."
+    columns, few_columns = f"Columns: {', '.join(names) or 'not declared'}.", ""
+    if names:
+        few_columns = f" Columns{':' if study.columns else ' include'} {_join_names(names, limit=MAX_SHORT_NAMES)}."
     if names and not study.columns:  # a layer declares only the columns that pass through it
         columns = (
             f"Declared input columns: {', '.join(names)}. The task also reads its labels, and may read other columns."
         )
     if study.columns and study.task in ("", TABULAR_TASK) and policy.uses_table(study.columns):
-        return [_describe_table(home, policy, study), columns]
-    source = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
+        table = _describe_table(home, policy, study)
+        return table + few_columns, [table, columns]
+    source = short = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
     if task := load(SiteConfig, home.config).tasks.get(study.task):  # its parameters may hold a password
         source += f", read by {Path(task.entry).name}"
     if survey is None or survey.num_records is None:
-        return [f"{source}. foedus has not counted its records.", columns]
+        return f"{short}, not yet counted.{few_columns}", [f"{source}. foedus has not counted its records.", columns]
     records = "{:,} records for training and {:,} for evaluation".format(*survey.num_records)
     lines = [f"{source}. Last count: {records}{_format_people(survey.num_people)}.", columns]
+    people = "" if survey.num_people is None else _format_people(survey.num_people)
+    short += f": {sum(survey.num_records):,} records{people}.{few_columns}"
     plan = study.basis.terms.plan
     if plan is not None and any(not name.startswith("foedus.") for name in plan.training.parameters):
         lines.append("The plan's parameters may select other records.")
-    return lines
+        short += f" {lines[-1]}"
+    return short, lines
 
 
 def _describe_table(home: SiteHome, policy: Policy, study: Study) -> str:

@@ -26,6 +26,7 @@ from ..sessions import AskedReview, LiveSession
 from ..storage.queries import QueryState, StoredQuery
 from ..storage.records import ALIVE, RoundState, Run, RunState, Verdict
 from .review import awaits_blocked_sites, list_invited, list_reviews
+from .status import send_status
 from .verdict import is_blocked, list_possible, needs_new_review
 
 RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
@@ -116,6 +117,7 @@ def announce_end(fed: Federation, id: str, outcome: str) -> None:
     for session in fed.sessions:
         session.proposals.pop(id, None)
         session.reviews.pop(id, None)
+        session.statuses.pop(id, None)
         _send_end(fed, session, id, outcome)
 
 
@@ -126,7 +128,7 @@ def _send_end(fed: Federation, session: LiveSession, id: str, outcome: str) -> N
 
 def record_decision(fed: Federation, session: LiveSession, decision: StudyDecision) -> None:
     """Store a site's decision about something that was proposed to it, and wake whatever waits for it."""
-    if decision.run not in session.proposals:
+    if decision.run not in session.proposals and not _concerns_service(fed, decision):
         return
     if decision.state == "waiting" and STUDY_APPROVAL not in session.hello.features:
         return
@@ -134,6 +136,13 @@ def record_decision(fed: Federation, session: LiveSession, decision: StudyDecisi
     if fed.studies.list_decisions(decision.run).get(site) != decision:
         fed.studies.save_decision(site, decision)
         fed.feed.publish(f"study_{decision.state}", run=decision.run, site=site, detail=decision.reason)
+    send_status(fed, decision.run)
+
+
+def _concerns_service(fed: Federation, decision: StudyDecision) -> bool:
+    """Return whether a site that is no longer in a run refuses to serve on its committee."""
+    runs = fed.runs.all((*ALIVE, RunState.FAILED))
+    return decision.state in ("declined", "withdrawn") and any(run.id == decision.run for run in runs)
 
 
 def _is_invited(fed: Federation, run: Run, session: LiveSession) -> bool:
@@ -178,6 +187,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
                 session.send(StudyEnd(run.id, "removed"))
         elif any(offer.name == run.plan.task for offer in session.hello.tasks):
             _send(fed, session, run.id, sha256, partial(build, session))
+    send_status(fed, run.id, sessions)
 
 
 def _read_scale(fed: Federation, model_sha256: str) -> tuple[float, ...]:

@@ -120,6 +120,7 @@ def approve_in_dashboard(reader, site, *, is_exposed):
         "study": study.id,
         "action": "approve",
         "sha256": study.sha256,
+        "revision": study.revision,
         "accept_exposure": "yes" if is_exposed else None,
     }
     request = urllib.request.Request(f"{origin}/decide", json.dumps(decision).encode(), headers)  # noqa: S310

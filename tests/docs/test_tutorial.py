@@ -16,7 +16,7 @@ from pathlib import Path
 import foedus
 import pandas as pd
 import pytest
-from browser import find_chromium, open_page
+from browser import find_program, open_page
 from hospital_files import load_patients
 from services import reserve_port
 
@@ -112,13 +112,13 @@ async def approve_in_browser(link):
         for text in ("verified ada", "Predict heart disease", "38% of the budget"):
             await expect(page.locator("main")).to_contain_text(text)
         await page.get_by_role("button", name="Approve").click()
-        await expect(page.locator("#outcome")).to_contain_text("approved up to ε = 3")
+        await expect(page.locator("#progress")).to_contain_text("Approved up to ε = 3")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_four_hospitals_get_a_private_model_and_predictions(terminal):
-    find_chromium()
+    find_program("chromium")
     port, output, joins = reserve_port(), {}, {}
     for line in COMMANDS:
         if line == "foedus server up":  # the page's fixed ports may be taken

@@ -21,7 +21,8 @@ SERVICES = {"postgres", "seaweedfs"}  # fixtures
 OTHER_LIBRARIES = re.compile(
     r'^\s*(?:from |import |.*importorskip\(")(?:bitsandbytes|datasets|expecttest|grimp|huggingface\w*|'
     r"lifelines|lightning|mlflow|monai|nbclient|nbformat|nibabel|obstore|onnx\w*|openpyxl|peft|PIL|playwright|"
-    r"ray|statsmodels|tensorboard|timm|tokenizers|torchmetrics|torchvision|transformers|trl|xgboost|flwr)\b",
+    r"pypdf|ray|selenium|statsmodels|tensorboard|timm|tokenizers|torchmetrics|"
+    r"torchvision|transformers|trl|xgboost|flwr)\b",
     re.MULTILINE,
 )
 

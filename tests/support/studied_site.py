@@ -14,6 +14,7 @@ from foedus.client_sdk.policy.ledger.entries import Use
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy.site_ledger import open_ledger
 from foedus.client_sdk.storage.home import SiteHome
+from foedus.client_sdk.storage.status_file import write_status
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.entries import Disclosure, Ending, Proposal
 from foedus.client_sdk.studies.overview import list_studies
@@ -47,12 +48,20 @@ class StudiedSite:
         self.home.create()
         self.home.config.write_text('name = "zurich"\nfederation = "hearts"\nserver = "127.0.0.1:1"\n')
         self.home.policy.write_text(POLICY)
+        self.home.roster_key.write_text("ab" * 32)
         self.clock.advance(time.time() - 30 * 86_400 - self.clock.now())
 
     def append(self, entry):
         record = StudyRecord(self.home)
         with record.held():
             record.append(entry)
+
+    def connect(self, *, connected=True):
+        """Write the status of a running site, which stays fresh for an hour."""
+        write_status(self.home.status, {"running": True, "connected": connected, "unix_seconds": time.time() + 3600})
+
+    def end(self, id, outcome):
+        self.append(Ending(study=id, run=id, outcome=outcome, unix_seconds=self.clock.now()))
 
     def find(self, id):
         return next(study for study in list_studies(self.home) if study.id == id)
@@ -74,7 +83,7 @@ class StudiedSite:
             values = {"kind": "masked update", "num_bytes": 1_234_567, "sha256": digest} | fields
             self.append(Disclosure(study=id, run=id, round=number, unix_seconds=self.clock.now(), **values))
         if ends:
-            self.append(Ending(study=id, run=id, outcome="finished", unix_seconds=self.clock.now()))
+            self.end(id, "finished")
         return digests
 
     def charge(self, run, number, event, dataset):

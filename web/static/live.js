@@ -34,11 +34,15 @@ export function readRoute() {
 }
 
 // Makes the children of `old` equal to those of `fresh` in place, which keeps focus, selection and scroll positions.
+// An element with an ID is only ever matched with the same ID, so it keeps what was typed when its neighbours change.
 function patch(old, fresh) {
   const wanted = [...fresh.childNodes];
   wanted.forEach((node, index) => {
+    const same = node.id && [...old.childNodes].slice(index).find((child) => child.id === node.id);
+    while (same && old.childNodes[index] !== same) old.childNodes[index].remove();
     const present = old.childNodes[index];
     if (!present) old.append(node);
+    else if ((present.id ?? "") !== (node.id ?? "")) present.before(node);
     else if (present.nodeName !== node.nodeName || isChart(present) !== isChart(node)) present.replaceWith(node);
     else if (node.nodeType !== Node.ELEMENT_NODE) {
       if (present.nodeValue !== node.nodeValue) present.nodeValue = node.nodeValue;
@@ -56,7 +60,7 @@ function patchElement(old, fresh) {
   }
   const { checked, value } = fresh;
   if (!isChart(old)) patch(old, fresh);
-  if (old.nodeName === "INPUT") old.checked = checked;
+  if (old.nodeName === "INPUT" && !old.id) old.checked = checked; // without an ID, it only shows the route
   if (old.type === "search" && old !== document.activeElement) old.value = value;
   if (old.nodeName === "SELECT" && old.value !== value) old.value = value;
 }
@@ -70,6 +74,7 @@ function show(path, text) {
   const page = new DOMParser().parseFromString(policy?.createHTML(text) ?? text, "text/html").querySelector("main");
   const moved = path !== shown.path;
   document.getElementById("server").textContent = page.dataset.server;
+  view.dataset.offline = page.dataset.offline ?? "";
   patch(view, page);
   document.title = `${view.querySelector("h1").textContent} · foedus`;
   if (moved && shown.path) {
@@ -116,7 +121,9 @@ export async function refresh() {
   if (!paused) timer = setTimeout(() => document.hidden || refresh(), wait);
   if (answer.status === 200) {
     show(path, answer.text);
-    report(paused ? "Page frozen" : "Live", paused ? "" : "good");
+    if (paused) report("Page frozen", "");
+    else if (view.dataset.offline) report("Offline", "warn");
+    else report("Live", "good");
   } else if (answer.status === 401 || answer.status === 404) {
     clear();
     report(answer.status === 401 ? "No access" : "Not found", "bad", answer.text);

@@ -13,10 +13,11 @@ from functools import partial
 from ....core.logs import log_event
 from ....errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefused
 from ....protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
-from ....protos.objections import hash_review, list_refusing
+from ....protos.objections import AWAITS_APPROVAL, hash_review, list_refusing
 from ...data.cache import read_data_once
 from ...rounds.task_thread import run_task_code
 from ...studies.review_notes import remove_notes
+from ...studies.status import save_refusal
 from ...trainer.call import Control, Interrupted
 from ...trainer.failures import redact_error
 from .assessment import Assessor
@@ -178,7 +179,10 @@ class Reviewer:
                 assess = partial(self.assessor.review_proposal, replace(proposal, rounds_done=rounds_done))
                 review = await self._assess(assess, proposal.run, proposal.request_json, proposal.num_sites, stop)
                 if consent[0] in ("declined", "withdrawn"):
-                    await self._free(proposal.run)
+                    await self._free(proposal.run, keeps_notes=True)  # the page shows the cost of approving again
+                refusing = list_refusing(review.objections) if consent[0] == "approved" else ()
+                reason = "; ".join(str(one) for one in refusing if one.rule != AWAITS_APPROVAL)
+                await asyncio.to_thread(save_refusal, self.assessor.budgets.home, proposal.run, reason)
                 if review != sent and not stop.is_set():
                     rules = " ".join(one.rule for one in review.objections)
                     log_event(log, "study_reviewed", run=proposal.run, accepted=review.accepts, objections=rules)
@@ -241,11 +245,12 @@ class Reviewer:
                 stamps.append((path, path.stat().st_ctime_ns))
         return (*stamps,)
 
-    async def _free(self, run: str, *, unless_charged: bool = False) -> None:
+    async def _free(self, run: str, *, unless_charged: bool = False, keeps_notes: bool = False) -> None:
         budgets = self.assessor.budgets
         try:
             await asyncio.to_thread(budgets.ledger.unreserve, budgets.federation, run, unless_charged=unless_charged)
-            remove_notes(budgets.home, run)
+            if not keeps_notes:
+                remove_notes(budgets.home, run)
         except FoedusError as error:
             log_event(log, "budget_not_freed", logging.ERROR, error, run=run)
 

@@ -23,8 +23,7 @@ from ....web.serving import serve_app
 from ...adaptation.report import read_comparison
 from ...connection.reviewer.data_survey import compare_again
 from ...storage.home import SiteHome
-from ...studies.decisions import approve_study, decline_study, withdraw_study
-from ...studies.display import format_decision
+from ...studies.decisions import approve_study, decline_study, require_affordable, withdraw_study
 from ...studies.entries import Decision
 from ...studies.overview import find_study, list_studies
 from ..example_trial import require_sound_records
@@ -37,10 +36,11 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 class DecisionForm(Settings):
-    """A decision as the page sends it. ``sha256`` names the version of the study that the administrator has seen."""
+    """A decision as the page sends it. ``sha256`` and ``revision`` name the version and the state that it has shown."""
 
     study: str
     action: Literal["approve", "decline", "withdraw"]
+    revision: str
     sha256: str = ""
     epsilon: float | None = None
     accept_exposure: Literal["yes"] | None = None
@@ -51,13 +51,20 @@ class DecisionForm(Settings):
         """Write the decision to the site's record."""
         if self.action == "approve":
             study = find_study(list_studies(home), self.study)
+            require_affordable(study)
             compare_again(home, self.study, study.task)
             require_sound_records(home, study)
-            exposure, columns = bool(self.accept_exposure), bool(self.accept_columns)
             return approve_study(
-                home, self.study, self.sha256, self.epsilon, accept_exposure=exposure, accept_columns=columns
+                home,
+                self.study,
+                self.sha256,
+                self.epsilon,
+                accept_exposure=bool(self.accept_exposure),
+                accept_columns=bool(self.accept_columns),
+                revision=self.revision,
             )
-        return (decline_study if self.action == "decline" else withdraw_study)(home, self.study, self.reason)
+        refuse = decline_study if self.action == "decline" else withdraw_study
+        return refuse(home, self.study, self.reason, revision=self.revision)
 
 
 class _Views:
@@ -82,7 +89,7 @@ class _Views:
 
     async def decide(self, request: Request) -> Response:
         form = validate_json(DecisionForm, (await request.body()).decode(errors="replace"), "the decision")
-        return PlainTextResponse(format_decision(await asyncio.to_thread(form.record, self._home)))
+        return PlainTextResponse((await asyncio.to_thread(form.record, self._home)).verdict)
 
     async def _read(self) -> Snapshot:
         async with self._lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 from collections.abc import Sequence
@@ -15,7 +16,7 @@ from ....web.templates import make_environment
 from ...studies import display
 from ...studies.entries import Disclosure
 from ...studies.overview import Budget, BudgetPoint
-from ...studies.risks import GRAVE
+from ...studies.risks import GRAVE, list_opt_outs
 from .snapshot import Snapshot
 
 if TYPE_CHECKING:
@@ -37,12 +38,16 @@ def load_templates() -> Environment:
     environment = make_environment(__package__, "templates")
     environment.filters.update(
         facts=display.group_facts,
+        progress=display.describe_progress,
+        opt_outs=list_opt_outs,
+        fingerprint=lambda value: hashlib.sha256(repr(value).encode()).hexdigest()[:16],
         totals=sum_disclosures,
         data=display.format_data,
         chart=draw_budget,
         unbounded=find_unbounded,
         json_lines=lambda values: json.dumps(values, indent=2, ensure_ascii=False).split("\n"),
     )
+    environment.globals["describe_service"] = display.describe_service
     environment.tests["infinite"] = lambda value: value == math.inf
     environment.tests["grave"] = lambda risk: risk.startswith(GRAVE)
     return environment

@@ -12,7 +12,16 @@ from ...policy.site_ledger import open_ledger
 from ...storage.home import SiteHome
 from ...studies.members import locate_members
 from ...studies.messages import SentMessages
-from ...studies.overview import Budget, Study, list_budgets, list_other_messages, read_record_sha256, review_studies
+from ...studies.overview import (
+    Budget,
+    Study,
+    list_budgets,
+    list_other_committees,
+    list_other_messages,
+    read_record_sha256,
+    review_studies,
+)
+from ...studies.status import describe_connection, locate_statuses
 from ...studies.summary import Answer, summarise_study
 
 _ATTEMPTS = 3  # to read the files without a running site appending to them
@@ -27,6 +36,8 @@ class Snapshot:
         revision: The result of ``read_revision`` before the files were read.
         messages: What the site has sent outside its studies.
         summaries: The plain answers about each study, by its ID.
+        committees: The result of ``list_other_committees``.
+        connection: Why the site has no news from the server, or "".
     """
 
     config: SiteConfig
@@ -37,6 +48,8 @@ class Snapshot:
     revision: object
     messages: tuple[SentMessages, ...] = ()
     summaries: dict[str, list[Answer]] = field(default_factory=dict)
+    committees: dict[str, float] = field(default_factory=dict)
+    connection: str = ""
 
 
 def read_snapshot(home: SiteHome) -> Snapshot:
@@ -53,14 +66,17 @@ def read_snapshot(home: SiteHome) -> Snapshot:
             break
     config, policy = load(SiteConfig, home.config), load(Policy, home.policy)
     summaries = {study.id: summarise_study(home, policy, study) for study in studies}
-    return Snapshot(config, policy, studies, budgets, record_sha256, revision, messages, summaries)
+    committees, connection = list_other_committees(home), describe_connection(home)
+    return Snapshot(
+        config, policy, studies, budgets, record_sha256, revision, messages, summaries, committees, connection
+    )
 
 
 def read_revision(home: SiteHome) -> object:
     """Return a value that changes whenever a file behind a snapshot does."""
     ledger = open_ledger(home, load(SiteConfig, home.config).ledger).chain.path
-    paths = (home.config, home.policy, home.studies, ledger, home.surveys, locate_members(home))
-    return [_identify(path) for path in paths]
+    paths = (home.config, home.policy, home.studies, ledger, home.surveys, locate_members(home), locate_statuses(home))
+    return describe_connection(home), [_identify(path) for path in paths]
 
 
 def _identify(path: Path) -> tuple[int, ...]:

@@ -18,12 +18,14 @@ from ....privacy.committee.member.locks import StageLocks
 from ....privacy.committee.member.runtime import Membership, compute
 from ....privacy.committee.protocol.job import CommitteeJob
 from ....privacy.secrets import Secret
+from ....protos.bounds import MAX_ROUND
 from ....protos.messages import CommitteeKeys, CommitteeRelease, CommitteeRequest, KeysInUse
 from ...policy import check_membership
 from ...policy.current import open_policy
 from ...rounds.transport.transfer import Connect
 from ...storage.home import SiteHome
 from ...storage.secagg_store import SecAggStore
+from ...studies.gate import StudyGate
 from .attendance import Attendance
 from .contribution_files import ContributionFiles
 from .direct_channels import DirectChannels
@@ -39,6 +41,7 @@ MAX_REQUESTS: Final = 16  # requests in progress, including those that are being
 UPKEEP_SECONDS: Final = 60.0
 EARLY_LINK_SECONDS: Final = 3.0  # for which a peer's call waits for its job to arrive; less than ``DIAL_SECONDS``
 LEAVE_SECONDS: Final = 1.0  # to tell the server that it need not wait for this member to reconnect
+_REFUSAL_FIELDS: Final = ("MemberRefusal.code", "MemberRefusal.reason")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +58,14 @@ class CommitteeMember:
         identity: This site's peer record and exchange keys.
         store: Holds the latest roster version seen.
         connect: Returns the current channel to the server.
+        gate: Knows the studies that the site has declined or withdrawn from.
     """
 
     home: SiteHome
     identity: CandidateIdentity
     store: SecAggStore
     connect: Connect
+    gate: StudyGate
     _requests: dict[str, asyncio.Task[None]] = field(default_factory=dict)  # by the job's SHA-256
     _active: dict[str, _ActiveJob] = field(default_factory=dict)  # by run
     _links: dict[str, JobLinks] = field(default_factory=dict)  # by the job's SHA-256
@@ -125,6 +130,10 @@ class CommitteeMember:
             task = self._requests[sha256] = asyncio.create_task(self._attend(sha256, message))
             task.add_done_callback(lambda _: self._requests.pop(sha256))
 
+    def stop_run(self, run: str) -> None:
+        """Leave a run's job, and delete its uploads."""
+        self.handle(CommitteeRelease(run, MAX_ROUND))
+
     async def accept_link(self, site: str, job_sha256: str) -> Link:
         """Return the link for a member that has dialled this site's listener, or raise AccessDenied."""
         with suppress(TimeoutError):
@@ -167,9 +176,12 @@ class CommitteeMember:
         try:
             job, position, private_key = await asyncio.to_thread(self._verify, request.job)
             await self._take_turn(job)
+            await asyncio.to_thread(self._admit, job.descriptor.run)  # from here on, ``stop_run`` finds the job
             await self._compute(sha256, job, position, private_key, request.silence_seconds, attendance)
         except FoedusError as error:
             log_event(log, "committee_job_refused", logging.WARNING, error)
+            with suppress(FoedusError):  # like any message without a result, it leaves even so
+                await asyncio.to_thread(self.gate.note_message, "", "MemberRefusal", _REFUSAL_FIELDS, "")
             attendance.refuse(error)
             await asyncio.sleep(request.silence_seconds)  # closing the stream now could discard the refusal
 
@@ -186,6 +198,10 @@ class CommitteeMember:
             raise AccessDenied("this site's signing key is not among the members of the committee job")
         position = keys.index(own.public_bytes_raw())
         return job, position, self.identity.private_key(job.records[position].exchange_key)
+
+    def _admit(self, run: str) -> None:
+        self.gate.admit_service(run)
+        self.gate.note_service(run)
 
     async def _take_turn(self, job: CommitteeJob) -> None:
         """Make the current task the only job of its run."""

@@ -16,10 +16,19 @@ from ...storage.members import MemberState
 from .key_rotation import holds_key
 
 INCOMPLETE = f"the committee needs {NUM_MEMBERS} candidates"
+_REFUSALS = {"declined": "has declined the study", "withdrawn": "has withdrawn from the study"}
 
 
-def find_record(fed: Federation, candidate: Candidate) -> PeerRecord | None:
-    """Return the verified peer record of a candidate that can serve now, otherwise None."""
+def find_refusal(fed: Federation, run: str, site: str) -> str:
+    """Return why a site does no work for a run, not even on its committee, or "" if it has not said no."""
+    decision = fed.studies.list_decisions(run).get(site) if run else None
+    return _REFUSALS.get(decision.state, "") if decision else ""
+
+
+def find_record(fed: Federation, run: str, candidate: Candidate) -> PeerRecord | None:
+    """Return the verified peer record of a candidate that can serve a run now, otherwise None."""
+    if find_refusal(fed, run, candidate.name):
+        return None
     try:
         if candidate.is_server:
             record = fed.identity.record
@@ -34,18 +43,21 @@ def find_record(fed: Federation, candidate: Candidate) -> PeerRecord | None:
 
 
 def list_records(
-    fed: Federation, committee: CommitteeRoster, earlier: Iterable[PeerRecord] = ()
+    fed: Federation, run: str, committee: CommitteeRoster, earlier: Iterable[PeerRecord] = ()
 ) -> tuple[PeerRecord, ...]:
     """Return the records of a descriptor's candidates, in roster order.
 
     A record from the round's ``earlier`` descriptor is kept while its candidate is offline or still has its exchange
-    key. A restart therefore neither removes a substitute nor invalidates the uploads.
+    key. A restart therefore neither removes a substitute nor invalidates the uploads. A site that has said no to the
+    run is left out, so that it gets no further shares.
     """
     active = fed.registry.active_sites()
     known = {Candidate(record.site, record.signing_key): record for record in earlier}
     records = []
     for candidate in committee.candidates:
-        live, before = find_record(fed, candidate), known.get(candidate)
+        if find_refusal(fed, run, candidate.name):
+            continue
+        live, before = find_record(fed, run, candidate), known.get(candidate)
         if before is not None and (holds_key(fed, live, before) if live else candidate.name in active):
             records.append(before)
         elif live is not None:
@@ -62,35 +74,38 @@ def list_allowed(descriptor: RoundDescriptor, headers: Collection[ContributionHe
     ]
 
 
-def explain_absence(fed: Federation, candidates: Iterable[Candidate]) -> dict[str, str]:
+def explain_absence(fed: Federation, run: str, candidates: Iterable[Candidate]) -> dict[str, str]:
     """Return the reason for each of these candidates that cannot serve now."""
-    missing = [candidate.name for candidate in candidates if find_record(fed, candidate) is None]
+    missing = [candidate.name for candidate in candidates if find_record(fed, run, candidate) is None]
     reasons = dict.fromkeys(missing, "its key differs from the one in the committee roster")
     reasons |= describe_silence(fed, [name for name in missing if fed.sessions.get(name) is None])
     for name in missing:
-        if fed.sessions.get(name) is not None and not fed.sessions.find_committee_record(name):
+        if refusal := find_refusal(fed, run, name):
+            reasons[name] = refusal
+        elif fed.sessions.get(name) is not None and not fed.sessions.find_committee_record(name):
             reasons[name] = "declines to serve; see [committee] in its policy.toml"
     return reasons
 
 
-def describe_missing_committee(fed: Federation) -> str:
-    """Return why no committee can be formed now and what to do, or "" if one can."""
+def describe_missing_committee(fed: Federation, run: str = "") -> str:
+    """Return why no committee can be formed now, for a run or for a new one, and what to do; "" if one can."""
     committee = fed.rosters.latest_committee()
     if committee is None:
         return "the roster names no committee: the federation administrator signs one with 'foedus roster sign'"
-    absent = explain_absence(fed, committee.candidates)
+    absent = explain_absence(fed, run, committee.candidates)
     if (count := len(committee.candidates) - len(absent)) >= NUM_MEMBERS:
         return ""
-    return f"{INCOMPLETE}, and {count} can serve: start {format_reasons(absent)}{describe_replacement(fed)}"
+    verb = "it lacks" if any(find_refusal(fed, run, name) for name in absent) else "start"
+    return f"{INCOMPLETE}, and {count} can serve: {verb} {format_reasons(absent)}{describe_replacement(fed, run)}"
 
 
-def describe_replacement(fed: Federation) -> str:
+def describe_replacement(fed: Federation, run: str) -> str:
     """Return a clause that starts with "; " and has the command that replaces the absent candidates, or ""."""
     committee = fed.rosters.latest_committee()
     if committee is None:
         return ""
     sites = fed.registry.signing_keys().keys()
-    serving = {site for site in sites if fed.sessions.find_committee_record(site)}
+    serving = {site for site in sites if fed.sessions.find_committee_record(site) and not find_refusal(fed, run, site)}
     lost = {one.name for one in committee.candidates if not one.is_server} - serving
     if not lost:
         return "; 'foedus roster sign' can name other candidates"
@@ -107,8 +122,8 @@ def describe_replacement(fed: Federation) -> str:
 def describe_suspects(fed: Federation, run: str, suspects: Collection[str]) -> str:
     """Return a clause like that of ``describe_replacement``, for connected members of which one is faulty."""
     committee = fed.rosters.latest_committee()
-    if committee is None or not suspects or not all(find_record(fed, one) for one in committee.candidates):
-        return describe_replacement(fed)
+    if committee is None or not suspects or not all(find_record(fed, run, one) for one in committee.candidates):
+        return describe_replacement(fed, run)
     if len(fed.registry.signing_keys()) < NUM_MEMBERS:
         return "; a replacement needs another site, or a host without data"
     counts = Counter(name for names in fed.committee.list_suspects(run) for name in names)

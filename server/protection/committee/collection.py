@@ -34,6 +34,7 @@ from ...rounds.shortfall import Shortfall, diagnose, format_reasons, list_traini
 from ...rounds.summaries import describe_shortfall
 from ...storage.committee import CommitteeStage
 from ...storage.records import Notice, Round, Run, Verdict
+from ...studies.status import send_status
 from ..repeated_starts import (
     find_strict_newcomers,
     require_no_repeat_refused,
@@ -76,10 +77,11 @@ async def collect_contributions(fed: Federation, run: Run, round: Round, on_fail
     """
     stage = fed.committee.find(run.id, round.number)
     if stage is None or (stage.is_retired and stage.uploads is None):
-        await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed))
+        await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed, run.id))
     stage = open_stage(fed, run, round)
     if stage is None:
-        return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed)}")
+        return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed, run.id)}")
+    send_status(fed, run.id)  # before any site shares its update
     while True:
         while stage.uploads is None:
             collected = await _collect_stage(fed, run, round, stage, on_failure)
@@ -156,7 +158,7 @@ def _describe_awaited(fed: Federation, stage: CommitteeStage) -> str:
     text = describe_unavailable(fed, stage.descriptor)
     latest = fed.rosters.latest_committee()
     if text and latest is not None and latest.roster_version > stage.roster_version:
-        return describe_missing_committee(fed)
+        return describe_missing_committee(fed, stage.descriptor.run)
     return text
 
 

@@ -24,7 +24,7 @@ from ...rounds.shortfall import format_reasons
 from ...storage.committee import CommitteeStage
 from ...storage.members import MemberState
 from ...storage.records import ALIVE, Notice, Round, RoundState, Run, RunState, Verdict
-from .candidates import INCOMPLETE, describe_missing_committee, find_record, list_allowed
+from .candidates import INCOMPLETE, describe_missing_committee, find_record, find_refusal, list_allowed
 from .jobs import release_rounds
 
 
@@ -45,7 +45,7 @@ def report_absence(fed: Federation, site: str) -> None:
             continue
         if run.reason and not run.reason.startswith(INCOMPLETE):
             continue
-        if text := describe_missing_committee(fed):
+        if text := describe_missing_committee(fed, run.id):
             announce_wait(fed, run, last.number, text)
         elif run.reason:
             fed.runs.set_reason(run.id, "")
@@ -88,11 +88,13 @@ def describe_loss(
             return "revoked"
         if keys.get(name, candidate.signing_key) != candidate.signing_key:
             return "enrolled again with another key"
+        if refusal := find_refusal(fed, run.id, name):  # it may approve again until it is replaced
+            return refusal if is_outdated and candidate not in named else ""
         if refusals.get(name) == NotFound.__name__:
             return "no longer has the round's exchange key"
         if is_outdated and refusals.get(name) == SiteVeto.__name__:
             return "refuses the round's outdated roster"
-        is_failing = name in suspects if find_record(fed, candidate) else (had_time or name in given_up)
+        is_failing = name in suspects if find_record(fed, run.id, candidate) else (had_time or name in given_up)
         return "no longer a candidate" if is_outdated and candidate not in named and is_failing else ""
 
     lost = {candidate.name: reason for candidate in allowed if (reason := explain(candidate))}

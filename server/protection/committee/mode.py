@@ -44,7 +44,7 @@ class CommitteeProtection(ServerProtection):
         eligible = self.filter_eligible(run, attempt.number, available)
         is_first = attempt.number == 1 and attempt.failed is None
         fallbacks = [] if is_first else _shrink_cohort(run.plan, len(eligible))
-        return CohortRequest(eligible, fallbacks, MAX_UPLOADS, describe_missing_committee(self.fed))
+        return CohortRequest(eligible, fallbacks, MAX_UPLOADS, describe_missing_committee(self.fed, run.id))
 
     def fit_quorum(self, plan: Plan, cohort: Cohort, selection: SampledCohort, required: int) -> SampledCohort:
         needed = plan.cohort.sites_needed  # including offline sites
@@ -61,7 +61,7 @@ class CommitteeProtection(ServerProtection):
         return eligible
 
     def describe_replacement(self, run: Run) -> str:
-        text = describe_missing_committee(self.fed)
+        text = describe_missing_committee(self.fed, run.id)
         return text[:1].upper() + text[1:]
 
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:

@@ -45,7 +45,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     if stage is not None and stage.attempt == round.attempt and not stage.is_retired:
         return stage
     committee = fed.rosters.latest_committee()
-    records = list_records(fed, committee, stage.descriptor.candidates if stage else ()) if committee else ()
+    records = list_records(fed, run.id, committee, stage.descriptor.candidates if stage else ()) if committee else ()
     if committee is None or len(records) < NUM_MEMBERS:
         return None
     layout, keys = fed.layout(round.base_sha256), fed.registry.signing_keys()
@@ -152,12 +152,12 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
     Call this before the uploads are fixed, since members accept no others afterwards.
     """
     earlier = stage.descriptor.candidates
-    live = [find_record(fed, Candidate(record.site, record.signing_key)) for record in earlier]
+    live = [find_record(fed, stage.descriptor.run, Candidate(record.site, record.signing_key)) for record in earlier]
     same = [holds_key(fed, new, old) for old, new in zip(earlier, live, strict=True) if new is not None]
     committee = fed.rosters.committee(stage.roster_version)
     if committee is None or not sum(same) < NUM_MEMBERS <= len(same):
         return None
-    records = list_records(fed, committee, earlier)
+    records = list_records(fed, stage.descriptor.run, committee, earlier)
     descriptor = replace(stage.descriptor, candidates=records)
     return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.range_attempt)
 
@@ -165,7 +165,7 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
 def build_update_descriptor(fed: Federation, stage: CommitteeStage, exponents: tuple[int, ...]) -> RoundDescriptor:
     """Return the descriptor that follows a range stage. It adds the candidates that have connected since."""
     committee, earlier = fed.rosters.committee(stage.roster_version), stage.descriptor.candidates
-    records = list_records(fed, committee, earlier) if committee else ()
+    records = list_records(fed, stage.descriptor.run, committee, earlier) if committee else ()
     candidates = records if len(records) >= NUM_MEMBERS else earlier
     return replace(stage.descriptor, stage=Stage.UPDATE, exponents=exponents, candidates=candidates)
 

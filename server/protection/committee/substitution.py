@@ -85,7 +85,7 @@ async def compute_stage(
 
 def list_connected(fed: Federation, descriptor: RoundDescriptor) -> list[int]:
     """Return the indices of the descriptor's candidates that can serve now."""
-    return [index for index, each in enumerate(list_allowed(descriptor)) if find_record(fed, each) is not None]
+    return [index for index, each in enumerate(list_allowed(descriptor)) if find_record(fed, descriptor.run, each)]
 
 
 def describe_unavailable(
@@ -93,11 +93,11 @@ def describe_unavailable(
 ) -> str:
     """Name the missing candidates if the others cannot form a committee for these uploads, otherwise return ""."""
     usable = list_allowed(descriptor, headers)
-    absent = explain_absence(fed, usable)
+    absent = explain_absence(fed, descriptor.run, usable)
     if len(usable) - len(absent) >= NUM_MEMBERS:
         return ""
     text = f"waiting for committee candidates {format_reasons(absent)} in round {descriptor.round}"
-    return text + describe_replacement(fed)
+    return text + describe_replacement(fed, descriptor.run)
 
 
 async def _wait_for_members(fed: Federation, run: Run, stage: CommitteeStage, refusals: Mapping[str, str]) -> None:
@@ -209,7 +209,8 @@ def _diagnose(
     suspects = [set(failure.suspects) for failure in failures]
     common = set.intersection(*suspects) if suspects else set()
     reasons = {name: each.reason for each in failures for name in each.suspects if name in common or not common}
-    return Shortfall(reasons | explain_absence(fed, list_allowed(descriptor, headers)), {}, recoverable=True)
+    absent = explain_absence(fed, descriptor.run, list_allowed(descriptor, headers))
+    return Shortfall(reasons | absent, {}, recoverable=True)
 
 
 async def _wait_for_suspects(fed: Federation, run: Run, round: Round, shortfall: Shortfall) -> None:

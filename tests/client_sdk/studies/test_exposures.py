@@ -120,7 +120,7 @@ def test_consent_is_explicit_and_covers_one_study(site, mode):
     with pytest.raises(ConfigError, match="explicit consent"):
         approve_study(site.home, "r1", study.sha256)
     with pytest.raises(ConfigError, match="explicit consent"):
-        DecisionForm(study="r1", action="approve", sha256=study.sha256).record(site.home)
+        DecisionForm(study="r1", action="approve", sha256=study.sha256, revision=study.revision).record(site.home)
     command = ["site", "studies", "approve", "r1", "--home", str(site.home.path)]
     assert CliRunner().invoke(root, [*command, "--digest", study.sha256]).exit_code
     assert CliRunner().invoke(root, command, input="\n").exit_code
@@ -232,7 +232,10 @@ def test_an_approval_of_an_earlier_release_is_no_consent(site, mode):
     assert not allows(site, assign(mode, "r1"))
     StudyGate(site.home).request_consent("r1")
     assert site.find("r1").state == "waiting"
-    DecisionForm(study="r1", action="approve", sha256=site.find("r1").sha256, accept_exposure="yes").record(site.home)
+    study = site.find("r1")
+    DecisionForm(
+        study="r1", action="approve", sha256=study.sha256, revision=study.revision, accept_exposure="yes"
+    ).record(site.home)
     assert allows(site, assign(mode, "r1"))
 
 

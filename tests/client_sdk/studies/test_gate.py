@@ -160,7 +160,7 @@ def test_assignment_of_the_approved_plan_is_admitted(tmp_path, settings):
     site, plan = make_site(tmp_path), make_plan(**settings)
     site.approve(plan)
     site.gate.admit(assign(plan))
-    assert list_studies(site.home)[0].state == "running"
+    assert list_studies(site.home)[0].state == ("running" if plan.privacy else "blocked")  # by the budget
 
 
 @pytest.mark.parametrize(

@@ -166,7 +166,6 @@ STUDIES = {
 def propose(folder, policy, plan, fields):
     site = StudiedSite(folder)
     site.home.policy.write_text(policy)
-    site.home.roster_key.write_text("ab" * 32)
     site.propose("r", plan, **fields)
     return site
 
@@ -205,7 +204,7 @@ async def test_no_fact_is_lost_and_no_exposure_needs_a_click(tmp_path, name):
         *study.cautions,
     ]
     for text in (*urgent, study.server_seat, study.objection, study.deviation):
-        assert text in to_text(page.partition('id="decision"')[0])
+        assert text in to_text(page.partition('id="summary"')[2].partition("</section>")[0])
         assert text in shown.partition("\nDecision\n")[0]
     assert "basis" not in study.to_json()
 
@@ -227,7 +226,7 @@ def test_the_noise_labels_agree_with_the_declared_fields(tmp_path, name):
 
 
 def test_the_cost_follows_the_approved_limit(tmp_path):
-    site = propose(tmp_path, SECURE, {}, {})
+    site = propose(tmp_path, SECURE, {"privacy": {"unit": "example", "target_epsilon": 0.5}}, {})
     approve_study(site.home, "r", site.find("r").sha256, 1.0)
     # A Gaussian mechanism with ε = 1 at δ = 1e-5 has σ = 3.73 (Balle and Wang 2018).
     percentage = 100 * norm.cdf(norm.ppf(0.01) + 1 / 3.73)

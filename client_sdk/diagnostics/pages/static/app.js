@@ -2,6 +2,8 @@
 import { post, refresh, start, view } from "./live.js";
 
 const outcome = document.getElementById("outcome");
+const TIME = { day: "numeric", month: "short", year: "numeric", hour: "2-digit", minute: "2-digit", timeZoneName: "short" };
+const sending = new Set(); // the forms whose decision is on its way
 
 function report(text, tone) {
   outcome.textContent = text;
@@ -9,7 +11,17 @@ function report(text, tone) {
   outcome.hidden = !text;
 }
 
+// The browser's time zone is the reader's, also through a forwarded port.
+function showLocalTimes() {
+  for (const time of view.querySelectorAll("time")) {
+    time.textContent = new Date(1000 * time.dataset.seconds).toLocaleString("en-GB", TIME);
+  }
+}
+
 view.addEventListener("submit", async ({ target }) => {
+  if (sending.has(target)) return;
+  sending.add(target);
+  report("Checking and recording the decision…", "busy");
   const values = Object.fromEntries([...new FormData(target)].filter(([, value]) => value !== ""));
   const answer = await post("/decide", values)
     .then(async (response) => ({ ok: response.ok, text: await response.text() }))
@@ -17,12 +29,14 @@ view.addEventListener("submit", async ({ target }) => {
   if (!answer) report("The dashboard did not answer. Check the decision with 'foedus site studies'.", "bad");
   else if (answer.ok) report(`Recorded: ${answer.text}`, "busy");
   else report(`Not recorded: ${answer.text}`, "bad");
-  if (answer?.ok) for (const form of view.querySelectorAll("form")) form.reset();
+  if (answer?.ok) target.reset();
+  sending.delete(target);
   refresh();
 });
-view.addEventListener("click", ({ target }) => target.id === "print" && print());
-addEventListener("hashchange", () => {
-  report("", "");
-  for (const form of view.querySelectorAll("form")) form.reset(); // the next study's page reuses these elements
+view.addEventListener("click", (event) => {
+  // The second click of a double-click could hit a button that the first one has brought up.
+  if (event.detail > 1 && event.target.closest("button")) event.preventDefault();
+  else if (event.target.id === "print") print();
 });
-start({ routes: /^\/studies(\/[\w.-]+)?$/, home: "/studies", command: "foedus site dashboard" });
+addEventListener("hashchange", () => report("", ""));
+start({ routes: /^\/studies(\/[\w.-]+)?$/, home: "/studies", command: "foedus site dashboard", onChange: showLocalTimes });

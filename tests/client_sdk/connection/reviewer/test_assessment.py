@@ -466,13 +466,12 @@ def compute_reserved(site):
     return compute_spent(held.list_outstanding(index_entries()), DatasetSettings())
 
 
-@pytest.mark.parametrize("approved", [None, 16.0], ids=["default", "sum-of-both"])
-def test_disjoint_records_cost_the_larger_target(site, approved):
+def test_disjoint_records_cost_the_larger_target(site):
     site.configure(approves=True, max_epsilon=8.0, unit="person")
     site.review(with_private_metrics())
     (study,) = list_studies(site.home)
     assert (study.requested_epsilon, study.budget_share) == (8, 1)
-    assert approve_study(site.home, "r1", study.sha256, approved).epsilon == (approved or 8)
+    assert approve_study(site.home, "r1", study.sha256).epsilon == 8
     assert not site.review(with_private_metrics()).objections
     assert compute_reserved(site) == pytest.approx(8, rel=0.02)
 

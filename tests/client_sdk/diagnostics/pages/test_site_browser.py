@@ -23,6 +23,7 @@ MARKUP = """"'></td></title></svg></pre><img src=x onerror=alert(1)><script>aler
 
 async def test_approve_withdraw_and_decline(tmp_path):
     site = StudiedSite(tmp_path)
+    site.connect()
     site.propose("a")
     site.propose("b")
     async with site.open_dashboard() as dashboard, open_page() as page:
@@ -35,11 +36,11 @@ async def test_approve_withdraw_and_decline(tmp_path):
         await expect(page.get_by_text("The study has changed")).to_be_visible()
         await expect(page.get_by_role("button", name="Approve")).to_have_count(0)
         await page.get_by_role("link", name="Decide on this version").click()
-        await page.get_by_label("The most ε").fill("1.5")
+        await page.get_by_label("The most ε").fill("6")
         await page.get_by_role("button", name="Approve").click()
-        await expect(page.locator("#outcome")).to_contain_text("Recorded: approved up to ε = 1.5")
+        await expect(page.locator("#progress")).to_contain_text("Approved up to ε = 6")
         study = site.find("a")
-        assert (study.state, study.approved_epsilon, study.decisions[0].version) == ("running", 1.5, 2)
+        assert (study.state, study.approved_epsilon, study.decisions[0].version) == ("running", 6, 2)
 
         await page.get_by_role("button", name="Withdraw").click()
         await expect(page.locator(".title .badge").first).to_have_text("withdrawn")
@@ -58,10 +59,9 @@ async def test_approve_withdraw_and_decline(tmp_path):
 
 async def test_the_first_screen_suffices_and_prints_with_the_decision(tmp_path):
     site = StudiedSite(tmp_path)
-    site.home.roster_key.write_text("ab" * 32)
+    site.connect()
     site.propose("a", {"protection": "auto", "aggregator": {"name": "robust"}, "evaluation": {"every": 5}})
     async with site.open_dashboard() as dashboard, open_page() as page:
-        await page.set_viewport_size({"width": 1280, "height": 800})
         await page.goto(dashboard.link)
         await page.get_by_role("link", name="Review and decide").click()
         await expect(page.locator("#summary dt")).to_have_count(6)
@@ -85,8 +85,9 @@ async def test_the_first_screen_suffices_and_prints_with_the_decision(tmp_path):
 
 async def test_columns_that_differ_need_another_approval(tmp_path):
     site = StudiedSite(tmp_path)
+    site.connect()
     site.propose("a")
-    approve_study(site.home, "a", site.find("a").sha256, 1.5)
+    approve_study(site.home, "a", site.find("a").sha256, 2.5)
     store = ColumnStore(site.home, "a")
     store.update(comparison=("The column glucose is 18 times as large.",), is_waiting=True)
     async with site.open_dashboard() as dashboard, open_page() as page:
@@ -98,14 +99,14 @@ async def test_columns_that_differ_need_another_approval(tmp_path):
         await page.get_by_label("have the right values").check()
         await page.get_by_role("button", name="Approve").click()
         await expect(page.locator(".title .badge")).to_have_text("running")
-    assert (store.read().decision, site.find("a").approved_epsilon) == ("accepted", 1.5)
+    assert (store.read().decision, site.find("a").approved_epsilon) == ("accepted", 2.5)
 
 
 @pytest.mark.adversarial
 async def test_markup_in_every_string_stays_text_at_the_site(tmp_path):
     site = StudiedSite(tmp_path / "site")
     names = ("name", "task", "code_sha256", "dataset", "submitter", "unverified_reason", "approval_reference")
-    texts = dict.fromkeys(names, MARKUP) | {"purpose": f"{MARKUP}\u202e", "is_verified": False}
+    texts = dict.fromkeys(names, MARKUP) | {"purpose": f"\u202e{MARKUP}", "is_verified": False}
     plan = {"purpose": MARKUP, "training": {"steps": 1, "parameters": {"note": MARKUP}}}
     # The site validates IDs and kinds. They are written past those checks, because the pages must not rely on them.
     for id in (MARKUP, "running", "waiting"):
@@ -116,18 +117,17 @@ async def test_markup_in_every_string_stays_text_at_the_site(tmp_path):
     site.append(Ending(study=MARKUP, run=MARKUP, outcome=MARKUP, unix_seconds=1.0))
 
     async def check(page, least):
-        await expect(page.locator("main")).to_contain_text(f"{MARKUP}\\u202e")
+        await expect(page.locator("main")).to_contain_text(f"\\u202e{MARKUP[:20]}")
         assert await page.locator("main :is(img, script)").count() == 0
         assert (await page.locator("main").inner_text()).count(MARKUP) >= least
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
     async with site.open_dashboard() as dashboard, open_page() as page:
         await page.goto(dashboard.link)
-        await check(page, 10)
-        await page.get_by_role("region", name="Running studies").get_by_role("link").click()
+        await check(page, 5)
+        await page.get_by_role("region", name="Studies: under way").get_by_role("link").click()
         await page.get_by_label("Reason").fill(MARKUP)
         await page.get_by_role("button", name="Withdraw").click()
-        await expect(page.locator("#outcome")).to_contain_text(MARKUP)
         await expect(page.locator(".title .badge").first).to_have_text("withdrawn")
         await page.locator("details").evaluate_all("all => all.forEach(one => { one.open = true })")
         await check(page, 12)

@@ -93,7 +93,7 @@ async def decide(dashboard, values, **changes):
 async def test_only_the_dashboards_own_page_can_decide(tmp_path):
     site = StudiedSite(tmp_path)
     site.propose("a")
-    approval = {"study": "a", "action": "approve", "sha256": site.find("a").sha256}
+    approval = {"study": "a", "action": "approve", "sha256": site.find("a").sha256, "revision": site.find("a").revision}
     async with site.open_dashboard() as dashboard, site.open_dashboard() as other:
         refused = [
             (401, {"Authorization": None}),
@@ -124,7 +124,7 @@ async def test_only_the_dashboards_own_page_can_decide(tmp_path):
 async def test_bad_decisions_are_explained_and_not_recorded(tmp_path):
     site = StudiedSite(tmp_path)
     site.propose("a")
-    approval = {"study": "a", "action": "approve", "sha256": site.find("a").sha256}
+    approval = {"study": "a", "action": "approve", "sha256": site.find("a").sha256, "revision": site.find("a").revision}
     async with site.open_dashboard() as dashboard:
         assert "Waiting 1" in await dashboard.read("studies")
         for changes, status, text in [
@@ -141,7 +141,7 @@ async def test_bad_decisions_are_explained_and_not_recorded(tmp_path):
         assert site.find("a").decisions == ()
         assert (await dashboard.request("/views/studies/b"))[0] == 404
 
-        assert (await decide(dashboard, {"study": "a", "action": "decline", "reason": "too long"}))[0] == 200
+        assert (await decide(dashboard, approval | {"action": "decline", "reason": "too long"}))[0] == 200
         assert "Waiting 0" in await dashboard.read("studies")
         site.home.policy.write_text("approve_studies = 3\n")
         status, _, text = await dashboard.request("/views/studies")
