@@ -12,8 +12,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...errors import AccessDenied, ConfigError, ProtocolError, SecureSumFailed
 from ..peers.records import SERVER_NAME, PeerRecord
@@ -21,7 +20,7 @@ from ..pki.identity import is_name
 from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_list, encode_text, encode_uint
 from ..secagg.crypto.keys import KEY_BYTES
 from ..secagg.crypto.roster import Roster
-from ..secagg.crypto.signing import SIGNATURE_BYTES, site_id
+from ..secagg.crypto.signing import SIGNATURE_BYTES, is_valid_signature, site_id
 
 NUM_MEMBERS: Final = 4
 MAX_CANDIDATES: Final = 6  # any two committees of four out of six share two members, so at least one honest member
@@ -132,11 +131,7 @@ class CommitteeRoster:
 
     def is_signed_by(self, operator_key: bytes) -> bool:
         """Return whether the signature is valid under the operator's public key."""
-        try:
-            Ed25519PublicKey.from_public_bytes(operator_key).verify(self.signature, self._signed_bytes())
-        except (InvalidSignature, ValueError):
-            return False
-        return True
+        return is_valid_signature(operator_key, self.signature, self._signed_bytes())
 
     def require_bound_to(self, roster: Roster) -> None:
         """Check that the list belongs to ``roster``, which lists every candidate except the server.

@@ -11,13 +11,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import BinaryIO, Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...errors import AccessDenied, CorruptTransfer, ProtocolError, SecureSumFailed
 from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_text, encode_uint
 from ..secagg.crypto.keys import KEY_BYTES, agree, derive, generate_secret, load_private_key, public_key
-from ..secagg.crypto.signing import SIGNATURE_BYTES
+from ..secagg.crypto.signing import SIGNATURE_BYTES, is_valid_signature
 from ..secagg.crypto.stream_encryption import (
     CHUNK_BYTES,
     Envelope,
@@ -79,11 +78,8 @@ class MessageHeader:
 
     def require_signed(self) -> None:
         """Raise ``AccessDenied`` unless the header is signed with the key in the sender's record."""
-        try:
-            key = Ed25519PublicKey.from_public_bytes(self.sender.signing_key)
-            key.verify(self.signature, _SIGNED + self._encode_fields())
-        except (InvalidSignature, ValueError):
-            raise AccessDenied(f"a peer message from {self.sender.site!r:.80} is not signed by that site") from None
+        if not is_valid_signature(self.sender.signing_key, self.signature, _SIGNED + self._encode_fields()):
+            raise AccessDenied(f"a peer message from {self.sender.site!r:.80} is not signed by that site")
 
     def _encode_fields(self) -> bytes:
         records = self.sender.to_bytes() + self.receiver.to_bytes()

@@ -6,15 +6,14 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...errors import AccessDenied, ProtocolError, SecureSumFailed
 from ..pki.identity import is_name
 from ..secagg.abort import AbortCode, abort
 from ..secagg.crypto.encoding import Reader, encode_text, encode_uint
 from ..secagg.crypto.keys import KEY_BYTES, agree, generate_secret, load_private_key
-from ..secagg.crypto.signing import SIGNATURE_BYTES, site_id
+from ..secagg.crypto.signing import SIGNATURE_BYTES, is_valid_signature, site_id
 
 SERVER_NAME: Final = "@server"  # in the server's own record, as a committee member; not a valid site name
 _LABEL: Final = b"foedus/peers/v1/card\0"
@@ -53,10 +52,8 @@ class PeerRecord:
         Raises:
             AccessDenied: Either is invalid. An invalid exchange key would prevent masking for the site's whole group.
         """
-        try:
-            Ed25519PublicKey.from_public_bytes(self.signing_key).verify(self.signature, self._signed_bytes(federation))
-        except (InvalidSignature, ValueError):
-            raise AccessDenied(f"the peer record of {self.site!r:.80} is not signed with its own key") from None
+        if not is_valid_signature(self.signing_key, self.signature, self._signed_bytes(federation)):
+            raise AccessDenied(f"the peer record of {self.site!r:.80} is not signed with its own key")
         try:
             agree(load_private_key(generate_secret()), self.exchange_key)
         except SecureSumFailed as error:

@@ -12,15 +12,14 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...errors import ProtocolError, SecureSumFailed
 from ..pki.identity import is_name
 from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_list, encode_text, encode_uint
 from ..secagg.crypto.keys import KEY_BYTES
 from ..secagg.crypto.roster import Roster
-from ..secagg.crypto.signing import SIGNATURE_BYTES
+from ..secagg.crypto.signing import SIGNATURE_BYTES, is_valid_signature
 
 MAX_MEMBER_ROSTER_BYTES: Final = 2 << 20  # the largest roster, with names of the greatest length
 _LABEL: Final = b"foedus/members/v1/roster\0"
@@ -99,11 +98,7 @@ class MemberRoster:
 
     def is_signed_by(self, roster_key: bytes, federation: str) -> bool:
         """Return whether the public roster key signed the list for this federation."""
-        try:
-            Ed25519PublicKey.from_public_bytes(roster_key).verify(self.signature, self._signed_bytes())
-        except (InvalidSignature, ValueError):
-            return False
-        return self.federation == federation
+        return self.federation == federation and is_valid_signature(roster_key, self.signature, self._signed_bytes())
 
     def describes(self, roster: Roster) -> bool:
         """Return whether the list belongs to ``roster`` and names each of its keys once. Checks no signature."""

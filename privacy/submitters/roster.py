@@ -11,13 +11,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...errors import ProtocolError, SecureSumFailed
 from ..pki.identity import is_name
 from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_list, encode_text, encode_uint
-from ..secagg.crypto.signing import SIGNATURE_BYTES
+from ..secagg.crypto.signing import SIGNATURE_BYTES, is_valid_signature
 
 MAX_SUBMITTER_ROSTER_BYTES: Final = 96 << 10  # at least 900 submitters
 _LABEL: Final = b"foedus/submitters/v1/roster\0"
@@ -77,11 +76,7 @@ class SubmitterRoster:
 
     def is_signed_by(self, roster_key: bytes, federation: str) -> bool:
         """Return whether the public roster key signed the list for this federation."""
-        try:
-            Ed25519PublicKey.from_public_bytes(roster_key).verify(self.signature, self._signed_bytes())
-        except (InvalidSignature, ValueError):
-            return False
-        return self.federation == federation
+        return self.federation == federation and is_valid_signature(roster_key, self.signature, self._signed_bytes())
 
 
 def create_submitter_roster(

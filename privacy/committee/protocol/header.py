@@ -7,8 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from ....errors import InvalidUpdate, SecureSumFailed
@@ -24,7 +23,7 @@ from ...secagg.crypto.keys import (
     load_private_key,
 )
 from ...secagg.crypto.roster import Roster
-from ...secagg.crypto.signing import SIGNATURE_BYTES, site_id
+from ...secagg.crypto.signing import SIGNATURE_BYTES, is_valid_signature, site_id
 from ...secrets import Secret
 from ..roster import MAX_CANDIDATES, NUM_MEMBERS
 from ..upload_limits import UploadLimits
@@ -87,10 +86,8 @@ class ContributionHeader:
             raise InvalidUpdate(f"{whose} comes from a site that is not on the roster or not in this round")
         if len(self.allowed) < NUM_MEMBERS:
             raise InvalidUpdate(f"{whose} allows {len(self.allowed)} candidates, but a committee has {NUM_MEMBERS}")
-        try:
-            Ed25519PublicKey.from_public_bytes(key).verify(self.signature, self._signed_bytes())
-        except (InvalidSignature, ValueError):
-            raise InvalidUpdate(f"{whose} has an invalid signature") from None
+        if not is_valid_signature(key, self.signature, self._signed_bytes()):
+            raise InvalidUpdate(f"{whose} has an invalid signature")
 
     def is_committed(self, index: int, seed: Secret) -> bool:
         """Return whether ``seed`` is the seed with this index."""

@@ -6,14 +6,13 @@ import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....errors import ConfigError
 from ..abort import AbortCode, abort
 from .encoding import Reader, encode_list, encode_text, encode_uint
 from .keys import KEY_BYTES, PROTOCOL
-from .signing import SIGNATURE_BYTES, site_id
+from .signing import SIGNATURE_BYTES, is_valid_signature, site_id
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,12 +78,10 @@ class Roster:
         Raises:
             SecureSumFailed: "bad-signature"; "policy" for another federation, or a version below ``at_least``.
         """
-        try:
-            Ed25519PublicKey.from_public_bytes(operator_key).verify(self.signature, self._signed_bytes())
-        except (InvalidSignature, ValueError):
+        if not is_valid_signature(operator_key, self.signature, self._signed_bytes()):
             raise abort(
                 AbortCode.BAD_SIGNATURE, "the roster of site keys is not signed by the roster key pinned at enrolment"
-            ) from None
+            )
         if self.federation != federation:
             raise abort(AbortCode.POLICY, f"the roster is for federation {self.federation!r}, expected {federation!r}")
         if self.version < at_least:

@@ -100,6 +100,15 @@ def sign(key: Ed25519PrivateKey, kind: Kind, sid: bytes, body: bytes) -> SignedM
     return SignedMessage(kind, sid, sender, body, key.sign(_signed_bytes(kind, sid, sender, body)))
 
 
+def is_valid_signature(public: bytes, signature: bytes, signed: bytes) -> bool:
+    """Return whether an Ed25519 signature is valid. It is not if the public key is malformed."""
+    try:
+        Ed25519PublicKey.from_public_bytes(public).verify(signature, signed)
+    except (InvalidSignature, ValueError):
+        return False
+    return True
+
+
 def verify(message: SignedMessage, public: bytes) -> None:
     """Check a message against its sender's Ed25519 key.
 
@@ -107,8 +116,6 @@ def verify(message: SignedMessage, public: bytes) -> None:
         SecureSumFailed: "bad-signature", blaming the sender.
     """
     signed = _signed_bytes(message.kind, message.sid, message.sender, message.body)
-    try:
-        Ed25519PublicKey.from_public_bytes(public).verify(message.signature, signed)
-    except (InvalidSignature, ValueError):
+    if not is_valid_signature(public, message.signature, signed):
         reason = f"the signature on the {message.kind.label} message of site {message.sender.hex()} is wrong"
-        raise abort(AbortCode.BAD_SIGNATURE, reason, [message.sender]) from None
+        raise abort(AbortCode.BAD_SIGNATURE, reason, [message.sender])
