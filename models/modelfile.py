@@ -548,7 +548,11 @@ def _build_table(tensors: Iterable[TensorSpec]) -> dict[str, Any]:
 
 def _encode_header(metadata: Mapping[str, str], tensors: Iterable[TensorSpec]) -> bytes:
     stated = {key: value for key, value in metadata.items() if value}
-    table = {"__metadata__": {**stated, "format": "pt"}, **_build_table(tensors)}
+    return encode_table({"__metadata__": {**stated, "format": "pt"}, **_build_table(tensors)})
+
+
+def encode_table(table: Mapping[str, object]) -> bytes:
+    """Return the header of a safetensors file with this table of tensors."""
     text = json.dumps(table, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return struct.pack("<Q", len(text)) + text

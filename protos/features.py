@@ -23,12 +23,6 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     return required
 
 
-def has_noise_units(settings: Plan | Assignment) -> bool:
-    """Return whether the sites upload their updates in units of their noise."""
-    algorithm = settings.algorithm
-    return algorithm is not None and algorithm.name == "auto-tune" and "units" in algorithm.options
-
-
 def mixes_by_agreement(plan: Plan) -> bool:
     """Return whether each site of a gossip run applies the rule "agreement" to the models that it receives."""
     if plan.gossip is None or plan.algorithm is None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import struct
 from pathlib import Path
 
 from ...core.files import atomic_write
-from ..modelfile import ADAPTED_KEY, NOT_PRIVATE, ModelFile, _read_blocks, _read_header
+from ..modelfile import ADAPTED_KEY, NOT_PRIVATE, ModelFile, _read_blocks, _read_header, encode_table
 from .checkpoint import is_foedus_model, open_checkpoint
 
 
@@ -25,10 +23,8 @@ def mark_folder(folder: Path) -> None:
     for path in list(folder.rglob("*.safetensors")):
         table, offset, size = _read_header(path)
         table.setdefault("__metadata__", {})[ADAPTED_KEY] = NOT_PRIVATE
-        text = json.dumps(table).encode()
-        text += b" " * (-len(text) % 8)
         with atomic_write(path) as file:
-            file.write(struct.pack("<Q", len(text)) + text)
+            file.write(encode_table(table))
             file.writelines(_read_blocks(path, offset, size - offset))
     for path in folder.glob("*.onnx"):
         import onnx

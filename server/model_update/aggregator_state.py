@@ -17,6 +17,7 @@ from ...aggregators.compute.rows import FLOAT_BYTES, MappedRows, Window
 from ...core.files import read_exactly
 from ...errors import Corrupt
 from ...models.layout import Layout
+from ...models.modelfile import encode_table
 from ..storage.blobs import HashedFile, WrittenFile, hashed_file
 from .update_file import UpdateFile
 
@@ -32,9 +33,7 @@ def rows_header(names: Iterable[str], layout: Layout) -> bytes:
     for index, name in enumerate(names):
         offsets = [index * row_bytes, (index + 1) * row_bytes]
         table[name] = {"dtype": "F32", "shape": [layout.num_trainable], "data_offsets": offsets}
-    text = json.dumps(table, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    return struct.pack("<Q", len(text)) + text
+    return encode_table(table)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,6 @@ Shape suffixes: D trainable values, S states, C the coordinates of one block.
 
 from __future__ import annotations
 
-import json
-import struct
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +17,7 @@ from ...aggregators.compute.columns import FileColumns
 from ...core.files import read_exactly
 from ...errors import Corrupt
 from ...models.layout import Layout
+from ...models.modelfile import encode_table
 from .optimizers import ServerOptimizer, States
 
 FLOAT_BYTES = 4
@@ -31,9 +30,7 @@ def state_header(optimizer: ServerOptimizer, layout: Layout) -> bytes:
         "__metadata__": {"foedus.layout_digest": layout.digest, "foedus.server_optimizer": optimizer.name},
         "states": {"dtype": "F32", "shape": shape, "data_offsets": [0, FLOAT_BYTES * shape[0] * shape[1]]},
     }
-    text = json.dumps(table, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    return struct.pack("<Q", len(text)) + text
+    return encode_table(table)
 
 
 def interleave_states(states: States) -> npt.NDArray[np.float32]:

@@ -117,18 +117,10 @@ class FedAdam:
 
 
 @dataclass(frozen=True, slots=True)
-class FedYogi:
+class FedYogi(FedAdam):
     """FedAdam with Yogi's second moment: v ← v − (1−β₂)Δ² sign(v − Δ²) (Reddi et al. 2021, algorithm 2)."""
 
     name: ClassVar[str] = "fedyogi"
-    learning_rate: float = 0.1
-    beta1: float = 0.9
-    beta2: float = 0.99
-    tau: float = 1e-3
-
-    @property
-    def initial_states(self) -> tuple[float, ...]:
-        return (0.0, self.tau**2)
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
         square_C = np.square(_to_float64(mean_C))
