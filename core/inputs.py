@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import os
 from pathlib import Path
@@ -14,10 +13,6 @@ MAX_TEXT_BYTES = 1 << 20
 MAX_EXPORT_BYTES = 256 << 20  # merge ledgers and saved --json output, which grow with the run
 
 _BLOCK_BYTES = 1 << 16
-_BYTE_ORDER_MARKS = (  # UTF-32 first: its little-endian mark starts with that of UTF-16
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
-)
 _SAVE_AS_TEXT = "check that this is the right file, and save it as plain text in UTF-8"
 
 
@@ -55,7 +50,7 @@ def read_text(
         ConfigError: as ``read_bytes``, or the file is binary or has another encoding.
     """
     content = read_bytes(path, max_bytes, missing=missing)
-    encoding = detect_encoding(content)
+    encoding = json.detect_encoding(content)  # from the byte order mark, or the zero bytes of ASCII characters
     text = content.decode(encoding, "replace")
     if "\0" in text:
         raise ConfigError(f"{path} is not a text file", hint=_SAVE_AS_TEXT)
@@ -63,11 +58,9 @@ def read_text(
         try:
             content.decode(encoding)
         except UnicodeDecodeError as error:
-            line = content.count(b"\n", 0, error.start) + 1
-            raise ConfigError(
-                f"{path} is not {encoding.upper()} text: line {line} has the byte 0x{content[error.start]:02x}",
-                hint=_SAVE_AS_TEXT,
-            ) from None
+            line, byte = error.object.count(b"\n", 0, error.start) + 1, error.object[error.start]
+            cause = f"{path} is not {error.encoding.upper()} text: line {line} has the byte 0x{byte:02x}"
+            raise ConfigError(cause, hint=_SAVE_AS_TEXT) from None
     return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -95,17 +88,3 @@ def read_json(path: Path) -> Any:
         raise ConfigError(f"{path} is nested too deeply") from None
     except ValueError as error:
         raise ConfigError(f"{path} is not JSON: {error}", hint="save the command's --json output unedited") from None
-
-
-def detect_encoding(content: bytes) -> str:
-    """Return the Unicode encoding that the first bytes of a text show; "utf-8" if they show none."""
-    for marks, encoding in _BYTE_ORDER_MARKS:
-        if content.startswith(marks):
-            return encoding
-    # Without a mark, UTF-16 shows as ASCII characters that alternate with zero bytes.
-    even, odd = content[0:8:2], content[1:8:2]
-    if odd and all(even) and not any(odd):
-        return "utf-16-le"
-    if odd and all(odd) and not any(even):
-        return "utf-16-be"
-    return "utf-8"

@@ -73,6 +73,13 @@ def test_unicode_encodings(tmp_path, encoding, newline):
     assert load(Plan, tmp_path / "plan") == Plan.model_validate(tomllib.loads(PLAN))
 
 
+@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf"])
+def test_a_code_page_is_not_guessed(tmp_path, mark):
+    (tmp_path / "plan").write_bytes(mark + PLAN.encode("cp1252"))
+    with pytest.raises(ConfigError, match="is not UTF-8 text: line 4 has the byte 0xf6"):
+        load(Plan, tmp_path / "plan")
+
+
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
