@@ -57,8 +57,8 @@ def render_svg(axes: Axes, title: str) -> str:
     text, metadata = io.StringIO(), dict.fromkeys(("Creator", "Date", "Format", "Type"))
     axes.figure.figure.savefig(text, format="svg", bbox_inches="tight", pad_inches=0.15, metadata=metadata)
     document = minidom.parseString(text.getvalue())  # noqa: S318 - Matplotlib has escaped all text
-    (svg,), (sheet,) = map(document.getElementsByTagName, ("svg", "style"))
-    sheet.parentNode.removeChild(sheet)
+    svg, definitions, sheet = (document.getElementsByTagName(tag)[0] for tag in ("svg", "defs", "style"))
+    definitions.removeChild(sheet)
     for element in svg.getElementsByTagName("*"):
         for name, _, value in (rule.partition(": ") for rule in element.getAttribute("style").split("; ") if rule):
             element.setAttribute(name, value)
