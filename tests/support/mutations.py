@@ -2052,7 +2052,7 @@ MUTATIONS = {
     ),
     "retired-run-resumes": Mutation("require_not_retired", "test_a_finished_run_stays_finished_and_cannot_go_on"),
     "client-of-another-version": Mutation(
-        "operations._require_version", "test_a_client_of_another_version_can_neither_submit_nor_change_a_plan"
+        "results._require_version", "test_a_client_of_another_version_can_neither_submit_nor_change_a_plan"
     ),
     "site-follows-another-version": Mutation(
         "ServerConnection._check_version",
