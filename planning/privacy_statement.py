@@ -33,14 +33,11 @@ def describe_planned_site_level(plan: Mapping[str, Any]) -> str:
 
 
 def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
-    """Describe the planned DP until a site reports its privacy ledger. State no ε if evaluation has no noise."""
+    """Describe the planned DP until a site reports its privacy ledger."""
     training = plan["privacy"] if plan["privacy"] and plan["privacy"]["unit"] == "example" else None
     evaluates, held_out = plan["evaluation"]["every"], plan["evaluation"].get("privacy")
     targets = []
-    if training and evaluates and not held_out:
-        exposed = "which leaves every evaluated record unprotected, except at sites whose budget forbids that"
-        targets.append(f"DP-SGD with exact evaluation, {exposed}")
-    elif training and training["target_epsilon"] is None:
+    if training and training["target_epsilon"] is None:
         noise = f"noise_multiplier {training['noise_multiplier']:g} at clip_norm {training['clip_norm']:g}"
         targets.append(f"DP-SGD with {noise} in every round")
     elif training:
@@ -54,6 +51,10 @@ def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
         targets[-1] += f" (with shared noise, {trust}; {SEVERAL_SITES})"
     if evaluates and held_out:
         targets.append("private evaluation")
+    elif evaluates and training:
+        targets.append(
+            "evaluation with noise, except at a site that turns it off and so leaves those records unprotected"
+        )
     if not targets:
         return ""
     unit = "person at sites whose task names one, and otherwise the example"

@@ -14,6 +14,7 @@ from ...metrics.labels import describe_pooling
 from ...protos.v1 import operations_pb2 as pb
 from ...server.api.messages import MAX_CURVES, MAX_ROUNDS, RunProgress, SiteTotals, SiteWork
 from ...server.api.privacy import describe_privacy, read_guarantees
+from ...server.api.skill import format_interval, get_performance
 from ...server.storage.records import EXCLUDED
 from ...web.axes import fit_axis
 from . import charts
@@ -60,6 +61,8 @@ async def _build_overview(source: Source, progress: RunProgress, plan: Values, p
     evaluated = charts.collect_metric(curves, metric)
     recent = [point for point in curves.points if point.finished_unix_seconds][-20:]
     durations = sorted(point.finished_unix_seconds - point.started_unix_seconds for point in recent)
+    pooled = json.loads(curves.pooled_json or "null")
+    interval = get_performance({"pooled": pooled}).get("metrics", {}).get(metric)
     return _describe_privacy(progress, plan, curves, totals) | {
         "metric": metric,
         "metrics": curves.metrics,
@@ -67,7 +70,8 @@ async def _build_overview(source: Source, progress: RunProgress, plan: Values, p
         "is_noisy": is_noisy(plan, curves),
         "noisy": collect_noisy(curves, metric).get(max(evaluated, default=0)),
         "chart": charts.specify_metric(curves, metric, is_noisy=is_noisy(plan, curves)),
-        "pooled": json.loads(curves.pooled_json or "null"),
+        "pooled": pooled,
+        "pooled_latest": format_interval(interval) if interval else "",
         "stride": curves.stride,
         "round_seconds": durations[len(durations) // 2] if durations else None,
         "timeline": lay_out(number, work, progress, started),

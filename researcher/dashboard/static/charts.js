@@ -55,7 +55,7 @@ function makeOptions(spec, width) {
     height: HEIGHT,
     padding: [8, 16, 0, 0],
     scales: {
-      x: { time: false, range: ({ data: [rounds] }, min, max) => (rounds.length > 1 ? [min, max] : [0, rounds[0]]) },
+      x: { time: false },
       y: { range: (_plot, min, max) => fitRange(spec.fromZero ? 0 : min, max) },
     },
     axes: [
@@ -109,16 +109,21 @@ function create(element) {
 function draw(element, chart) {
   const spec = JSON.parse(element.dataset.chart);
   const shape = JSON.stringify([spec.label, spec.series.map(({ label }) => label)]);
-  if (chart.shape === shape) {
+  const hasLine = spec.series.some(({ values }) => values.filter((value) => value !== null).length > 1);
+  chart.holder.hidden = !hasLine;
+  if (!hasLine) {
+    if (!chart.spec || chart.shape) chart.details.open = true; // single points are only listed
+  } else if (chart.shape === shape) {
     const [{ min, max }, rounds] = [chart.plot.scales.x, chart.spec.rounds];
     const zoomed = min > rounds[0] || max < rounds.at(-1);
     chart.plot.setData(toData(spec), !zoomed);
     if (zoomed) chart.plot.redraw();
   } else {
     chart.plot?.destroy();
+    if (chart.shape === false) chart.details.open = false;
     chart.plot = new uPlot(makeOptions(spec, element.clientWidth), toData(spec), chart.holder);
   }
-  Object.assign(chart, { spec, shape, text: element.dataset.chart });
+  Object.assign(chart, { spec, shape: hasLine && shape, text: element.dataset.chart });
   chart.holder.ariaLabel = `Chart of ${spec.label} by round. A table follows.`;
   chart.region.ariaLabel = `${spec.label} by round`;
   fillTable(chart);

@@ -33,8 +33,8 @@ def are_all_private(codes: Collection[str]) -> bool:
 def describe_default(sites: Collection[str]) -> Notice:
     """State that the run's metrics are private although the plan does not ask for that."""
     text = (
-        f"The evaluation metrics include noise for differential privacy, because the privacy budget forbids exact ones "
-        f"at {abridge(sorted(sites))}. To choose the metrics, their bounds and ε, add [evaluation.privacy]."
+        f"The evaluation metrics include noise for differential privacy, as required at {abridge(sorted(sites))}. "
+        "To choose the metrics, their bounds and ε, add [evaluation.privacy]."
     )
     return Notice(ALL_PRIVATE, text, "info")
 

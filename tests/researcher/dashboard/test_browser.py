@@ -98,8 +98,9 @@ async def test_a_live_run_is_followed_through_a_server_restart(tmp_path):
             await expect(page.locator("#status")).to_contain_text("Round 1: waiting for berlin (training)")
             await expect(page.locator("#timeline rect.train")).to_be_visible()
             await site.upload(assignment, update_bytes(1), metrics={"loss": 0.25})
-            await page.get_by_text("Show as a table").press("Enter")
             await expect(page.locator(".chart details tbody")).to_have_text("10.25")
+            await expect(page.locator("canvas")).to_have_count(0)  # one point is only listed
+            await page.get_by_text("Show as a table").focus()
         await expect(page.get_by_role("status")).to_have_text("Reconnecting")
         await expect(page.get_by_role("alert")).to_contain_text("Not up to date")
         async with loopback(tmp_path) as local:
@@ -153,3 +154,20 @@ async def test_keyboard_dark_mode_and_a_narrow_screen(tmp_path):
         await page.get_by_role("link", name="Overview").press("Enter")
         await expect(page.locator("#timeline")).to_be_visible()
         assert await page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+async def test_the_list_of_runs_fits_a_laptop_in_spite_of_a_long_objection(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard, open_page() as page:
+        store_run(local, 20, ["a", "b"], submitter="ada")
+        wanted = plan(name="heart-disease-readmission", rounds=30, training={"steps": 3, "learning_rate": 0.25})
+        run = store_run(local, 2, ["a", "b"], wanted=wanted, submitter="ada")
+        reason = f"on hold because of west (study declined: {'The ethics committee has not voted. ' * 13})"
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE runs SET state = 'running', reason = ? WHERE id = ?", (reason, run))
+        await page.goto(dashboard.link)
+        row = page.locator(".runs tbody tr").first
+        await expect(row.locator(".badge")).to_contain_text("on hold")
+        await expect(page.locator("canvas")).to_be_visible()
+        await page.screenshot(path=tmp_path / "runs.png")
+        assert (await row.bounding_box())["height"] < 160
+        assert await page.locator(".scroll:has(.runs)").evaluate("table => table.scrollWidth <= table.clientWidth")

@@ -88,22 +88,47 @@ async def test_noise_is_marked_rounded_and_kept_within_the_range(tmp_path, has_e
 
 
 @pytest.mark.parametrize(
-    ("reason", "whom"),
+    ("reason", "state"),
     [
-        ("waiting for a, st-b (approval pending); c (declined); to go on without c, use 'x'", " for a, st-b, c"),
-        ("the committee needs 4 candidates, and 3 can serve: start west (not connected)", " for west"),
-        ("waiting for a, b to reconnect, for up to 60 s", " for a, b"),
-        ("waiting for 4 sites with task 'toy', 2 connected", ""),
+        ("waiting for a, st-b (approval pending); on hold because of c (study declined)", "waiting for a, st-b"),
+        ("on hold because of c (study declined: waiting for a (lawyer)); to go on without c, use 'x'", "on hold"),
+        ("waiting for committee candidates c (has withdrawn from the study) in round 2", "on hold"),
+        ("the committee needs 4 candidates, and 3 can serve: start west (not connected)", "waiting for west"),
+        ("waiting for a, b to reconnect, for up to 60 s", "waiting for a, b"),
+        ("waiting for 4 sites with task 'toy', 2 connected", "waiting"),
     ],
 )
-async def test_a_waiting_run_says_for_whom_and_since_when(tmp_path, reason, whom):
+async def test_a_waiting_run_says_for_whom_and_since_when(tmp_path, reason, state):
     async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
         run = store_run(local, 2, ["a"])
         with local.fed.runs.store.transaction("a test") as db:
             db.execute("UPDATE runs SET state = 'running', reason = ?, created = 1", (reason,))
         for route in ("runs", f"runs/{run}/overview"):
             badge = re.search('<span class="badge warn long">(.*?)<', await dashboard.view(route))[1]
-            assert badge == f"waiting{whom}, no progress since {format_time(START + 30)}"
+            assert badge == f"{state}, no progress since {format_time(START + 30)}"
+
+
+async def test_the_verdict_and_the_tile_beside_it_have_one_final_loss(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 2, ["a", "b"], metric="loss")
+        pooled = {"metrics": [], "performance": {"metrics": {"loss": {"value": 0.21, "low": 0.17, "high": 0.26}}}}
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE rounds SET evaluation_metrics = ? WHERE number = 1", (json.dumps({"loss": 0.7}),))
+            values = json.dumps({"loss": 0.231}), json.dumps(pooled)
+            db.execute("UPDATE rounds SET evaluation_metrics = ?, pooled = ? WHERE number = 2", values)
+        overview = await dashboard.read(f"runs/{run}/overview")
+    assert "→ 0.21 (0.17 to 0.26)" in overview
+    assert "Final loss 0.21 95% interval: 0.17 to 0.26." in overview
+    assert "0.231" not in overview
+
+
+async def test_a_private_run_that_has_yet_to_start_mentions_no_exact_metrics(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = await local.submit(plan(privacy={"unit": "example", "target_epsilon": 8.0}, evaluation={"every": 1}))
+        for tab in ("overview", "privacy"):
+            text = await dashboard.read(f"runs/{run}/{tab}")
+            assert "DP-SGD with ε = 8" in text
+            assert not re.search("exact (evaluation|metrics)|metrics are exact", text)
 
 
 async def test_a_finished_run_opens_with_its_curves(tmp_path):
