@@ -1745,6 +1745,15 @@ MUTATIONS = {
         "history.find_approved(run)",
         "latest",
     ),
+    "withdrawn-member-serves": Mutation(
+        "StudyGate.admit_service", "test_a_withdrawn_site_refuses_a_server_that_calls_it_anyway"
+    ),
+    "outdated-approval-recorded": Mutation(
+        "decisions.approve_study",
+        "test_a_decision_on_an_outdated_state_changes_nothing",
+        "study.revision if revision is None else revision",
+        "study.revision",
+    ),
     "budget-per-charge": Mutation(
         "DatasetSettings.require",
         "test_the_budget_is_of_all_runs_together_and_each_dataset_has_its_own",
