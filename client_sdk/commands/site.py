@@ -533,7 +533,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
     from ...core.configuration import load
     from ..config import SiteConfig
     from ..policy import Policy
-    from ..policy.ledger.balance import describe_exact_queries, summarise_dataset
+    from ..policy.ledger.balance import compute_spent, count_exact_queries, describe_exact_queries, find_budget_unit
     from ..rounds.budget import open_ledger
 
     try:
@@ -542,12 +542,13 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
             return [], []
         entries = open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
         dataset = policy.dataset_of("")
-        statement = summarise_dataset(entries, dataset, policy.limits_of(dataset))
+        totals, limits = entries.list_totals(dataset), policy.limits_of(dataset)
+        spent, unit = compute_spent(totals, limits), find_budget_unit(totals, limits)
     except FoedusError as error:
         return [], [f"tables: unknown, because {error}"]
-    spent, limit = statement.price.epsilon, statement.max_epsilon
-    budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit, "unit": statement.unit}
-    budget["num_exact_queries"] = statement.num_exact_queries
+    limit, num_exact = limits.max_epsilon, count_exact_queries(entries, dataset)
+    budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit, "unit": unit}
+    budget["num_exact_queries"] = num_exact
     tables = [
         {"name": name, "columns": entry.columns, "file_exists": (home.path / entry.path).is_file()} | budget
         for name, entry in policy.data.tables.items()
@@ -557,7 +558,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
         for table, (name, entry) in zip(tables, policy.data.tables.items(), strict=True)
     ]
     total = "no limit" if limit is None else f"a budget of {limit:g}"
-    lines.append(f"spent by the site: ε = {spent:.4g} per {statement.unit}, with {total}")
-    if statement.num_exact_queries:
-        lines.append(describe_exact_queries(statement.num_exact_queries))
+    lines.append(f"spent by the site: ε = {spent:.4g} per {unit}, with {total}")
+    if num_exact:
+        lines.append(describe_exact_queries(num_exact))
     return tables, lines

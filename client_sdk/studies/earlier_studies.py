@@ -12,10 +12,11 @@ from .conflicts import SiteFiles
 from .history import History
 
 SHARED_BUDGET = "which shared this budget"
+MAX_NAMED = 10
 
 
 def describe_earlier(files: SiteFiles, histories: Mapping[str, History], study: str, dataset: str) -> Iterator[str]:
-    """Name the other studies of a dataset, and what foedus could not check when that dataset was declared."""
+    """Name the latest other studies of a dataset, and what foedus could not check when that dataset was declared."""
     budgets: list[NewBudget] = []
     try:
         budgets = NewBudgets(files.home.path / files.ledger.folder).read()
@@ -28,7 +29,8 @@ def describe_earlier(files: SiteFiles, histories: Mapping[str, History], study: 
             name = history.proposals[-1].name if history.proposals else ""
             names[f"{history.id} {name}".rstrip()] = None
     if names:
-        yield f"{', '.join(names)}, {SHARED_BUDGET}"
+        omitted = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""
+        yield f"{', '.join(list(names)[-MAX_NAMED:])}{omitted}, {SHARED_BUDGET}"
     for one in budgets:
         if one.dataset == dataset and one.unchecked:
             confirmed = f"{one.user} confirmed at {format_time(one.unix_seconds)} that the patients are new"

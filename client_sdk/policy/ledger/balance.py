@@ -16,6 +16,7 @@ from itertools import product
 from ....core.rounding import round_up
 from ....errors import BudgetExhausted
 from ....privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
+from ....privacy.accounting.adjacency import list_samples
 from ....privacy.accounting.calibration import rounds_left
 from ....privacy.events import Event, NoiselessRelease
 from ....privacy.guarantee import Guarantee, Unit
@@ -197,6 +198,11 @@ def compute_loss(uses: Sequence[Use], limits: DatasetSettings) -> PrivacyLoss:
     return max((compute_privacy_loss(events, limits.delta) for events in histories), key=lambda one: one.epsilon)
 
 
+def is_unbounded(uses: Sequence[Use], limits: DatasetSettings) -> bool:
+    """Return whether a release without noise makes ``compute_spent`` infinite, without composing the other events."""
+    return any(NoiselessRelease() in list_samples(list_events(group)) for group in _group_counted(uses, limits))
+
+
 def _group_counted(uses: Sequence[Use], limits: DatasetSettings) -> list[list[Use]]:
     groups = partition_uses(convert_uses(uses, find_budget_unit(uses, limits)), limits)
     return [list(filter(limits.counts, group)) for group in groups]
@@ -255,6 +261,11 @@ class DatasetStatement:
         return f"{self.dataset}: {self.guarantee}\n  spent: {spent}{metrics}{sent}\n  budget: {budget}{left}{runs}"
 
 
+def count_exact_queries(entries: Entries, dataset: str) -> int:
+    """Return the number of queries whose exact analyses have read a dataset."""
+    return len({(use.federation, use.run) for use in list_uses(entries, dataset) if use.exact_method})
+
+
 def describe_exact_queries(count: int) -> str:
     """Say that exact analyses have left the site."""
     queries = "1 query" if count == 1 else f"{count} queries"
@@ -280,7 +291,7 @@ def summarise_dataset(entries: Entries, dataset: str, limits: DatasetSettings) -
         rounds_left=min(left, default=None),
         num_charges=len(charges),
         num_not_counted=sum(not limits.counts(use) and not use.exact_method for use in uses),
-        num_exact_queries=len({(use.federation, use.run) for use in uses if use.exact_method}),
+        num_exact_queries=count_exact_queries(entries, dataset),
         last_unix_seconds=charges[-1].unix_seconds if charges else 0.0,
         activations=dict(Counter(one.use.activations for one in charges if one.use.activations).items()),
     )

@@ -143,7 +143,7 @@ FAULTS = ("flipped", "torn", "swapped", "relabelled", "old totals", "forked ledg
 def test_no_state_of_the_totals_changes_an_epsilon(tmp_path, monkeypatch, fault):
     draw, backups = random.Random(fault), []
     home = Home(tmp_path / "home", [])
-    for number, count in enumerate((6, draw.randint(1, 3), draw.randint(1, 3))):
+    for number, count in enumerate((6, draw.randint(3, 4), draw.randint(3, 4))):
         add_studies(draw.choice([home, Home(home.path, [])]), draw, count)  # perhaps by another process
         before = compute_total(home, monkeypatch)
         backups.append(home.copy(f"backup{number}"))
