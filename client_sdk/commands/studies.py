@@ -18,8 +18,7 @@ from .options import home_option
 
 if TYPE_CHECKING:
     from ..storage.home import SiteHome
-    from ..studies.overview import Study
-    from ..studies.state import State
+    from ..studies.overview import Study, StudyReader
 
 MAX_STEPS_SHOWN = 10
 _reason_option = click.option("--reason", default="", help="An explanation, which is sent to the server.")
@@ -65,7 +64,8 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
     """Show a study and everything that has left the site for it."""
     from ..studies.risks import list_defences_off
 
-    site_home, found = _find(home, study)
+    reader = _open_studies(home)
+    site_home, found = reader.home, _review(reader, study)
     shown = found.disclosures[-MAX_STEPS_SHOWN:] if found.has_analyses and not with_all else found.disclosures
     rows = [
         (format_time(one.unix_seconds), one.round, one.kind, one.recipient, one.num_bytes or "-", one.sha256 or "-")
@@ -118,7 +118,8 @@ def approve(
     from ..studies.decisions import approve_study, choose_epsilon, require_affordable
     from ..studies.display import format_decision, format_epsilon
 
-    site_home, found = _find(home, study)
+    reader = _open_studies(home)
+    site_home, found = reader.home, _review(reader, study)
     require_affordable(found)
     with divert_output():
         compare_again(site_home, found.id, found.task)
@@ -126,7 +127,7 @@ def approve(
         announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
         with divert_output():
             require_sound_records(site_home, found)
-        found = _find(home, found.id)[1]
+        found = _review(reader, found.id)
     revision = None
     if digest is None:
         share = choose_epsilon(found, epsilon)
@@ -147,6 +148,7 @@ def approve(
         accept_exposure=accept_exposure,
         accept_columns=accept_columns,
         revision=revision,
+        reader=reader,
     )
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
@@ -161,7 +163,8 @@ def decline(study: str, reason: str, home: Path, as_json: bool) -> None:
     from ..studies.decisions import decline_study
     from ..studies.display import format_decision
 
-    site_home, found = _find(home, study)
+    reader = _open_studies(home)
+    site_home, found = reader.home, reader.find(study)
     decision = decline_study(site_home, found.id, reason)
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
@@ -176,16 +179,23 @@ def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
     from ..studies.decisions import withdraw_study
     from ..studies.display import format_decision
 
-    site_home, found = _find(home, study, prefer="running")
+    reader = _open_studies(home)
+    site_home, found = reader.home, reader.find(study, prefer="running")
     decision = withdraw_study(site_home, found.id, reason)
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
 
-def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:
+def _open_studies(home: Path) -> StudyReader:
     from ..storage.home import SiteHome
-    from ..studies.overview import find_study, review_studies
+    from ..studies.overview import StudyReader
 
-    return SiteHome(home), find_study(review_studies(SiteHome(home)), key, prefer)
+    return StudyReader(SiteHome(home))
+
+
+def _review(reader: StudyReader, key: str) -> Study:
+    from ..studies.overview import add_findings
+
+    return add_findings(reader.home, [reader.find(key)])[0]
 
 
 def _format_study(home: SiteHome, study: Study) -> list[str]:

@@ -261,9 +261,10 @@ def _resolve_stored(home: SiteHome, folder: Path, key: str) -> str:
     stored = [path.name for path in folder.glob("*")]
     if not stored or any(id.startswith(key) for id in stored):
         return key
-    from ..studies.overview import list_studies  # slow to import
+    from ..studies.overview import StudyReader, may_match  # slow to import
 
-    names = {id: study.name for study in list_studies(home) for id in study.runs}
+    named = StudyReader(home).describe(partial(may_match, key))
+    names = {id: study.name for study in named for id in study.runs}
     if key not in map(names.get, stored):
         return key
     return resolve_name(key, names)

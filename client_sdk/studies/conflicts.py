@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ...core.review_rules import TASK_CRASHED
@@ -12,8 +11,8 @@ from ..config import LedgerSettings
 from ..policy import Policy
 from ..policy.history import read_model_uses
 from ..policy.ledger.balance import Share, is_disjoint
-from ..policy.ledger.entries import Entry
 from ..policy.ledger.forecast import read_budget
+from ..policy.ledger.index import Entries
 from ..policy.site_ledger import open_ledger
 from ..storage.home import SiteHome
 from .cost import GROWTH_MARGIN
@@ -50,7 +49,7 @@ class SiteFiles:
     federation: str
     ledger: LedgerSettings
     policy: Policy
-    entries: Sequence[Entry]
+    entries: Entries
 
 
 def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan: Plan) -> Outlook:

@@ -179,7 +179,7 @@ def review_cost(work: RunWork, budget: BudgetState, *, evaluates: bool, private_
 def _set_scope(work: RunWork, budget: BudgetState, objection: Objection) -> Objection:
     """Decline only the evaluation, unless a run that has yet to start needs an approval for overlapping records."""
     needs_approval = objection.remedy == "approval" and work.plan.evaluation.privacy is not None
-    has_started = any(use.run == work.use.run for use in budget.spent)
+    has_started = any(use.run == work.use.run for use in budget.own)
     if needs_approval and work.plan.trains and not has_started and not is_disjoint([work.use], budget.limits):
         return replace(objection, reason=f"held-out records may also be training records, so {objection.reason}")
     return replace(objection, scope="evaluation")

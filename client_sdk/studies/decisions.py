@@ -25,7 +25,7 @@ from ..storage.home import SiteHome
 from .cost import GROWTH_MARGIN
 from .entries import Decision, Verdict
 from .history import History
-from .overview import Study, find_study, list_studies
+from .overview import Study, StudyReader
 from .record import StudyRecord
 from .server_seat import SERVER_SEAT
 
@@ -41,6 +41,7 @@ def approve_study(
     accept_exposure: bool = False,
     accept_columns: bool = False,
     revision: str | None = None,
+    reader: StudyReader | None = None,
 ) -> Decision:
     """Approve the version of a study that the administrator has seen. A later approval replaces this one.
 
@@ -49,8 +50,10 @@ def approve_study(
         epsilon: The ε that the study may spend, apart from exact metrics. The default is ``Study.noisy_epsilon``.
         accept_exposure: Consent to ``Study.exposures``. A study that has any cannot be approved without it.
         accept_columns: Accept columns that differed grossly from the model's scale in the latest comparison.
+        reader: The one that has shown the study, so that the site's files are not read again.
     """
-    study = find_study(list_studies(home), id)
+    reader = reader or StudyReader(home)
+    study = reader.find(id)
     if study.retired:
         raise ConfigError(study.retired, hint="the researcher must submit a new study")
     if not study.sha256:
@@ -72,7 +75,7 @@ def approve_study(
             f"study {study.id} exposes the site's update at ε = {share or math.inf:.3g}, which exceeds dp_sgd_epsilon",
             hint="approve less with --epsilon, or raise that key under [secure] and [committee] in policy.toml",
         )
-    record = StudyRecord(home)
+    record = reader.record
     with record.held() as histories:
         history = histories.by_id[study.id]
         decision = replace(_draft(history, "approved"), epsilon=share, exposures=" ".join(study.exposures))

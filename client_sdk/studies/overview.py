@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 import math
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache
+from functools import partial
 from itertools import pairwise
 from typing import Any, Literal, TypeAlias
 
@@ -29,9 +29,11 @@ from ..config import SiteConfig
 from ..config.data_rules import DataNotes
 from ..policy import Policy
 from ..policy.code_approval import load_policy
-from ..policy.ledger.balance import compute_spent, is_disjoint, list_uses
+from ..policy.ledger.balance import compute_spent, is_disjoint, is_unbounded, list_uses
 from ..policy.ledger.entries import Charge, Released
+from ..policy.ledger.index import Entries
 from ..policy.ledger.settings import DatasetSettings
+from ..policy.ledger.totals import RunningTotals
 from ..policy.site_ledger import open_ledger
 from ..storage.columns import ColumnRecord, ColumnStore
 from ..storage.home import SiteHome
@@ -288,24 +290,57 @@ class Budget:
         return self.points[-1].epsilon if self.points else 0.0
 
 
+class StudyReader:
+    """A site's studies. It reads the record and the ledger once, and after that only their new entries."""
+
+    def __init__(self, home: SiteHome) -> None:
+        self.home, self._config = home, load(SiteConfig, home.config)
+        self._ledger = open_ledger(home, self._config.ledger)
+        self.record = StudyRecord(home)
+
+    def describe(self, select: Callable[[History], bool] = lambda _: True) -> list[Study]:
+        """Return some studies, oldest first, including those that only the ledger has. Each has its ε computed."""
+        home, config, policy = self.home, self._config, load_policy(self.home, keep_copies=False)
+        files = SiteFiles(home, config.federation, config.ledger, policy, self._ledger.chain.entries())
+        histories = _gather_histories(self.record, files.entries)
+        unique = {history.id: history for history in histories.values()}
+        studies, connection = [], describe_connection(home)
+        for history in filter(select, unique.values()):
+            entries = files.entries.list_run_entries(history.outcomes)
+            study = _summarise(history, entries, files, awaits_consent(history, unique.values()), connection)
+            if study.is_open or (study.actions == ("approve",) and not study.outcome):
+                earlier = describe_earlier(files, histories, history.id, study.dataset)
+                study = replace(study, earlier_studies=tuple(earlier))
+            studies.append(study)
+        return sorted(studies, key=lambda study: study.unix_seconds)
+
+    def find(self, key: str, prefer: Literal["waiting", "running"] = "waiting") -> Study:
+        """Return what ``find_study`` chooses among all studies, without describing those that it cannot choose."""
+
+        def may_be_open(history: History) -> bool:
+            return not history.is_done or any(one.cohort for one in history.proposals)
+
+        found = self.describe(lambda history: key in history.outcomes)
+        if not found:
+            recent = self.describe(lambda history: may_match(key, history) and may_be_open(history))
+            found = [study for study in recent if study.is_open and _has_key(study, key)] or self.describe(
+                partial(may_match, key)
+            )
+        return find_study(found, key, prefer)
+
+
 def list_studies(home: SiteHome) -> list[Study]:
-    """Return all studies, oldest first, including those that only the ledger has. This can take seconds."""
-    config, policy = load(SiteConfig, home.config), load_policy(home, keep_copies=False)
-    files = SiteFiles(home, config.federation, config.ledger, policy, open_ledger(home, config.ledger).chain.entries())
-    entries = [one for one in files.entries if isinstance(one, LedgerEntry)]
-    histories = _gather_histories(home, entries)
-    by_study: dict[str, list[LedgerEntry]] = {history.id: [] for history in histories.values()}
-    for entry in entries:
-        by_study[histories[entry.use.run if isinstance(entry, Charge) else entry.run].id].append(entry)
-    unique = {history.id: history for history in histories.values()}
-    studies, connection = [], describe_connection(home)
-    for id, history in unique.items():
-        study = _summarise(history, by_study[id], files, awaits_consent(history, unique.values()), connection)
-        if study.is_open or (study.actions == ("approve",) and not study.outcome):
-            earlier = describe_earlier(files, histories, id, study.dataset)
-            study = replace(study, earlier_studies=tuple(earlier))
-        studies.append(study)
-    return sorted(studies, key=lambda study: study.unix_seconds)
+    """Return all studies, oldest first. This can take seconds; ``StudyReader`` finds a single one."""
+    return StudyReader(home).describe()
+
+
+def may_match(key: str, history: History) -> bool:
+    """Return whether a study has ever had this name, or has a run or query whose ID starts with it."""
+    return any(one.name == key for one in history.proposals) or any(run.startswith(key) for run in history.outcomes)
+
+
+def _has_key(study: Study, key: str) -> bool:
+    return study.name == key or any(run.startswith(key) for run in study.runs)
 
 
 def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") -> Study:
@@ -317,7 +352,7 @@ def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") ->
         NotFound: There is none, or several.
     """
     found = [study for study in studies if key in study.runs]
-    found = found or [one for one in studies if one.name == key or any(run.startswith(key) for run in one.runs)]
+    found = found or [study for study in studies if _has_key(study, key)]
     for states in (("running", "blocked") if prefer == "running" else (prefer,), ("waiting",), OPEN):
         if chosen := [study for study in found if study.state in states]:
             found = chosen
@@ -332,39 +367,37 @@ def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") ->
 def list_budgets(home: SiteHome) -> list[Budget]:
     """Return the budget of each dataset that has one or has been used. This can take seconds."""
     policy, ledger = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger)
-    entries = [one for one in ledger.chain.entries() if isinstance(one, LedgerEntry)]
-    histories = _gather_histories(home, entries)
+    entries = ledger.chain.entries()
+    histories = _gather_histories(StudyRecord(home), entries)
     charges = [one for one in entries if isinstance(one, Charge)]
     limited = {dataset for dataset in policy.list_datasets() if policy.limits_of(dataset).limited}
     budgets = []
     for dataset in sorted(limited | {one.use.dataset for one in charges}):
         limits, own = policy.limits_of(dataset), [one for one in charges if one.use.dataset == dataset]
         exact = dict.fromkeys(histories[one.use.run].id for one in own if one.use.exact_method)
-        points = _trace_total([one for one in own if not one.use.exact_method], limits, histories)
+        counted = [one for one in own if not one.use.exact_method]
+        points = _trace_total(counted, compute_spent(entries.list_totals(dataset), limits), limits, histories)
         budgets.append(Budget(dataset, limits.max_epsilon, limits.delta, points, tuple(exact)))
     return budgets
 
 
 def _trace_total(
-    charges: Sequence[Charge], limits: DatasetSettings, histories: dict[str, History]
+    charges: Sequence[Charge], spent: float, limits: DatasetSettings, histories: dict[str, History]
 ) -> tuple[BudgetPoint, ...]:
     """Return a dataset's total over time. A step of several charges counts in full from the first of them."""
     uses = [one.use for one in charges]
-
-    @cache
-    def total(count: int) -> float:
-        return compute_spent(uses[:count], limits)
-
     num_bounded, stride = len(uses), 1
-    if math.isinf(total(len(uses))):
-        num_bounded = bisect_left(range(len(uses)), True, key=lambda index: math.isinf(total(index + 1)))
+    if math.isinf(spent):
+        num_bounded = bisect_left(range(len(uses)), True, key=lambda index: is_unbounded(uses[: index + 1], limits))
     while num_bounded > MAX_POINTS * stride:  # by doubling, so that a new charge leaves the cached totals valid
         stride *= 2
-    bounds = sorted({*range(0, num_bounded, stride), num_bounded, len(uses)})
-    return tuple(
-        BudgetPoint(charges[first].unix_seconds, total(end), histories[uses[first].run].id)
-        for first, end in pairwise(bounds)
-    )
+    totals, points = RunningTotals(), []
+    for first, end in pairwise(sorted({*range(0, num_bounded, stride), num_bounded, len(uses)})):
+        for position in range(first, end):
+            totals.add(position, uses[position])
+        total = spent if end == len(uses) else compute_spent([use for _, use in totals.list_placed()], limits)
+        points.append(BudgetPoint(charges[first].unix_seconds, total, histories[uses[first].run].id))
+    return tuple(points)
 
 
 def list_other_messages(home: SiteHome) -> tuple[SentMessages, ...]:
@@ -390,12 +423,11 @@ def read_record_sha256(home: SiteHome) -> str:
         return record.sha256
 
 
-def _gather_histories(home: SiteHome, entries: Sequence[LedgerEntry]) -> dict[str, History]:
+def _gather_histories(record: StudyRecord, entries: Entries) -> dict[str, History]:
     """Return the study of each run and query. One that only the ledger has is a study of its own."""
-    with StudyRecord(home).read() as histories:
+    with record.read() as histories:
         by_run = dict(histories.by_run)
-    for entry in entries:
-        run = entry.use.run if isinstance(entry, Charge) else entry.run
+    for run in entries.list_runs():
         if run not in by_run:
             by_run[run] = History(run, outcomes={run: ""})
     return by_run
@@ -646,7 +678,7 @@ def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms
     held = open_ledger(files.home, files.ledger).find_reservation(files.federation, latest.run)
     is_approved = history.get_consent(needs_approval=files.policy.approve_studies) == "approved"
     has_begun = held is not None or any(one.run == latest.run for one in study.disclosures)
-    uses = [use for use in list_uses(files.entries, study.dataset) if use.run == latest.run]
+    uses = files.entries.list_run_uses([latest.run], study.dataset)
     known = [*uses, *(one.use for one in held.planned)] if held else uses
     disjoint = is_disjoint(known, limits) if known else limits.split != "shared"
     if not history.is_done and not (is_approved and has_begun):
@@ -693,11 +725,16 @@ def _convert_entry(study: str, entry: LedgerEntry) -> Disclosure | None:
 
 
 def review_studies(home: SiteHome) -> list[Study]:
-    """Return ``list_studies`` with the findings. This reads the table of each exact analysis that awaits approval."""
+    """Return ``list_studies`` with the findings."""
+    return add_findings(home, list_studies(home))
+
+
+def add_findings(home: SiteHome, studies: Sequence[Study]) -> list[Study]:
+    """Return studies with their findings. This reads the table of each exact analysis that awaits approval."""
     policy = load_policy(home, keep_copies=False)
     return [
         replace(study, findings=extensions.analytics.review_query(home, policy, study))
         if study.kind == "query" and study.request
         else study
-        for study in list_studies(home)
+        for study in studies
     ]

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from ...plan import Plan
 from ...privacy.accounting.accountant import Accountant
-from ...privacy.accounting.remainder import as_gaussian, find_remainder
-from ..policy.ledger.balance import compose_use, list_uses
+from ...privacy.accounting.remainder import as_gaussian, estimate_difference, find_remainder
+from ..policy.ledger.balance import compose_use, compute_spent
 from ..policy.ledger.entries import Use
 from ..policy.ledger.reservations import list_reserved
 from ..policy.site_ledger import open_ledger
@@ -44,7 +44,11 @@ def describe_remainder(
     if plan is not None and not disjoint:
         use = replace(use, purpose="training")  # without a split, earlier releases count for every record
     reserved = list_reserved(open_ledger(files.home, files.ledger).list_reservations(), files.entries, use)
-    others = [one for one in (*list_uses(files.entries, dataset), *reserved) if one.run not in runs]
+    paid, moment = [position for position, _ in files.entries.find_charges(runs)], "Before this study"
+    if files.entries.is_merged(dataset, paid):  # the totals keep what it has paid, so only its rest is added
+        spent = compute_spent(files.entries.list_run_uses(runs, dataset), limits)
+        paid, moment, cost = [], "So far", cost and estimate_difference(cost, spent, delta)
+    others = [*files.entries.list_totals(dataset, paid), *(one for one in reserved if one.run not in runs)]
     if cost and math.isfinite(cost):
         use = replace(use, events=(as_gaussian(cost, delta),))
     before, own, total = compose_use(others, use, limits)
@@ -56,7 +60,7 @@ def describe_remainder(
 
     if not own or total.epsilon > _TOLERANCE * budget:
         left = find_remainder(before, budget, delta, weight, accountant)
-        return f"Before this study, {describe(left)} is left of {whole}." + " The study asks for more." * bool(own)
+        return f"{moment}, {describe(left)} is left of {whole}." + " The study asks for more." * bool(own)
     left = find_remainder((*before, *own), budget, delta, weight, accountant)
     text = f"After this study, {describe(left)} will be left of {whole}."
     if left:

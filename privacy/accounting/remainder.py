@@ -18,6 +18,14 @@ def as_gaussian(target: float, delta: float, releases: int = 1) -> Gaussian:
     return Gaussian(noise_multiplier=1 / gaussian_shift(target, delta), releases=releases)
 
 
+def estimate_difference(total: float, spent: float, delta: float, count: int = 1) -> float:
+    """Return the ε of each of ``count`` releases that raise ``spent`` to ``total``, if all are Gaussian mechanisms."""
+    if spent >= total or math.isinf(total):
+        return 0.0 if spent >= total else total
+    shift_squared = gaussian_shift(total, delta) ** 2 - gaussian_shift(spent, delta) ** 2
+    return gaussian_epsilon(math.sqrt(shift_squared / count), delta) if shift_squared > 0 else 0.0
+
+
 def find_remainder(
     before: Sequence[Event], budget: float, delta: float, count: int = 1, accountant: Accountant = "pld"
 ) -> float:
@@ -27,11 +35,7 @@ def find_remainder(
     """
     if not before and count == 1:
         return budget
-    spent = epsilon(before, delta, accountant)
-    if spent >= budget:
-        return 0.0
-    shift_squared = gaussian_shift(budget, delta) ** 2 - gaussian_shift(spent, delta) ** 2
-    estimate = gaussian_epsilon(math.sqrt(shift_squared / count), delta) if shift_squared > 0 else 0.0
+    estimate = estimate_difference(budget, epsilon(before, delta, accountant), delta, count)
     while (offered := math.floor(10 * _MARGIN * estimate) / 10) >= MIN_EPSILON:
         if epsilon((*before, as_gaussian(offered, delta, count)), delta, accountant) <= budget:
             return offered

@@ -25,7 +25,7 @@ from ...connection.reviewer.data_survey import compare_again
 from ...storage.home import SiteHome
 from ...studies.decisions import approve_study, decline_study, require_affordable, withdraw_study
 from ...studies.entries import Decision
-from ...studies.overview import find_study, list_studies
+from ...studies.overview import StudyReader
 from ..example_trial import require_sound_records
 from .rendering import load_templates
 from .snapshot import Snapshot, read_revision, read_snapshot
@@ -50,7 +50,8 @@ class DecisionForm(Settings):
     def record(self, home: SiteHome) -> Decision:
         """Write the decision to the site's record."""
         if self.action == "approve":
-            study = find_study(list_studies(home), self.study)
+            reader = StudyReader(home)
+            study = reader.find(self.study)
             require_affordable(study)
             compare_again(home, self.study, study.task)
             require_sound_records(home, study)
@@ -61,6 +62,7 @@ class DecisionForm(Settings):
                 self.epsilon,
                 accept_exposure=bool(self.accept_exposure),
                 accept_columns=bool(self.accept_columns),
+                reader=reader,
                 revision=self.revision,
             )
         refuse = decline_study if self.action == "decline" else withdraw_study

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import overload
 
 from ....privacy.accounting.curves import CurveStore
-from .entries import Charge, Entry, Recovered, Use
+from .entries import Charge, Entry, Recovered, Released, Use
 from .totals import Placed, RunningTotals
 
 
@@ -20,8 +20,8 @@ class Index:
     Attributes:
         store: Keeps the curves of the running totals.
         start: The position after the last recovery.
-        by_run: The positions of each run's charges.
-        by_work: The positions of the charges and releases of each federation, run and round.
+        by_run: The positions of each run's charges and releases.
+        by_work: The same for each federation, run and round.
         splits: The names of each dataset's splits, with the position of their first charge.
     """
 
@@ -40,16 +40,16 @@ class Index:
         self.entries.append(entry)
         if isinstance(entry, Recovered):
             self.start = position + 1
-        elif isinstance(entry, Charge):
+            return
+        work = entry.use.work if isinstance(entry, Charge) else entry.work
+        self.by_run.setdefault(work[1], []).append(position)
+        self.by_work.setdefault(work, []).append(position)
+        if isinstance(entry, Charge):
             use = entry.use
             if use.dataset not in self.totals:
                 self.totals[use.dataset], self.splits[use.dataset] = RunningTotals(self.store), {}
             self.totals[use.dataset].add(position, use)
             self.splits[use.dataset].setdefault(use.split, position)
-            self.by_run.setdefault(use.run, []).append(position)
-            self.by_work.setdefault(use.work, []).append(position)
-        else:
-            self.by_work.setdefault(entry.work, []).append(position)
 
     def take_snapshot(self) -> Entries:
         """Return the entries so far. This must not overlap with ``add``."""
@@ -99,15 +99,19 @@ class Entries(Sequence[Entry]):
 
         They are valid for any limits. Earlier runs are merged, so look for the uses of a run with ``find_charges``.
         """
-        totals = self._totals.get(dataset, [])
-        omitted = {position for position in without if self.get_use(position).dataset == dataset}
-        if omitted and not omitted <= {position for position, use in totals if use is self.get_use(position)}:
+        totals, omitted = self._totals.get(dataset, []), set(without)
+        if omitted and self.is_merged(dataset, omitted):
             fresh = RunningTotals()  # nothing can be subtracted from a total
             for position, entry in enumerate(self):
                 if isinstance(entry, Charge) and entry.use.dataset == dataset and position not in omitted:
                     fresh.add(position, entry.use)
             totals = fresh.list_placed()
         return [use for position, use in totals if position not in omitted]
+
+    def is_merged(self, dataset: str, positions: Collection[int]) -> bool:
+        """Return whether a dataset's totals have merged any of these charges, which makes it slow to omit them."""
+        single = {position for position, use in self._totals.get(dataset, []) if use is self.get_use(position)}
+        return any(position not in single and self.get_use(position).dataset == dataset for position in positions)
 
     def list_splits(self, dataset: str) -> list[str]:
         """Return the names of the splits under which a dataset has been charged."""
@@ -120,8 +124,13 @@ class Entries(Sequence[Entry]):
 
     def find_charges(self, runs: Iterable[str]) -> list[Placed]:
         """Return the positions and the uses of the charges of some runs, oldest first, in all federations."""
-        positions = sorted(one for run in set(runs) for one in self._trim(self._index.by_run.get(run, [])))
-        return [(position, self.get_use(position)) for position in positions]
+        found = ((position, self._index.entries[position]) for position in self._find_runs(runs))
+        return [(position, entry.use) for position, entry in found if isinstance(entry, Charge)]
+
+    def list_run_entries(self, runs: Iterable[str]) -> list[Charge | Released]:
+        """Return the charges and releases of some runs, oldest first."""
+        found = (self._index.entries[position] for position in self._find_runs(runs))
+        return [entry for entry in found if not isinstance(entry, Recovered)]
 
     def list_run_uses(self, runs: Iterable[str], dataset: str | None = None) -> list[Use]:
         """Return the uses of ``find_charges``, or those of one dataset."""
@@ -136,6 +145,9 @@ class Entries(Sequence[Entry]):
         entry = self._index.entries[position]
         assert isinstance(entry, Charge)  # noqa: S101
         return entry.use
+
+    def _find_runs(self, runs: Iterable[str]) -> list[int]:
+        return sorted(one for run in set(runs) for one in self._trim(self._index.by_run.get(run, [])))
 
     def _trim(self, positions: list[int]) -> list[int]:
         return positions[: bisect_left(positions, self._length)]
