@@ -71,13 +71,16 @@ class ColumnBuffer:
         """Return the column, or its marked rows."""
         if sum(text.nbytes for text in self._texts) > _MAX_COLUMN_BYTES:
             raise too_large("2 GiB of text in one column")
-        text, keeps_all = pa.chunked_array(self._texts, pa.string()), keep_R is None or keep_R.all()
+        text = pa.chunked_array(self._texts, pa.string())
         if not self._codes:
-            return RawColumn((text if keeps_all else text.filter(keep_R)).combine_chunks())
+            if keep_R is not None:  # notes are usually at the end, and a slice copies nothing
+                num = np.count_nonzero(keep_R)
+                text = text[:num] if keep_R[:num].all() else text.filter(keep_R)
+            return RawColumn(text.combine_chunks())
         text_D, merged = _find_distinct(text.combine_chunks())
         starts = accumulate(map(len, self._texts), initial=0)
         codes_R = np.concatenate([merged[at:].take(codes) for at, codes in zip(starts, self._codes, strict=False)])
-        if keeps_all:
+        if keep_R is None or keep_R.all():
             return RawColumn(text_D, codes_R)
         codes_R, used_D = codes_R[keep_R], np.zeros(len(text_D), np.bool_)
         used_D[codes_R] = True

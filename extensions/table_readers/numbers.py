@@ -157,7 +157,7 @@ def convert_numbers(numbers: NumberCells, mark: str, options: ReadOptions) -> Fl
     present = ~(cells.missing_D | cells.unknown_D)
     for mask, its_mark in ((numbers.typed_D, mark), (present & cells.stored_D, ".")):
         if mask.any():
-            values[mask] = _parse(numbers.bare_D.filter(mask), its_mark)
+            values[mask] = _parse(numbers.bare_D if mask.all() else numbers.bare_D.filter(mask), its_mark)
     if (wrong := present & ~np.isfinite(values)).any():
         raise explain_non_number(cells, wrong, mark)
     values[np.isin(values, _list_missing_codes(cells.name, options))] = np.nan

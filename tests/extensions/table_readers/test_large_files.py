@@ -70,6 +70,16 @@ def test_a_nul_after_a_long_cell_hides_no_delimiter(tmp_path, quoting):
     assert read_table(path).values("a").tolist() == [row[1] for row in [*rows, rows[0]]]
 
 
+@pytest.mark.parametrize("position", [9000, 12_000])
+def test_a_note_is_left_out_of_columns_with_and_without_repeats(tmp_path, columns, position):
+    part = {name: columns[name][:12_000] for name in ("id", "sex")}
+    lines = write(tmp_path / "t.csv", part).read_text().splitlines(keepends=True)
+    lines.insert(position + 1, "Source: registry\n")
+    (tmp_path / "t.csv").write_text("".join(lines))
+    table = read_table(tmp_path / "t.csv")
+    assert {name: table.values(name).tolist() for name in part} == part
+
+
 def test_a_refusal_names_the_row(tmp_path, columns):
     levels = list(columns["level"])
     levels[60_000] = "<0.01"
