@@ -155,14 +155,14 @@ class DelimitedFile:
         ragged = self._split_uneven(uneven, delimiter, width)
         if ragged:
             padded = pa.table(make_block(0, list(ragged.values()), width).columns, table.column_names)
-            indices = [np.delete(np.arange(len(table) + len(ragged)), list(ragged)), list(ragged)]
+            indices = [np.delete(np.arange(len(table) + len(ragged)), list(ragged)), np.array(list(ragged))]
             table = pa.concat_tables([table, padded]).take(np.argsort(np.concatenate(indices), kind="stable"))
         columns = [one.chunk(0) if one.num_chunks == 1 else one.combine_chunks() for one in table.columns]
         return Block(first_row, columns, ragged), rest
 
     def _split_uneven(self, uneven: Iterable[_UnevenRow], delimiter: str, width: int) -> dict[int, list[str]]:
         """Return the cells of each row, by its position. Short rows are padded, so that they need one call."""
-        by_length, ragged = defaultdict(list), {}
+        by_length, ragged = defaultdict(list), dict[int, list[str]]()
         for row in uneven:
             by_length[max(row.length, width)].append(row)
         for length, rows in by_length.items():
