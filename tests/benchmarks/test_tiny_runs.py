@@ -235,6 +235,11 @@ def test_studies_in_a_row_are_approved_and_sampled() -> None:
     assert measured["site-1"]["files_mb"]["studies/record"] > 0
 
 
+def test_an_old_site_is_compared_with_a_new_one() -> None:
+    measured = rows("growth", "--studies", "8", "--modes", "no DP")
+    assert measured["A round, no DP"]["ratio_to_limit"] > 0
+
+
 def test_a_long_run_is_sampled_at_the_server_and_every_site() -> None:
     measured = rows("long_run", "--rounds", "5", "--sites", "3", "--hidden", "4")
     assert list(measured) == ["server", "site-1", "site-2", "site-3"]
