@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..aggregators.compute.workers import Threads, Workers
 from ..core import extensions
@@ -25,28 +25,29 @@ from .collection import Collector
 from .config import ServerConfig
 from .flow_control.links import LinkMonitor
 from .flow_control.transfers import Transfers
-from .monitoring.activity.recorder import ActivityRecorder
-from .monitoring.codec_changes import UPLOADS, find_codec
 from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
 from .secagg_state.committee_relay import CommitteeRelay
 from .secagg_state.identity import ServerIdentity
-from .secagg_state.sessions import SecAggSessions
 from .sessions import LiveSession, Sessions
 from .storage.blobs import Blobs, Inbox
-from .storage.committee import CommitteeRecords
-from .storage.gossip import GossipRecords
-from .storage.needed_blobs import BlobCollector
-from .storage.participations import ParticipationRecords
-from .storage.queries import QueryRecords
 from .storage.records import Run, RunState
-from .storage.registry import Registry
-from .storage.rosters import Rosters
-from .storage.rounds import RoundRecords
-from .storage.run_sites import RunSiteRecords
-from .storage.runs import RunRecords
-from .storage.signatures import SignatureRecords
-from .storage.studies import StudyRecords
+
+if TYPE_CHECKING:  # the in-process simulator imports this module, and needs no SQLAlchemy
+    from .monitoring.activity.recorder import ActivityRecorder
+    from .secagg_state.sessions import SecAggSessions
+    from .storage.committee import CommitteeRecords
+    from .storage.gossip import GossipRecords
+    from .storage.needed_blobs import BlobCollector
+    from .storage.participations import ParticipationRecords
+    from .storage.queries import QueryRecords
+    from .storage.registry import Registry
+    from .storage.rosters import Rosters
+    from .storage.rounds import RoundRecords
+    from .storage.run_sites import RunSiteRecords
+    from .storage.runs import RunRecords
+    from .storage.signatures import SignatureRecords
+    from .storage.studies import StudyRecords
 
 
 def _ignore_hold(_run: str, _reason: str) -> None: ...
@@ -142,6 +143,8 @@ class Federation:
         run = assignment.work.run
         if not assignment.work.phase.trains or not (plan := self.runs.find(run).plan).adapts_uploads:
             return None
+        from .monitoring.codec_changes import UPLOADS, find_codec  # imports SQLAlchemy
+
         if (codec := find_codec(self.runs.store, run, UPLOADS, site)) is None or plan.compression is None:
             return None
         return Compression(name=codec, error_feedback=None if codec == "none" else plan.compression.error_feedback)

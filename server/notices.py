@@ -10,7 +10,6 @@ from ..planning.notices.evaluation import EXACT_METRICS
 from ..planning.notices.sources import list_plan_notices
 from ..protos.messages import Phase, Work
 from .federation import Federation
-from .monitoring.codec_changes import describe_changes
 from .monitoring.notice_sources.metrics import check_reported
 from .monitoring.notice_sources.private_metrics import are_all_private
 from .monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
@@ -19,6 +18,8 @@ from .storage.records import Notice, RoundState, Run, RunState
 
 def list_notices(fed: Federation, run: Run) -> list[Notice]:
     """Return the notices derived from a run's plan and metrics, followed by the recorded ones."""
+    from .monitoring.codec_changes import describe_changes  # imports SQLAlchemy, which the simulator does not need
+
     planned, recorded = list_plan_notices(run.plan), fed.runs.list_notices(run.id)
     codes = {notice.code for notice in recorded}
     if EXACT_METRICS in codes or are_all_private(codes):

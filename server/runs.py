@@ -264,7 +264,7 @@ class RunManager:
     def _release(self, run: Run, outcome: Outcome, reason: str) -> None:
         round = self._fed.rounds.last(run.id)
         self._fed.inbox.forget_run(run.id)
-        self._fed.blobs.keep_only(self._fed.runs.blobs_in_use())  # frees the older models that sites were training from
+        self._fed.blob_collector.collect()  # frees the older models that sites were training from
         if round is not None:
             get_protection(self._fed, round.protection).forget(run, round.number)
         for number, part in (*list_training(self._fed, run), *list_buffered(self._fed, run)):

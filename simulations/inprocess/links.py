@@ -14,7 +14,7 @@ from ...models.modelfile import round_bytes
 from ...models.site_state import SiteState
 from ...plan import Plan
 from ...protos.bounds import MAX_PATCHES
-from ...server.rounds.compression.patches import patch_model
+from ...server.rounds.compression.patched_model import patch_model
 from ...server.storage.blobs import WrittenFile
 
 
