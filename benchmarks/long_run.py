@@ -15,13 +15,14 @@ after each study, and growth is given per study. A round then has two steps, wit
 from __future__ import annotations
 
 import os
+import sqlite3
 import statistics
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -81,13 +82,27 @@ class Sample:
     disk_mb: float
 
 
+def measure_file(path: Path) -> int:
+    """Return a file's size in bytes, or 0 for a SQLite database's log."""
+    if path.name.endswith(("-wal", "-shm")):
+        return 0
+    if not path.with_name(f"{path.name}-wal").exists():
+        return path.stat().st_size
+    with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
+        return int(db.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchone()[0])
+
+
 def measure_home(home: Path) -> dict[str, float]:
-    """Return the size in MB of each entry in the first two levels of a home."""
+    """Return the size in MB of each entry in the first two levels of a home.
+
+    A SQLite database counts with its pages, wherever they are. The size of its write-ahead log varies by several MB
+    between checkpoints, which would hide the growth.
+    """
     sizes: Counter[str] = Counter()
     for folder, _, names in os.walk(home):  # unlike rglob, it skips a folder that is deleted meanwhile
         for path in (Path(folder, name) for name in names):
-            with suppress(FileNotFoundError):
-                sizes["/".join(path.relative_to(home).parts[:2])] += path.stat().st_size
+            with suppress(FileNotFoundError, sqlite3.OperationalError):  # it has just been deleted
+                sizes["/".join(path.relative_to(home).parts[:2])] += measure_file(path)
     return {name: size / 1e6 for name, size in sizes.most_common()}
 
 
