@@ -742,6 +742,9 @@ MUTATIONS = {
     "no-last-administrator": Mutation(
         "_retire_administrator", "test_a_removed_administrator_cannot_return_by_invitation"
     ),
+    "shared-model-removed": Mutation(
+        "BlobCollector._read_again", "test_a_model_is_kept_while_any_run_needs_it", "not self._num_runs[sha256]", "True"
+    ),
     "model-as-tensor": Mutation("require_no_model_as_tensor", "test_another_runs_model_cannot_be_named_as_a_tensor"),
     "no-revocation": Mutation("Registry.authorise", "test_who_is_no_active_member_may_do_nothing_at_all"),
     "no-upload-digest": Mutation("IncomingFile.verify", "test_an_interrupted_upload_resumes_and_keeps_no_corruption"),

@@ -9,6 +9,7 @@ import itertools
 import re
 import shutil
 import sqlite3
+import sys
 from contextlib import closing
 
 import pytest
@@ -29,6 +30,15 @@ def accept_question_marks(patch):
 
     for name in ("execute", "executemany"):
         patch.setattr(PostgresBackend, name, wrap(getattr(PostgresBackend, name)))
+
+
+@pytest.fixture(autouse=True)
+def question_marks():
+    """Apply ``accept_question_marks`` wherever a test may use PostgreSQL."""
+    with pytest.MonkeyPatch.context() as patch:
+        if "foedus.server.storage.database.postgres" in sys.modules:
+            accept_question_marks(patch)
+        yield
 
 
 def pytest_addoption(parser):

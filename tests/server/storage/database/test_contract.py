@@ -23,7 +23,6 @@ from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
 from loopback import plan
 from old_schemas import create_old_schema
-from on_postgres import accept_question_marks
 from sqlalchemy import select
 
 SHA = "ab" * 32
@@ -34,11 +33,6 @@ AWKWARD_TEXTS = ["", "a", "B", "a\0b", "a\x01", "a\x01\x02", "a-b", "a_a", "ab",
 @pytest.fixture(params=BACK_ENDS)
 def store(request):
     return request.getfixturevalue(f"{request.param}_store")
-
-
-@pytest.fixture(autouse=True)
-def question_marks(monkeypatch):
-    accept_question_marks(monkeypatch)
 
 
 def log(store, *names, **fields):

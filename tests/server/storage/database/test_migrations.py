@@ -154,6 +154,7 @@ import sys
 from pathlib import Path
 import foedus.client_sdk.site, foedus.researcher.commands.run, foedus.researcher.commands.plan, foedus.server.api.client
 import foedus.server.commands.invitations, foedus.server.commands.roster_signing, foedus.server.commands.server
+import foedus.researcher.dashboard.app, foedus.simulations.inprocess.executors, foedus.simulations.simulation
 assert "sqlalchemy" not in sys.modules
 import foedus.server.app
 from foedus.server.storage.database import Store
