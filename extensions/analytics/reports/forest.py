@@ -66,7 +66,7 @@ def _describe(estimate: Floats) -> str:
 def _draw_estimates(axes: Axes, estimates: Floats, y: Floats, *, is_ratio: bool) -> None:
     null = float(is_ratio)
     estimates = np.where(np.isnan(estimates[:, :1]), np.nan, estimates)
-    first, last = np.nanmin(estimates, initial=null), np.nanmax(estimates, initial=null)
+    first, last = float(np.nanmin(estimates, initial=null)), float(np.nanmax(estimates, initial=null))
     if is_ratio:
         first, last = max(first, 1 / MAX_RATIO), min(last, MAX_RATIO)
         axes.set_xscale("log")
