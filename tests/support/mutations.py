@@ -1512,6 +1512,9 @@ MUTATIONS = {
         "10 if waits_for_all else 2",
         "2",
     ),
+    "blocked-site-left-behind": Mutation(
+        "waiting._choose_limit", "test_whom_a_run_waits_for", "(choose_patience(cohort), True)", "(0.0, False)"
+    ),
     "sbatch-without-address": Mutation(
         "checks._validate_address",
         "test_sbatch_needs_an_address_that_the_nodes_can_reach",
