@@ -120,7 +120,7 @@ def test_every_step_of_test_all_is_a_target_and_sweeps_follow_the_seed(checkout:
     assert f"--sample={foedus.__version__}'" in run(checkout, "make", "-n", "test-tiers").stdout
     assert "--sample" not in run(checkout, "make", "-n", "test-slow").stdout
     assert run(checkout, "make", "PYTHON=./python", "test").returncode == 0
-    for name in ("services", "slurm", "chromium"):
+    for name in ("services", "slurm", "browsers"):
         script(checkout / "tests" / "support" / f"install_{name}.sh", "")
     assert run(checkout, "make", "test-all", "SEED=7", "RESUME=abc", "ARGS=-k 'a or b'").returncode == 0
     assert calls(checkout)[-1] == "python tests/support/everything.py --seed=7 --resume=abc -- -k 'a or b'"

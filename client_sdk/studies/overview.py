@@ -249,7 +249,7 @@ class Study:
     @property
     def budget_share(self) -> float | None:
         """The fraction of the budget that it has taken or, until it ends, may take; None if there is no such figure."""
-        taken = self.spent_epsilon
+        taken: float | None = self.spent_epsilon
         if self.is_open:
             taken = self.requested_epsilon if self.needs_decision or not self.approved_epsilon else self.cost
         return taken / self.max_epsilon if self.max_epsilon and taken is not None and math.isfinite(taken) else None
