@@ -297,7 +297,9 @@ async def test_dp_sgd_that_is_under_way_when_the_run_fails_is_not_charged_again(
         (failing.path / "hold").touch()
         stall = slow.path / "stall-in-round-2"
         stall.touch()
-        run = await trial.submit(default_plan(3, protection=protection, privacy=DP_SGD, max_failed_rounds=0))
+        wanted = default_plan(3, protection=protection, privacy=DP_SGD)
+        cohort = wanted.cohort.model_copy(update={"patience_seconds": 1.0})
+        run = await trial.submit(wanted.model_copy(update={"cohort": cohort}))
         await trial.until(lambda: (slow.path / "stalling").exists(), "the slow site trains")
         (failing.path / "hold").unlink()
         assert (await trial.local.ended(run)).state == "failed"
