@@ -16,7 +16,7 @@ VERSION: Final = 43
 # STRICT tables accept only SQLite's own type names. PostgreSQL compares bytes, as SQLite does, whatever its locale.
 TEXT: Final = sa.Text().with_variant(sa.Text(collation="C"), "postgresql")
 INTEGER: Final = sa.BigInteger().with_variant(sa.INTEGER(), "sqlite")
-REAL: Final = sa.Double().with_variant(sa.REAL(), "sqlite")
+REAL: Final[sa.Double[float]] = sa.Double().with_variant(sa.REAL(), "sqlite")
 BLOB: Final = sa.LargeBinary()
 
 METADATA: Final = sa.MetaData()

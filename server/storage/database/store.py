@@ -179,7 +179,8 @@ def _prepare_select(table: Table, columns: tuple[str, ...], where: tuple[str, ..
 def _prepare_schema(dialect: str) -> list[Sql]:
     tables = METADATA.sorted_tables
     indexes = sorted((index for table in tables for index in table.indexes), key=lambda index: str(index.name))
-    return [prepare(statement, dialect) for statement in (*map(CreateTable, tables), *map(CreateIndex, indexes))]
+    statements: list[Statement] = [*map(CreateTable, tables), *map(CreateIndex, indexes)]
+    return [prepare(statement, dialect) for statement in statements]
 
 
 def _migrate(backend: Backend) -> None:
