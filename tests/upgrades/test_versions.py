@@ -1,11 +1,16 @@
 """Processes of the latest release and of the current code wait for each other, and then finish a recorded run."""
 
+import sqlite3
+from contextlib import closing
+
 import numpy as np
 import pytest
 from click.testing import CliRunner
 from foedus import __version__
 from foedus.cli import root
+from foedus.errors import UpgradeRequired
 from foedus.protos.versions import is_compatible
+from foedus.server.config import ServerHome
 from release import LATEST
 from release_federation import reference_scaffold
 from release_state import Recording, opt_out
@@ -64,10 +69,13 @@ def test_released_site_waits_for_its_upgrade(federation):
 
 def test_sites_wait_for_the_upgrade_of_a_released_server(federation):
     work = [read_work(federation, index) for index in federation.sites]
+    with closing(sqlite3.connect(ServerHome(federation.folder / "server").database)) as db:
+        ((run,),) = db.execute("SELECT id FROM runs WHERE state = 'running'")
     federation.environment = LATEST.export().environment
     federation.start_server()
     federation.environment = {}
-    (run,) = (run["id"] for run in federation.json("run", "ls") if run["state"] == "running")
+    with pytest.raises(UpgradeRequired, match=f"the server {UPGRADE}"):
+        federation.client.runs()
     for index in federation.sites:
         federation.start(index)
 
