@@ -72,7 +72,7 @@ def _list_fields(kind: type[Any]) -> tuple[type[Any], list[Conversion]]:
     return wire_kind, conversions
 
 
-_describe: Callable[[type[Any]], tuple[type[Any], list[Conversion]]] = cache(_list_fields)
+_describe: Callable[[type[Any]], tuple[type[Any], list[Conversion]]] = cache(_list_fields)  # type: ignore[assignment]
 
 
 def _find_codec(hint: Any, numbers: Any = None) -> Codec:

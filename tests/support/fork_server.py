@@ -275,6 +275,8 @@ def _fork_rank(*arguments):
     os.setsid()
     os.environ.clear()
     os.environ.update(call.env)
+    torch = sys.modules["torch"]
+    torch.set_num_threads(torch.get_num_threads())  # or the autograd threads of a CUDA build race to renew the pool
     return exec_worker(call.args[0], call.args)
 
 
@@ -362,7 +364,7 @@ def preload(libraries):
     gc.disable()
     for library in libraries:
         for name in PRELOADED.get(library, [library]):
-            with suppress(ModuleNotFoundError):  # an extra that this environment lacks
+            with suppress(ImportError):  # an extra that this environment lacks, or a module that a release lacks
                 # This file stays on each program's stack. With import_module, its folder would count as task source.
                 pkgutil.resolve_name(f"{name}:")
     logging.basicConfig(

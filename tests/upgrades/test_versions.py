@@ -81,9 +81,12 @@ def test_sites_wait_for_the_upgrade_of_a_released_server(federation):
 
     for index in federation.sites:
         wait_for(lambda index=index: f"the server {UPGRADE}" in federation.log(f"site-{index}"), 280)
-    for command in ("status", "doctor"):
-        result = CliRunner().invoke(root, ["site", command, "--home", str(federation.home(0))])
-        assert f"the server {UPGRADE}" in " ".join(result.output.split())
+
+    def run_command(name):
+        return " ".join(CliRunner().invoke(root, ["site", name, "--home", str(federation.home(0))]).output.split())
+
+    wait_for(lambda: f"the server {UPGRADE}" in run_command("status"), 60)  # the site writes its status periodically
+    assert f"the server {UPGRADE}" in run_command("doctor")
     assert all(process.poll() is None for process in federation.processes.values())
     assert [read_work(federation, index) for index in federation.sites] == work
 

@@ -17,6 +17,6 @@ def test_ranks_accept_the_programs_and_match_one_process(first):
     results, _ = launch(compare_all, 2, list(ALL)[first : first + PER_LAUNCH], LAYOUTS)
     for (name, layout), result in results.items():
         if layout == "tp" and name in WITHOUT_LAYERS_TO_DIVIDE:
-            assert "calls no nn.Linear" in str(result), str(results)
+            assert "has no nn.Linear" in str(result), str(results)
         else:
             assert result == pytest.approx(0, abs=1e-4), str(results)
