@@ -12,6 +12,7 @@ from ...metrics.labels import describe_pooling
 from ...server.api.card import build_card
 from ...server.api.defences import read_missing_defences
 from ...server.api.performance import tabulate_sites
+from ...server.api.skill import format_interval, get_performance
 from ...server.api.verdict import decide_verdict
 from ...server.monitoring.refusals import group_sites
 from ...web.templates import make_environment
@@ -65,7 +66,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         card=build_card(run, run["last_sha256"]),
         settings=list_settings(plan),
         written_plan=hide_internals(plan),
-        outcome=_describe_outcome(run, evaluation.get(metric, ())),
+        outcome=_describe_outcome(run, evaluation.get(metric, ()), last),
         seconds=max(finished) - rounds[0]["started"] if finished else None,
         account=next((round["account"] for round in reversed(rounds) if round.get("account")), None),
         spending=spending,
@@ -90,13 +91,16 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     )
 
 
-def _describe_outcome(run: Mapping[str, Any], points: Points) -> dict[str, Any] | None:
+def _describe_outcome(run: Mapping[str, Any], points: Points, last: Mapping[str, Any]) -> dict[str, Any] | None:
     if not points:
         return None
     # The best point of the curve may come from an evaluation that lacked some sites.
     digests = {round["number"]: round["model_sha256"] for round in run["rounds"]}
     best = next((point for point in points if run["best_sha256"] and digests[point[0]] == run["best_sha256"]), None)
-    return {"metric": run["plan"]["evaluation"]["metric"], "latest": points[-1][1], "best": best}
+    metric = run["plan"]["evaluation"]["metric"]
+    # The curve can be the median site's, whereas the verdict quotes the figure of all sites' examples together.
+    interval = get_performance(last).get("metrics", {}).get(metric)
+    return {"metric": metric, "latest": points[-1][1], "best": best, "pooled": interval and format_interval(interval)}
 
 
 def _collect_series(rounds: Sequence[Mapping[str, Any]], key: str, main: str) -> dict[str, list[tuple[int, float]]]:

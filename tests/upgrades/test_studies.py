@@ -69,6 +69,10 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
             del released["ledger show"]  # test_ledgers.py checks the composed balance
             for study, key in itertools.product(released["site studies"], BUDGET):
                 study.pop(key, None)
+            for study, now in zip(released["site studies"], current["site studies"], strict=True):
+                if recording.folder == "head" and study["requested_epsilon"] == "unbounded":
+                    # Without a budget, the release assumed exact metrics. The ledger shows that all had noise.
+                    study["requested_epsilon"] = now["noisy_epsilon"]
         assert_includes(current, released)
         assert record.read_bytes() == stored
 

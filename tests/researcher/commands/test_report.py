@@ -96,6 +96,13 @@ def test_report_summarises_run():
     assert text.endswith("best none")
 
 
+def test_the_tile_has_the_pooled_figure_that_the_verdict_quotes():
+    pooled = run()
+    interval = {"value": 0.74, "low": 0.69, "high": 0.79}
+    pooled["rounds"][-1]["pooled"] = {"metrics": [], "performance": {"metrics": {"auc": interval}}}
+    assert "Latest auc 0.74 95% interval: 0.69 to 0.79" in " ".join(" ".join(read(render(pooled)).text).split())
+
+
 def test_report_shows_the_selected_model_and_not_the_best_point_of_the_curve():
     assert "Best 0.6 (round 1)" in render(run(best_sha256="1" * 64))
     assert "No best model" in render(run())
