@@ -23,7 +23,7 @@ PARALLEL := -n logical --maxprocesses 4 --dist loadfile $(RESUMING)
 PYTEST := $(TEST_ENV) $(BIN)/pytest $(PARALLEL)
 # The middle and the slow tier each get half of the minutes.
 CHANGED = '--changed=$(BASE)' --minutes=$(shell awk 'BEGIN { print $(MINUTES) / 2 }')
-TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+TEST_TOOLS := 'dp-accounting<0.7' hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 # The tests that depend most on the versions of libraries, and whole federations for the server's dependencies.
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py

@@ -15,7 +15,6 @@ from ..errors import ConfigError
 # Top-level module -> the extra in pyproject.toml that installs it.
 EXTRAS: Final = {
     "alembic": "server",
-    "dp_accounting": "server",
     "grpc_health": "server",
     "jinja2": "server",
     "matplotlib": "server",

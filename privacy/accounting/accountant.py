@@ -21,7 +21,7 @@ from ..events import (
 )
 from .adjacency import describe_adjacency, list_samples, require_one_adjacency
 from .curves import CurveStore
-from .pld import COARSE, FINE, has_dp_accounting, has_loss_distributions, pld_epsilon, sum_shifts
+from .pld import COARSE, FINE, has_loss_distributions, pld_epsilon, sum_shifts
 from .renyi import epsilon as renyi_epsilon
 
 Accountant: TypeAlias = Literal["pld", "rdp"]
@@ -69,7 +69,7 @@ def compute_privacy_loss(events: Iterable[Event], delta: float, accountant: Acco
     """Compose privacy events like ``epsilon``, and return the guarantee with its assumptions."""
     _require_accountant(accountant)
     events = _merge_events(Counter(events))
-    if accountant == "rdp" or not has_loss_distributions(events) or not has_dp_accounting():
+    if accountant == "rdp" or not has_loss_distributions(events):
         return _compute_loss(events, delta, tries_pld=False)
     key = delta, *(one.sha256 if isinstance(one, Total) else one for one in events)  # a total would keep its curves
     if (loss := _remembered.get(key)) is None:
@@ -124,9 +124,9 @@ def epsilon(events: Iterable[Event], delta: float, accountant: Accountant = "pld
     Args:
         events: The releases to compose, in any order, such as ``PoissonSampledGaussian`` for DP-SGD.
         delta: Target δ, strictly between 0 and 1.
-        accountant: "pld" for the smaller of two upper bounds, by privacy loss distributions (dp-accounting) and by RDP.
+        accountant: "pld" for the smaller of two upper bounds, by privacy loss distributions and by RDP.
             "rdp" computes only the latter, which is faster but usually looser. So does "pld" for discrete noise,
-            fixed-size batches or a bound above 200, and without dp-accounting.
+            fixed-size batches or a bound above 200.
 
     Raises:
         ConfigError: δ is out of range, the events mix neighbouring relations, or the accountant is unknown.

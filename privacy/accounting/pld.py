@@ -1,26 +1,24 @@
-"""Privacy loss distribution (PLD) accountant (Koskela, Jälkö and Honkela 2020), using dp-accounting.
+"""Privacy loss distribution (PLD) accountant (Koskela, Jälkö and Honkela 2020).
 
-The discretisation is pessimistic, so ε is never underestimated (Doroshenko et al. 2022, "connect the dots"). Gaussian
-mechanisms without subsampling use the analytic formula instead, which is exact and much faster.
+The discretisation is pessimistic, so ε is never underestimated. Gaussian mechanisms without subsampling use the
+analytic formula instead, which is exact and much faster.
 """
 
 from __future__ import annotations
 
-import importlib.util
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from functools import lru_cache, partial
-from typing import TypeAlias, TypeGuard
+from functools import partial
+from typing import TypeGuard
 
 import numpy as np
 
 from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian, Total
 from .adjacency import list_samples
 from .curves import Curve, accumulate
-from .distribution import Distribution, compose, find_epsilon, make_distribution
-
-Directions: TypeAlias = tuple[Distribution, ...]  # of removing a unit's contribution, and of adding it
+from .discretisation import Directions, discretise_step
+from .distribution import Distribution, compose, find_epsilon
 
 FINE, COARSE = 3e-4, 1e-3  # discretisation intervals of the privacy loss
 BISECTION_STEPS = 60
@@ -66,11 +64,6 @@ def _normal_cdf(x: float) -> float:
 def has_loss_distributions(events: Iterable[Event]) -> bool:
     """Return whether the PLD accountant supports all these events."""
     return all(isinstance(event, (Gaussian, PoissonSampledGaussian, MatrixGaussian)) for event in list_samples(events))
-
-
-def has_dp_accounting() -> bool:
-    """Return whether dp-accounting is installed."""
-    return importlib.util.find_spec("dp_accounting") is not None
 
 
 def pld_epsilon(events: Sequence[Event], delta: float, interval: float) -> float:
@@ -123,7 +116,8 @@ def _add_sampled(earlier: Curve, events: tuple[Event, ...], interval: float) -> 
         return earlier
     if earlier:
         parts.append((_unpack(earlier), 1))
-    return tuple(np.asarray(value, np.float64) for one in _compose_both(parts, interval) for value in one)
+    fields = [(one.first, one.infinite_mass, one.mass_L, one.log_moment_T) for one in _compose_both(parts, interval)]
+    return tuple(np.asarray(value, np.float64) for values in fields for value in values)
 
 
 def _unpack(curve: Curve) -> Directions:
@@ -132,17 +126,3 @@ def _unpack(curve: Curve) -> Directions:
 
 def _compose_both(parts: Sequence[tuple[Directions, int]], interval: float) -> Directions:
     return tuple(compose([(both[side], count) for both, count in parts], interval) for side in range(2))
-
-
-@lru_cache(maxsize=16)  # each round of a run needs the same few
-def discretise_step(noise_multiplier: float, sampling_probability: float, interval: float) -> Directions:
-    """Return dp-accounting's distributions of one step."""
-    from dp_accounting.pld import privacy_loss_distribution
-
-    # The default relation has the same distribution as zero-out, which dp-accounting calls REPLACE_SPECIAL.
-    step = privacy_loss_distribution.from_gaussian_mechanism(
-        noise_multiplier, value_discretization_interval=interval, sampling_prob=sampling_probability
-    )
-    # The library has no public access to the probabilities. pyproject.toml therefore allows one minor version of it.
-    dense = [one.to_dense_pmf() for one in (step._pmf_remove, step._pmf_add)]
-    return tuple(make_distribution(one._lower_loss, one._infinity_mass, one._probs, interval) for one in dense)

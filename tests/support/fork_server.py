@@ -59,7 +59,6 @@ PRELOADED = {
         "foedus.server.app",
         "foedus.researcher.commands.run",
         "foedus.server.commands.server",
-        "dp_accounting",
     ),
     "torch": ("torch", "torch._dynamo", "foedus.client_sdk.tasks.torch_task"),
     "pandas": ("pandas",),

@@ -9,17 +9,16 @@ import hashlib
 import io
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import numpy as np
 
+from .... import __version__
 from ....core.files import private_folder, write
 from ....errors import StoreError
 from ....privacy.accounting.curves import Curve, CurveStore
 
-FORMAT = 1  # raise it with any change to how a curve is computed
+FORMAT = 2  # raise it with any change to how a curve is computed
 _HEX_DIGITS = 64
 
 
@@ -61,13 +60,6 @@ def _checksum(name: str, content: bytes) -> bytes:
     return hashlib.sha256(f"{FORMAT} {describe_software()} {name}\n".encode() + content).hexdigest().encode()
 
 
-@cache
 def describe_software() -> str:
-    """Name the packages and versions that compute ε."""
-    versions = []
-    for package in ("foedus", "dp-accounting"):
-        try:
-            versions.append(f"{package} {version(package)}")
-        except PackageNotFoundError:
-            continue
-    return ", ".join(versions)
+    """Name the package and version that compute ε."""
+    return f"foedus {__version__}"

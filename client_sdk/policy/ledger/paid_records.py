@@ -7,6 +7,7 @@ See docs/design/privacy-accounting.md.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +18,7 @@ import numpy.typing as npt
 
 from ....core.files import atomic_write, private_folder, storage_errors
 from ....errors import Corrupt
+from ....privacy.accounting.renyi import log_binomials, log_sum_exp
 from ...data.held_out.keys import Keys
 from .entries import Use
 from .members import hash_keys, read_members
@@ -52,8 +54,6 @@ class Records:
             return bool(len(own))
         if np.array_equal(self.keys, earlier.keys) and np.array_equal(self.counts, earlier.counts):
             return True
-        from scipy.special import bdtrc
-
         # Among new patients, the two who have a row are as likely to be in different tables as any two patients.
         is_single = self.counts[own] == 1
         if len(earlier.counts):
@@ -64,11 +64,17 @@ class Records:
         else:  # only this table's pairs are known, which gives an upper bound
             num_across, num_within = int(is_single.sum()), int((self.counts == 2).sum())
             odds = 2 * max(1, len(earlier.keys) / len(self.keys))
-        return bool(bdtrc(num_across - 1, num_across + num_within, odds / (1 + odds)) < CHANCE)
+        return _compute_binomial_tail(num_across, num_across + num_within, float(odds)) < CHANCE
 
     def count_known(self, earlier: Iterable[Records]) -> int:
         """Return how many of these keys any of the earlier records have."""
         return int(np.any([np.isin(self.keys, one.keys, assume_unique=True) for one in earlier], axis=0).sum())
+
+
+def _compute_binomial_tail(least: int, trials: int, odds: float) -> float:
+    """Return the probability of at least ``least`` successes. A site need not have SciPy."""
+    log_terms = log_binomials(trials)[least:] + np.arange(least, trials + 1) * math.log(odds)
+    return math.exp(log_sum_exp(log_terms) - trials * math.log1p(odds))
 
 
 def hash_records(ledger_folder: Path, keys: Keys, *, names_people: bool, has_twins: bool) -> Records:

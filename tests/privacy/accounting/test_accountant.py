@@ -5,15 +5,19 @@ from __future__ import annotations
 import json
 import math
 import random
+import subprocess
 import sys
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from foedus.errors import ConfigError
 from foedus.privacy.accounting.accountant import compute_privacy_loss, epsilon
-from foedus.privacy.accounting.pld import FINE, pld_epsilon
+from foedus.privacy.accounting.discretisation import discretise_step
+from foedus.privacy.accounting.distribution import compose, find_epsilon
+from foedus.privacy.accounting.pld import COARSE, FINE, pld_epsilon
 from foedus.privacy.accounting.renyi import ORDERS, divergence, sampled_divergence
 from foedus.privacy.events import (
     Event,
@@ -156,10 +160,14 @@ def test_privacy_loss_states_its_assumptions() -> None:
     assert compute_privacy_loss([NoiselessRelease()], DELTA).epsilon == math.inf
 
 
-def test_without_dp_accounting_the_bound_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "dp_accounting", None)
-    found = compute_privacy_loss([dp_sgd(1.0, 0.01, 1000)], DELTA)
-    assert (found.accountant, round(found.epsilon, 3)) == ("rdp", 2.101)
+@pytest.mark.no_fork
+def test_the_tight_bound_needs_neither_scipy_nor_dp_accounting():
+    code = (
+        "import sys; sys.modules.update(scipy=None, dp_accounting=None); from foedus.privacy import *;"
+        "print(epsilon([PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=0.01, steps=1000)], 1e-5))"
+    )
+    found = float(subprocess.check_output([sys.executable, "-c", code]))
+    assert found == epsilon([dp_sgd(1.0, 0.01, 1000)], DELTA) < 0.9 * epsilon([dp_sgd(1.0, 0.01, 1000)], DELTA, "rdp")
 
 
 def test_invalid_accounting_requests_raise() -> None:
@@ -219,3 +227,34 @@ def test_no_epsilon_is_below_that_of_dp_accounting(seed):
     for delta in (0.5, 1e-3, 1e-5, 1e-8):
         expected = reference.get_epsilon_for_delta(delta)
         assert expected <= pld_epsilon(events, delta, FINE) <= expected * (1 + 1e-10 / delta + 1e-7)
+
+
+@pytest.mark.parametrize(
+    ("noise", "rate"), [(0.3, 1e-4), (0.6, 0.999), (1.0, 0.01), (4.0, 0.5), (300.0, 0.2), (0.5, 1.0), (2.0**20, 0.1)]
+)
+def test_each_direction_of_a_step_is_that_of_dp_accounting(noise, rate):
+    from dp_accounting.pld.privacy_loss_mechanism import AdjacencyType, GaussianPrivacyLoss
+
+    directions = AdjacencyType.REMOVE, AdjacencyType.ADD
+    for step, direction in zip(discretise_step(noise, rate, COARSE), directions, strict=True):
+        exact = GaussianPrivacyLoss(noise, sampling_prob=rate, adjacency_type=direction)
+        loss_L = COARSE * (step.first + np.arange(len(step.mass_L)))
+        for point in (*loss_L[:: 1 + len(loss_L) // 50], loss_L[-1], loss_L[-1] + 1):
+            on_grid, between = (
+                step.infinite_mass + step.mass_L @ -np.expm1(np.minimum(0, at - loss_L))
+                for at in (point, point + COARSE / 2)
+            )
+            assert on_grid == pytest.approx(exact.get_delta_for_epsilon(point), rel=1e-7, abs=1e-20)
+            assert between >= exact.get_delta_for_epsilon(point + COARSE / 2) * (1 - 1e-13) - 1e-25
+
+
+@pytest.mark.parametrize(("noise", "rate"), [(4.0, 0.5), (0.8, 0.002)])
+def test_an_epsilon_does_not_depend_on_earlier_compositions(noise, rate):
+    def spend(steps):
+        parts = [(discretise_step(9.0, 1.0, COARSE)[0], 1), (discretise_step(noise, rate, COARSE)[0], steps)]
+        return find_epsilon(compose(parts, COARSE), DELTA, COARSE)
+
+    counts = [400, 399, 30, 29, 3, 2, 1, 2, 30]
+    for steps, warm in zip(counts, list(map(spend, counts)), strict=True):
+        discretise_step.cache_clear()
+        assert spend(steps) == warm
