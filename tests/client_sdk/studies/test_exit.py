@@ -14,6 +14,7 @@ from foedus.client_sdk.policy.ledger.reservations import PlannedUse
 from foedus.client_sdk.policy.ledger.settings import DatasetSettings
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.job import build_refusal
+from foedus.client_sdk.studies.decisions import withdraw_study
 from foedus.client_sdk.studies.exit import SessionExit
 from foedus.client_sdk.studies.history import FURTHER_TEXTS, MAX_TEXTS
 from foedus.client_sdk.studies.overview import list_other_messages, list_studies
@@ -23,7 +24,8 @@ from foedus.planning.resolver import resolve
 from foedus.privacy.events import PoissonSampledGaussian
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
-from foedus.protos.messages import Evaluation, Heartbeat, Phase, Refusal, StudyProposal, TaskSchema, Work
+from foedus.privacy.secagg.crypto.signing import Kind
+from foedus.protos.messages import Evaluation, Heartbeat, Phase, Refusal, SecureMessage, StudyProposal, TaskSchema, Work
 from opt_outs import PLAIN, format_open_policy
 from studied_site import StudiedSite
 
@@ -61,6 +63,15 @@ def make_use(size, noise_multiplier=0.5):
 
 def count_entries(budgets):
     return len(budgets.home.studies.read_bytes().splitlines())
+
+
+def test_a_withdrawn_site_sends_no_keys_for_a_masked_sum(tmp_path):
+    budgets, session = make_site(tmp_path)
+    keys = SecureMessage(WORK, bytes([Kind.KEYS]))
+    assert session.release(keys) is keys
+    withdraw_study(budgets.home, list_studies(budgets.home)[0].id)
+    refusal = session.release(keys)
+    assert (type(refusal), refusal.code) == (Refusal, "SiteVeto")
 
 
 def test_heartbeats_show_progress_but_no_steps(tmp_path):
