@@ -1,10 +1,12 @@
 """Benchmark the quickstart's study from approval to verdict over slow links, beside Flower with SecAgg+ and Opacus.
 
     python benchmarks/whole_study.py --page docs/results/secure-aggregation.md
+    python benchmarks/whole_study.py --modes masks --engines simulation
 
 Four sites require secure aggregation, approve each study, and have a budget of ε = 8. Each system starts from the same
 model, with its processes running and connected. Flower gets the training rounds and steps that foedus has chosen, and
-needs the environment of `make flower`. Accuracy is exact, for the last model on all sites' held-out examples.
+needs the environment of `make flower`. Its simulation engine has no links, and its workers have done their imports.
+Accuracy is exact, for the last model on all sites' held-out examples.
 The CPU time is that of the server and the sites, from their start to the verdict. With --tunnel, each study is repeated
 behind the nginx of `make services`, which ends TLS and counts towards the CPU time.
 """
@@ -41,6 +43,7 @@ SITES = [f"site{number}" for number in range(4)]
 EPSILON, DELTA = 8.0, 1e-5
 # For Opacus. The learning rate was the best of 0.1, 0.25, 0.5, 1 and 2 on the held-out examples.
 BATCH_SIZE, CLIP_NORM, LEARNING_RATE = 512, 1.0, 1.0
+ENGINES = ["deployment", "simulation"]
 SERVER_MBIT = 1e6
 START_SECONDS, FLOWER_SECONDS = 600.0, 7200.0
 # Heading, key and format of each column.
@@ -61,6 +64,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, help="including one that only measures; by default foedus chooses")
     parser.add_argument("--mbit", type=float, default=100, help="each site's bandwidth in each direction, in Mbit/s")
     parser.add_argument("--rtt-ms", type=float, default=40, help="round-trip time between a site and the server")
+    parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES, help="on which Flower runs")
     parser.add_argument("--without-peer", action="store_true", help="skip Flower")
     parser.add_argument("--tunnel", action="store_true", help="also run each study through a wss:// address")
     options = parser.parse_args()
@@ -71,10 +75,10 @@ def main() -> None:
     if options.tunnel:
         rows += [measure_foedus(options, mode, is_tunnelled=True) for mode in options.modes]
     if not options.without_peer:
-        peer = measure_flower(options, rows[0]["rounds"], rows[0]["steps"])
+        peers = [measure_flower(options, engine, rows[0]["rounds"], rows[0]["steps"]) for engine in options.engines]
         for row in rows:
-            row.update(peer=peer["name"], ratio_to_peer=row["seconds"] / peer["seconds"])
-        rows.append(peer)
+            row.update(peer=peers[0]["name"], ratio_to_peer=row["seconds"] / peers[0]["seconds"])
+        rows += peers
     cells = [[row["name"], *(form.format(row[key]) if key in row else "" for _, key, form in COLUMNS)] for row in rows]
     publish(options, "whole-study", table(["", *(heading for heading, _, _ in COLUMNS)], cells))
     if options.json:
@@ -174,13 +178,14 @@ def wait_for_study(home: SiteHome, run: str) -> tuple[str, str]:
     raise SystemExit(f"{home.path.name} has not recorded run {run}")
 
 
-def measure_flower(options: argparse.Namespace, rounds: int, steps: int) -> dict[str, Any]:
-    """Run the study on Flower's deployment engine."""
+def measure_flower(options: argparse.Namespace, engine: str, rounds: int, steps: int) -> dict[str, Any]:
+    """Run the study on one of Flower's engines."""
+    simulate = engine == "simulation"
     links = SiteLinks(options.mbit, options.rtt_ms / 1000, SERVER_MBIT)
     app = Path(__file__).parent / "support" / "flower_study"
     with tempfile.TemporaryDirectory(prefix="foedus-study-") as folder:
         write_flower_inputs(Path(folder), rounds * steps)
-        settings = {"folder": folder, "nodes": len(SITES), "rounds": rounds, "steps": steps}
+        settings = {"folder": folder, "nodes": len(SITES), "rounds": rounds, "steps": steps, "warm-up": simulate}
         settings |= {"learning-rate": LEARNING_RATE, "clip-norm": CLIP_NORM, "max-weight": max(quickstart.SITE_SIZES)}
         result = run_app(
             (app / "client_app.py").read_text(),
@@ -188,11 +193,15 @@ def measure_flower(options: argparse.Namespace, rounds: int, steps: int) -> dict
             settings,
             FLOWER_SECONDS,
             lambda number, port: links.add(SERVER, port, lambda _: SITES[number]),
+            simulate=simulate,
         )
     if result is None:
         raise SystemExit("Flower did not finish the study with all sites")
-    values = {"accuracy": result["accuracy"], "rounds": rounds, "steps": steps}
-    return summarise("Flower, SecAgg+ and Opacus", links, result["start"], result["end"], **values)
+    values = {"accuracy": result["accuracy"], "cpu_seconds": result["cpu_seconds"], "rounds": rounds, "steps": steps}
+    row = summarise(f"Flower, {engine} engine", links, result["start"], result["end"], **values)
+    if simulate:
+        del row["site_mb"]
+    return row
 
 
 def write_flower_inputs(folder: Path, total_steps: int) -> None:

@@ -1,4 +1,4 @@
-"""Apps on Flower's deployment engine, with a SuperLink and SuperNodes on loopback.
+"""Apps on Flower's deployment engine, with a SuperLink and SuperNodes on loopback, or on its simulation engine.
 
 Flower runs without TLS and with in-memory state. In the transport workload, each node adds its own constant to the
 model, so that Flower's object store cannot deduplicate the replies.
@@ -21,6 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+from foedus.core.ray_start import quiet_ray_start
 from foedus.simulations.local import free_port
 
 LAYERS = 10
@@ -208,21 +210,30 @@ def find_binaries() -> Path | None:
 
 
 def run_app(
-    client: str, server: str, settings: dict[str, Any], timeout: float, route: Route = lambda _, port: port
+    client: str,
+    server: str,
+    settings: dict[str, Any],
+    timeout: float,
+    route: Route = lambda _, port: port,
+    *,
+    simulate: bool = False,
 ) -> dict[str, Any] | None:
     """Run an app, given the source of its two modules. Return None if Flower is missing or the run fails.
+
+    The result gains "cpu_seconds", the CPU time of Flower's processes from their start.
 
     Args:
         settings: The run config, with the number of "nodes". The server writes its JSON result to the added path "out",
             with the number of nodes that took part as "ok".
         route: Given a node's number and the SuperLink's port, returns the port to which the node connects.
+        simulate: Run the nodes on one Ray actor per core, instead of on SuperNodes. They then use no ``route``.
     """
     binaries = find_binaries()
     if binaries is None:
         return None
     with tempfile.TemporaryDirectory(prefix="foedus-flower-") as name:
         _write_app(Path(name) / "app", client, server, settings | {"out": f"{name}/out.json"})
-        return _measure(Path(name), binaries, settings["nodes"], timeout, route)
+        return _measure(Path(name), binaries, settings["nodes"], timeout, route, simulate=simulate)
 
 
 def _write_app(app: Path, client: str, server: str, settings: dict[str, Any]) -> None:
@@ -233,22 +244,33 @@ def _write_app(app: Path, client: str, server: str, settings: dict[str, Any]) ->
     (app / "pyproject.toml").write_text(PYPROJECT + config)
 
 
-def _measure(folder: Path, binaries: Path, nodes: int, timeout: float, route: Route) -> dict[str, Any] | None:
+def _make_environment(binaries: Path, home: Path) -> dict[str, str]:
+    """Return an environment in which neither Flower nor Ray contacts another machine."""
+    with quiet_ray_start():
+        return dict(
+            os.environ,
+            PATH=f"{binaries}{os.pathsep}{os.environ['PATH']}",
+            FLWR_HOME=str(home),
+            FLWR_TELEMETRY_ENABLED="0",
+            FLWR_DISABLE_UPDATE_CHECK="1",
+            RAY_USAGE_STATS_ENABLED="0",
+            RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",  # on Linux too, this keeps Ray on loopback
+            OMP_NUM_THREADS="1",
+            PYTHONDONTWRITEBYTECODE="",  # each message starts a process, which would compile its imports again
+        )
+
+
+def _measure(
+    folder: Path, binaries: Path, nodes: int, timeout: float, route: Route, *, simulate: bool
+) -> dict[str, Any] | None:
     app, home, out = folder / "app", folder / "home", folder / "out.json"
     home.mkdir()
     port = free_port()
     (home / "config.toml").write_text(
         f'[superlink]\ndefault = "b"\n\n[superlink.b]\naddress = "127.0.0.1:{port}"\ninsecure = true\n'
     )
-    environment = dict(
-        os.environ,
-        PATH=f"{binaries}{os.pathsep}{os.environ['PATH']}",
-        FLWR_HOME=str(home),
-        FLWR_TELEMETRY_ENABLED="0",
-        FLWR_DISABLE_UPDATE_CHECK="1",
-        OMP_NUM_THREADS="1",
-        PYTHONDONTWRITEBYTECODE="",  # each message starts a process, which would compile its imports again
-    )
+    environment = _make_environment(binaries, home)
+    overrides = ["--federation-config", f"num-supernodes={nodes} client-resources-num-cpus=1"] if simulate else []
     processes: list[subprocess.Popen[bytes]] = []
     with (folder / "log.txt").open("wb") as log:
 
@@ -264,23 +286,24 @@ def _measure(folder: Path, binaries: Path, nodes: int, timeout: float, route: Ro
                 "--port",
                 str(port),
                 "--disable-runtime-dependency-installation",
+                *(["--simulation"] if simulate else []),
             )
             _wait_for(port, link)
-            for number in range(nodes):
+            for number in range(0 if simulate else nodes):
                 spawn(
                     str(binaries / "flower-supernode"),
                     "--insecure",
                     "--superlink",
                     f"127.0.0.1:{route(number, port)}",
                     "--node-config",
-                    f"number={number}",
+                    f"partition-id={number}",
                     "--port",
                     str(free_port()),
                 )
             monitor = MemoryMonitor(link.pid)
             monitor.start()
             subprocess.run(
-                [str(binaries / "flwr"), "run", str(app), "b"],
+                [str(binaries / "flwr"), "run", str(app), "b", *overrides],
                 env=environment,
                 stdout=log,
                 stderr=log,
@@ -289,6 +312,7 @@ def _measure(folder: Path, binaries: Path, nodes: int, timeout: float, route: Ro
             deadline = time.monotonic() + timeout
             while not out.exists() and time.monotonic() < deadline and link.poll() is None:
                 time.sleep(0.1)
+            cpu_seconds = _count_cpu_seconds(processes)
             time.sleep(0.5)
             monitor.halt.set()
             monitor.join()
@@ -299,7 +323,7 @@ def _measure(folder: Path, binaries: Path, nodes: int, timeout: float, route: Ro
     if result["ok"] < nodes:
         print((folder / "log.txt").read_text()[-5000:], file=sys.stderr)
         return None
-    return result | {"both_peak_mb": round(monitor.peak_kb / 1024, 1)}
+    return result | {"both_peak_mb": round(monitor.peak_kb / 1024, 1), "cpu_seconds": cpu_seconds}
 
 
 class MemoryMonitor(threading.Thread):
@@ -313,6 +337,15 @@ class MemoryMonitor(threading.Thread):
         while not self.halt.wait(0.05):
             apps = [pid for pid in _list_descendants(self.pid) if "flwr-serverapp" in _command(pid)]
             self.peak_kb = max(self.peak_kb, sum(map(_rss_kb, [self.pid, *apps])))
+
+
+def _count_cpu_seconds(processes: list[subprocess.Popen[bytes]]) -> float:
+    """Return the CPU time of these processes and their descendants, running or ended."""
+    seconds = 0.0
+    for pid in [pid for process in processes for pid in (process.pid, *_list_descendants(process.pid))]:
+        with suppress(psutil.NoSuchProcess):
+            seconds += sum(psutil.Process(pid).cpu_times()[:4])
+    return seconds
 
 
 def _wait_for(port: int, link: subprocess.Popen[bytes]) -> None:

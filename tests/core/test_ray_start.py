@@ -22,7 +22,7 @@ START = re.compile(
 )
 # The number of lines that match START and are safe for another reason.
 SAFE_STARTS = {
-    "benchmarks/support/flower.py": 1,  # Flower's deployment engine does not use Ray
+    "benchmarks/support/flower.py": 2,  # every process gets the environment of quiet_ray_start
     "examples/flower/README.md": 2,  # the app calls guard_ray_start
     "tests/simulations/flower/test_app.py": 2,  # the same app
     "tests/simulations/flower/test_ray_guard.py": 1,  # ray.init is a stub

@@ -1,6 +1,6 @@
 """A Flower client that trains with Opacus and uploads through SecAgg+.
 
-Flower starts a process for each message, so PyTorch and Opacus are imported only for the messages that need them.
+A SuperNode starts a process for each message, so PyTorch and Opacus are imported only for the messages that need them.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from flwr.client import NumPyClient
 from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
@@ -18,7 +19,7 @@ class Site(NumPyClient):
 
     def __init__(self, context: Any) -> None:
         self.settings = context.run_config
-        self.path = Path(self.settings["folder"]) / f"site{context.node_config['number']}.pt"
+        self.path = Path(self.settings["folder"]) / f"site{context.node_config['partition-id']}.pt"
 
     def load(self, parameters: Any) -> dict[str, Any]:
         """Return the site's file, with the parameters loaded into its model."""
@@ -27,6 +28,11 @@ class Site(NumPyClient):
         site: dict[str, Any] = torch.load(self.path, weights_only=False)
         torch.nn.utils.vector_to_parameters(torch.tensor(parameters[0]).float(), site["model"].parameters())
         return site
+
+    def get_properties(self, config: Any) -> dict[str, Any]:
+        """Train once and discard the result, so that this process has done its imports."""
+        self.fit([np.load(self.path.with_name("initial.npy"))], config)
+        return {}
 
     def fit(self, parameters: Any, _config: Any) -> tuple[Any, int, dict[str, float]]:
         """Take a round's steps of DP-SGD on Poisson samples."""

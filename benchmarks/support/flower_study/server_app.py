@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.common import ndarrays_to_parameters
+from flwr.app import Message
+from flwr.common import GetPropertiesIns, ndarrays_to_parameters
+from flwr.compat.common.recorddict_compat import getpropertiesins_to_recorddict
 from flwr.server import LegacyContext, ServerConfig
 from flwr.server.strategy import FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
@@ -39,6 +41,9 @@ def main(grid: Any, context: Any) -> None:
     legacy = LegacyContext(context, ServerConfig(num_rounds=rounds), strategy)
     while len(list(grid.get_node_ids())) < nodes:
         time.sleep(0.1)
+    if settings["warm-up"]:
+        request = getpropertiesins_to_recorddict(GetPropertiesIns({}))
+        grid.send_and_receive([Message(request, node, "get_properties") for node in grid.get_node_ids()])
     start, result = time.time(), {"ok": 0.0}
     try:
         DefaultWorkflow(secagg)(grid, legacy)
@@ -46,3 +51,4 @@ def main(grid: Any, context: Any) -> None:
         result = {"ok": sum(counts) // rounds, "start": start, "end": time.time(), "accuracy": 1 - error_rate}
     finally:
         Path(settings["out"]).write_text(json.dumps(result))
+    time.sleep(1)  # Ray's processes end with this function, and the benchmark has yet to read their CPU time
