@@ -3,11 +3,12 @@
     python benchmarks/wide_area.py --modes plain masks robust --page docs/results/secure-aggregation.md
     python benchmarks/wide_area.py --direct --modes trimmed-mean
     python benchmarks/wide_area.py --mb 100 --modes trimmed-mean --tasks transfer --rounds 1 --reset-seconds 60
+    python benchmarks/wide_area.py --mb 46.76 --modes plain robust --rounds 2  # as large as a ResNet-18
 
 The server and the sites run as processes with mutual TLS and default settings, without evaluation. The task "transfer"
 does no training. The task "dp-sgd" trains a classifier with automatic settings at ε = 8. A row is the median round
 after the first. The difference between the two tasks' plain rounds counts as training. Ratios leave it out, and refer
-to the task "transfer".
+to the task "transfer". Peak memory is that of a main process during the whole run, without the task's processes.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ COLUMNS = (
     ("Predicted", "predicted_seconds", "{:.2f} s"),
     ("Busiest site sends", "site_mb", "{:,.2f} MB"),
     ("Server sends", "server_mb", "{:,.1f} MB"),
+    ("Peak memory, site", "peak_mb", "{:,.0f} MB"),
+    ("Peak memory, server", "server_peak_mb", "{:,.0f} MB"),
 )
 
 
@@ -116,6 +119,8 @@ def measure(options: argparse.Namespace, mb: float, task: str) -> Iterator[tuple
             plan = {**PLAIN_PLAN, "name": mode, "task": "toy", "rounds": options.rounds, "evaluation": {"every": 0}}
             plan |= {"cohort": {"minimum": options.sites}, **keys, **MODES[mode]}
             initial = load_task(entry, parameters, federation.folder).initial(seed)
+            for process in federation.processes.values():
+                Path(f"/proc/{process.pid}/clear_refs").write_text("5")  # resets the peak memory
             start, end = time_median_round(federation, plan, initial)
             row = make_row(
                 f"{mb:g} MB, {task}, {mode}",
@@ -125,6 +130,7 @@ def measure(options: argparse.Namespace, mb: float, task: str) -> Iterator[tuple
                 site_mb=max(links.count_sent(name, start, end) for name in names) / 1e6,
                 server_mb=links.count_sent(SERVER, start, end) / 1e6,
                 peak_mb=max(status_mb(federation.processes[name].pid, "VmHWM") or 0.0 for name in names),
+                server_peak_mb=status_mb(federation.processes["server"].pid, "VmHWM"),
                 failed_jobs=federation.log("server").count('"committee_failed"'),
                 sessions=sum(federation.log(name).count('"session_opened"') for name in names),
             )
