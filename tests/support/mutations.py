@@ -442,7 +442,25 @@ MUTATIONS = {
         "False",
     ),
     "unconfirmed-weights": Mutation(
-        "Admission.confirm_weights", "test_members_with_different_weights_stop_before_they_sum"
+        "Admission.confirm_weights",
+        "test_members_with_different_weights_stop_before_they_sum",
+        "message.take(len(own)) == own",
+        "True",
+    ),
+    "weights-checked-late": Mutation(
+        "_Member._apply_rule",
+        "test_members_with_different_weights_share_no_pad_and_receive_no_step",
+        "[*checks, sums]",
+        "[sums, *checks]",
+    ),
+    "pads-without-weights": Mutation(
+        "Party.bind_pads", "test_members_with_different_weights_share_no_pad_and_receive_no_step", " + public"
+    ),
+    "seeds-never-repaired": Mutation(
+        "Admission.repair",
+        "test_only_a_malformed_upload_adds_the_exchange_that_repairs_it",
+        "== NUM_MEMBERS",
+        ">= MIN_YES_VOTES",
     ),
     "unchecked-noise-step": Mutation(
         "checks.require_same_work",

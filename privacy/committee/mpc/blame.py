@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from ....errors import ProtocolError
 
 FINGERPRINT_BYTES: Final = 16
-MAX_CLAIMS: Final = 128
+MAX_CLAIMS: Final = 256
 
 _ROUTE: Final = struct.Struct(">QBBBB")
 _CLAIM_BYTES: Final = _ROUTE.size + FINGERPRINT_BYTES

@@ -19,10 +19,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from ....aggregators.decision import Middle
 from . import compiled
-from .circuits import SHALLOW, Circuits, sum_width
-from .distances import to_integers
+from .circuits import Circuits, sum_width
+from .distances import choose_conversion, to_integers
 from .halves import HALVES, MIXED_PAIRS, list_split_bits, split
 from .messenger import Transfer
 from .party import BITS, INTEGERS, JointInput, Party
@@ -231,9 +230,10 @@ class ChunkedDistances:
 
     def _extend(self) -> Steps[None]:
         """Add the six terms of each pending sum on bit planes, and add the results to the total."""
-        party, circuits, width = self._party, Circuits.of(self._party, SHALLOW), self._half_bits + 1
+        party, width = self._party, self._half_bits + 1
         pending, self._pending = self._pending, []
         num_sums = len(pending) * self._total_SP.shape[1]
+        circuits = Circuits.of(party, choose_conversion(num_sums * width, party.pace))
 
         def to_planes(pair: tuple[int, int]) -> Words:
             sums_K = np.concatenate([terms[frozenset(pair)] for _, terms in pending])
@@ -245,8 +245,8 @@ class ChunkedDistances:
             for row, pair in enumerate(_TERMS)
         ]
         yield from party.add_inputs(inputs, BITS)
-        sums_SBG = yield from circuits.sum_kept(terms_SNBG, Middle(0))
-        sums_SNK = yield from to_integers(party, circuits, sums_SBG[:, None, :width])
+        sums_SBG = yield from circuits.sum_rows(terms_SNBG, width)
+        sums_SNK = yield from to_integers(party, circuits, sums_SBG[:, None])
         weights = np.array([4**shift % 2**64 for shift, _ in pending], WORD)
         self._total_SP += weights @ sums_SNK[:, 0, :num_sums].reshape(len(party.shares), len(pending), -1)
 

@@ -18,7 +18,7 @@ from ....aggregators.decision import Closest, Middle
 from .networks import Comparator, Layers, plan_largest, plan_sort, plan_trim
 from .party import Party
 from .planes import GROUP, WORD, Words, pack
-from .ranking import Multiply, find_ranks, select_rows
+from .ranking import Multiply, find_ranks, select_pair, select_rows
 from .steps import Steps, gather
 
 WHOLE: Final = 64  # no value has more bits
@@ -32,16 +32,22 @@ class Shape(NamedTuple):
         planes_per_step: Rows are swapped and added this many planes at a time. Few keep the temporary arrays small.
         prefix_adders: Whether to propagate carries in log2(B) + 1 steps instead of B, with up to five times the gates.
         ranks: Whether to compare all pairs of rows at once, instead of using a comparison network.
+        pairs: Whether to compute a result that depends on two ranks for all pairs of rows, beside the ranks.
+        wide_inputs: Whether two members share each bit of their common value as an integer, or each digit as a one-hot
+            vector. One inner product then replaces the first steps of an adder, or all of them.
     """
 
     num_segments: int
     planes_per_step: int
     prefix_adders: bool = False
     ranks: bool = False
+    pairs: bool = False
+    wide_inputs: bool = False
 
 
 DEEP: Final = Shape(1, 2)
 SHALLOW: Final = Shape(WHOLE, WHOLE, prefix_adders=True)
+WIDE: Final = SHALLOW._replace(wide_inputs=True)
 
 
 def count_kept(statistic: Middle | Closest, num_rows: int) -> int:
@@ -79,18 +85,25 @@ class Circuits:
         """Return the sum of the values that ``statistic`` keeps, as S x B x G with ``sum_width`` bits."""
         num_rows = rows_SNBG.shape[1]
         count = count_kept(statistic, num_rows)
+        if self.shape.pairs and isinstance(statistic, Middle) and count == 2 < num_rows:
+            return (yield from self._sum_middle_pair(rows_SNBG))
         if isinstance(statistic, Middle) or count == num_rows or (count == 1 and num_rows % 2):
             drop = (num_rows - count) // 2
             layers = plan_trim(num_rows, drop)
             kept_SKBG = yield from self._keep_ranks(rows_SNBG, slice(drop, num_rows - drop), layers)
         else:
             kept_SKBG = yield from self._keep_closest(rows_SNBG, count)
-        return (yield from self._sum_rows(kept_SKBG))
+        return (yield from self.sum_rows(kept_SKBG, sum_width(rows_SNBG.shape[2], count)))
 
     def find_range(self, rows_SNBG: Words, rank: int, headroom: int) -> Steps[Words]:
         """Return the (rank + 1)-th largest value, and whether any value exceeds it by over 0 … ``headroom``."""
         num_shares, num_rows, width, num_groups = rows_SNBG.shape
         margins_KBG = pack(np.arange(headroom + 1).repeat(GROUP), width).reshape(-1, width, 1)
+        if self.shape.pairs:
+            comparing = self._find_excesses(rows_SNBG, margins_KBG)
+            ranks_SNCG, exceeded_SNNKG = yield from gather([self._find_ranks(rows_SNBG), comparing])
+            table_SNNBG = np.concatenate([rows_SNBG[:, :, None].repeat(num_rows, axis=2), exceeded_SNNKG], axis=3)
+            return (yield from select_pair(self.multiply, table_SNNBG, ranks_SNCG[:, :, [-1 - rank, -1]]))
         margins_SKBG = self.one_S[:, None, None, None] & margins_KBG
         if self.shape.ranks:  # adding the margins to every row does not have to wait for the ranks
             adding = self.add(rows_SNBG[:, :, None], margins_SKBG[:, None], width + 1)
@@ -134,7 +147,8 @@ class Circuits:
         a, b = _widen(a, width), _widen(b, width)
         total = a ^ b
         if self.shape.prefix_adders:
-            total[..., 1:, :] ^= yield from self._prefix_carries(a[..., :-1, :], b[..., :-1, :])
+            generate = yield from self.multiply(a[..., :-1, :], b[..., :-1, :])
+            total[..., 1:, :] ^= yield from self.find_carries(np.stack([generate, total[..., :-1, :]], axis=1))
             return total
         carry = np.zeros_like(total[..., 0, :])
         for bit in range(width - 1):
@@ -165,6 +179,29 @@ class Circuits:
         swapped_SPG = yield from self.less(rows_SNBG[:, j_P], rows_SNBG[:, i_P])
         return (yield from find_ranks(self.multiply, swapped_SPG, rows_SNBG.shape[1], self.one_S))
 
+    def _sum_middle_pair(self, rows_SNBG: Words) -> Steps[Words]:
+        """Return the sum of the two middle values of an even number of rows."""
+        num_shares, num_rows, width, num_groups = rows_SNBG.shape
+        i_P, j_P = np.triu_indices(num_rows, 1)
+        adding = self.add(rows_SNBG[:, i_P], rows_SNBG[:, j_P], width + 1)
+        ranks_SNCG, sums_SPBG = yield from gather([self._find_ranks(rows_SNBG), adding])
+        sums_SNNBG = np.zeros((num_shares, num_rows, num_rows, width + 1, num_groups), WORD)
+        sums_SNNBG[:, i_P, j_P] = sums_SNNBG[:, j_P, i_P] = sums_SPBG
+        middle = num_rows // 2
+        return (yield from select_pair(self.multiply, sums_SNNBG, ranks_SNCG[:, :, [middle - 1, middle]]))
+
+    def _find_excesses(self, rows_SNBG: Words, margins_KBG: Words) -> Steps[Words]:
+        """Return whether x_i + h < x_j for all rows i and j and public margins h, as S x N x N x K x G.
+
+        A layer of full adders gives x_i + ~x_j + h = total + 2 carry. The inequality then says that 2 carry < ~total.
+        """
+        one = self.one_S[:, None, None, None, None, None]
+        a, b = rows_SNBG[:, :, None, None], rows_SNBG[:, None, :, None] ^ one
+        carry = (yield from self.multiply(a, b)) ^ (a ^ b) & margins_KBG
+        inverted = a ^ b ^ one & ~margins_KBG
+        width = rows_SNBG.shape[2] + 1
+        return (yield from self.less(np.roll(_widen(carry, width), 1, axis=-2), _widen(inverted, width)))
+
     def _keep_ranks(self, rows_SNBG: Words, ranks: slice, layers: Layers) -> Steps[Words]:
         """Return the values with these ranks. ``layers`` is a network that moves them to the rows of those indices."""
         if self.shape.ranks and layers:
@@ -192,23 +229,28 @@ class Circuits:
             borrow_SKG ^= yield from self.multiply(differ_SKG, other_SKG)
         return borrow_SKG
 
-    def _prefix_carries(self, a: Words, b: Words) -> Steps[Words]:
-        """Return the carry out of every bit position, by Sklansky's parallel prefix."""
-        generate = yield from self.multiply(a, b)
-        both, positions_B = np.stack([generate, a ^ b], axis=1), np.arange(a.shape[-2])
-        for level in range((len(positions_B) - 1).bit_length()):
-            upper = positions_B[positions_B >> level & 1 == 1]
-            lower = (upper >> level << level) - 1
+    def find_carries(self, both: Words, span: int = 1) -> Steps[Words]:
+        """Return the carry out of every bit position, by Sklansky's parallel prefix.
+
+        Args:
+            both: As S x 2 x … x B x G, whether the bits from the previous multiple of ``span`` up to each position
+                generate a carry, and whether they propagate one. It is overwritten.
+        """
+        positions_B = np.arange(both.shape[-2])
+        while span < len(positions_B):
+            upper = positions_B[positions_B // span % 2 == 1]
+            lower = upper // span * span - 1
             carried = yield from self.multiply(both[:, 1:][..., upper, :], both[..., lower, :])
             carried[:, 0] ^= both[:, 0][..., upper, :]
             both[..., upper, :] = carried
+            span *= 2
         return both[:, 0]
 
-    def _sum_rows(self, rows_SNBG: Words) -> Steps[Words]:
+    def sum_rows(self, rows_SNBG: Words, width: int) -> Steps[Words]:
+        """Return the sum of all rows modulo 2^width. The rows have at most that width, and a single one has it."""
         num_rows, before = rows_SNBG.shape[1:3]
         if num_rows == 1:
             return rows_SNBG[:, 0]
-        width = sum_width(before, num_rows)
         columns = [list(rows_SNBG[:, :, bit].swapaxes(0, 1)) if bit < before else [] for bit in range(width)]
         return (yield from self.sum_columns(columns, num_rows))
 

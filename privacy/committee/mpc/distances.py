@@ -8,14 +8,27 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import combinations, combinations_with_replacement
+from typing import Final
 
 import numpy as np
 
-from .circuits import Circuits
-from .halves import MIXED_PAIRS
+from .channel import NUM_MEMBERS
+from .circuits import SHALLOW, WIDE, Circuits, Shape
+from .halves import HALVES, MIXED_PAIRS, list_products, share_halves
 from .party import BITS, INTEGERS, PAIRS, JointInput, Party
 from .planes import GROUP, WORD, Words, to_values
-from .steps import Steps, gather
+from .steps import Pace, Steps, gather
+
+MAX_WIDE_BYTES: Final = 2 << 20  # bounds the memory of a conversion with wide inputs, whatever the job says
+
+
+def choose_conversion(num_bits: int, pace: Pace) -> Shape:
+    """Return the shape of ``to_integers`` for this many bits in all rows.
+
+    Wide inputs save about six steps, but cost traffic and CPU time. They may fill the link for two.
+    """
+    sent = num_bits * len(HALVES) * WORD.itemsize // NUM_MEMBERS
+    return WIDE if sent <= min(2 * pace.step_bytes, MAX_WIDE_BYTES) else SHALLOW
 
 
 def to_integers(party: Party, circuits: Circuits, rows_SNBG: Words) -> Steps[Words]:
@@ -29,6 +42,8 @@ def to_integers(party: Party, circuits: Circuits, rows_SNBG: Words) -> Steps[Wor
 
     Two members know each of the four operands, so they are checked joint inputs, like the cross terms of the product.
     """
+    if circuits.shape.wide_inputs:
+        return (yield from _convert_each_bit(party, rows_SNBG))
     _, num_rows, width, num_groups = rows_SNBG.shape
     shape, bits = (num_rows, num_groups * GROUP), np.uint64(width)
     mask_SNBG = np.zeros_like(rows_SNBG)
@@ -72,6 +87,24 @@ def to_integers(party: Party, circuits: Circuits, rows_SNBG: Words) -> Steps[Wor
     summand_inputs.clear()
     factors.clear()
     yield from steps
+    return result_SND
+
+
+def _convert_each_bit(party: Party, rows_SNBG: Words) -> Steps[Words]:
+    """Compute ``to_integers`` in two steps, without an opening.
+
+    Members 2 and 3 know the XOR u of shares 0 and 1, and the others know the XOR v of shares 2 and 3. With their bits
+    shared as integers, x = u + v - Σ 2^(k+1) u_k v_k takes one inner product.
+    """
+    first, second = (party.shares.index(share) for share in HALVES[party.position // 2])
+    own_NBG = np.bitwise_xor(rows_SNBG[first], rows_SNBG[second], order="C")
+    own_NBD = np.unpackbits(own_NBG.view(np.uint8), axis=2, bitorder="little").astype(WORD)
+    bits_SNBD = yield from share_halves(party, own_NBD, INTEGERS)
+    del own_NBD
+    powers_B = np.uint64(1) << np.arange(own_NBG.shape[1], dtype=WORD)
+    result_SND: Words = np.einsum("b,snbd->snd", powers_B, bits_SNBD, order="C")
+    product = partial(np.einsum, "b,nbd,nbd->nd", -(powers_B + powers_B))
+    yield from party.add_inputs(list_products(party, product, bits_SNBD, result_SND), INTEGERS)
     return result_SND
 
 

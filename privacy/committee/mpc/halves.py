@@ -1,16 +1,19 @@
-"""Conversion of shared bits to two integer halves: x = s - r, where members 0 and 1 know s, and members 2 and 3 know r.
+"""Conversion between shared bits and integer halves: x = s - r, where members 0 and 1 know s, and the others know r.
 
 Shape suffixes: S shares, N rows, B bit positions of x, W bit positions of a half, G groups of 64 values,
-D values.
+D values, K digits, V possible values of a digit.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import numpy as np
 
-from .party import PAIRS, Party
+from .circuits import WIDE, Circuits
+from .party import BITS, PAIRS, JointInput, Party, Ring
 from .planes import GROUP, WORD, Words, planes_to_words
 from .steps import Steps
 
@@ -18,6 +21,7 @@ from .steps import Steps
 MIXED_PAIRS: Final = ((0, 2), (2, 1), (1, 3), (3, 0))
 # The shares that add up to s and to r. They are also the positions of the members that do not know that half.
 HALVES: Final = ((2, 3), (0, 1))
+DIGIT_BITS: Final = 5  # of ``add_by_digits``
 
 
 def split(party: Party, rows_SNBG: Words, width: int, has_origin: bool = False) -> Steps[Words]:
@@ -65,6 +69,72 @@ def split_integers(party: Party, rows_SND: Words, width: int) -> Words:
     if party.position >= 2:
         half_ND = -half_ND
     return np.stack([planes_to_words(half_D.reshape(-1, GROUP).T)[:width] for half_D in half_ND])
+
+
+def share_halves(party: Party, own: Words, ring: Ring) -> Steps[Words]:
+    """Share the array that members 0 and 1 know, and one of the same shape that the others know, in one step.
+
+    Returns:
+        This member's shares of their sum. The two arrays are in separate shares, as ``HALVES`` lists them.
+    """
+    total_SD, middle = np.zeros((len(party.shares), own.size), WORD), own.size // 2
+    inputs = [  # each member of a pair is the receiver for one part, which balances their traffic
+        JointInput(pair[turn], pair[1 - turn], party.by_share(total_SD[:, part]), own.ravel()[part].view)
+        for turn, part in enumerate((slice(middle), slice(middle, None)))
+        for pair in HALVES
+    ]
+    yield from party.add_inputs(inputs, ring)
+    return total_SD.reshape(-1, *own.shape)
+
+
+def list_products(
+    party: Party, product: Callable[[Words, Words], Words], factors_S: Words, total_S: Words
+) -> list[JointInput]:
+    """Return the inputs that add a symmetric bilinear function of the two arrays of ``share_halves`` to a total."""
+    factors, total = party.by_share(factors_S), party.by_share(total_S)
+
+    def compute(g: int, h: int) -> Words:
+        return product(factors[g], factors[h])
+
+    return [JointInput(g, h, total, partial(compute, g, h)) for g, h in MIXED_PAIRS]
+
+
+def add_by_digits(party: Party, own_WG: Words) -> Steps[Words]:
+    """Return the shared bits of the sum of both pairs' halves, modulo 2^W, as S x W x G. W is at least 2.
+
+    Each digit of a half is shared as a one-hot vector. Whether two digits generate or propagate a carry is an inner
+    product of these vectors, so the prefix adder starts with whole digits instead of single bits.
+    """
+    (width, num_groups), num_digits = own_WG.shape, count_digits(len(own_WG))
+    bits_WG = np.zeros((num_digits * DIGIT_BITS, num_groups), WORD)
+    bits_WG[: width - 1] = own_WG[:-1]
+    one_hot_KVG = ~np.zeros((num_digits, 1, num_groups), WORD)
+    for bit in range(DIGIT_BITS):
+        plane_KVG = bits_WG[bit::DIGIT_BITS, None]
+        one_hot_KVG = np.concatenate([one_hot_KVG & ~plane_KVG, one_hot_KVG & plane_KVG], axis=1)
+    shared = yield from share_halves(party, np.concatenate([own_WG, one_hot_KVG.reshape(-1, num_groups)]), BITS)
+    total_SWG, digits_SKVG = shared[:, :width], shared[:, width:].reshape(-1, *one_hot_KVG.shape)
+    both = np.zeros((len(party.shares), 2, num_digits, DIGIT_BITS, num_groups), WORD)
+    yield from party.add_inputs(list_products(party, _add_digits, digits_SKVG, both), BITS)
+    both = both.reshape(len(both), 2, -1, num_groups)[:, :, : width - 1]
+    total_SWG[:, 1:] ^= yield from Circuits.of(party, WIDE).find_carries(both, DIGIT_BITS)
+    return total_SWG
+
+
+def count_digits(width: int) -> int:
+    """Return the number of digits in ``add_by_digits``. The top bit has no carry, and is in none."""
+    return -(-(width - 1) // DIGIT_BITS)
+
+
+def _add_digits(a_KVG: Words, b_KVG: Words) -> Words:
+    """Return whether the lowest 1 … ``DIGIT_BITS`` bits of one-hot digits generate a carry, and propagate one."""
+    both = np.empty((2, len(a_KVG), DIGIT_BITS, a_KVG.shape[2]), WORD)
+    for bit in reversed(range(DIGIT_BITS)):
+        completes_KVG = b_KVG[:, ::-1]  # whether v + b has all bits set
+        overflows_KVG = np.bitwise_xor.accumulate(completes_KVG, axis=1) ^ completes_KVG
+        both[:, :, bit] = [np.bitwise_xor.reduce(a_KVG & x_KVG, axis=1) for x_KVG in (overflows_KVG, completes_KVG)]
+        a_KVG, b_KVG = (x_KVG[:, : 1 << bit] ^ x_KVG[:, 1 << bit :] for x_KVG in (a_KVG, b_KVG))
+    return both
 
 
 def list_split_bits(num_bits: int, width: int) -> list[int]:

@@ -86,7 +86,8 @@ class Party:
         self.shares = tuple(share for share in range(NUM_MEMBERS) if share != position)
         if sorted(keys) != list(self.shares):
             raise ValueError(f"member {position} was given the keys {sorted(keys)}, expected {list(self.shares)}")
-        self._pads = {share: Keystream(derive_key(key, b"pads")) for share, key in keys.items()}
+        self._keys = dict(keys)
+        self._pads = self._open_pads()
         self._messenger = Messenger(position, keys, channel, lane, on_step)
 
     @property
@@ -110,6 +111,16 @@ class Party:
     def draw(self, share: int, shape: Sequence[int]) -> Words:
         """Return random words that all members but ``share`` know. All three must draw them."""
         return self._pads[share].words(math.prod(shape)).reshape(shape)
+
+    def bind_pads(self, public: bytes) -> None:
+        """Derive all further pads from a value on which the members have not yet confirmed that they agree.
+
+        If two honest members pad different values alike, one's data and the other's tag show the difference to the
+        receiver. With independent pads they show nothing. The caller must still compare the value before it receives
+        any later step. Each call derives the keys from the previous ones, so no keystream starts twice.
+        """
+        self._keys = {share: derive_key(key, b"bound/" + public) for share, key in self._keys.items()}
+        self._pads = self._open_pads()
 
     def share_public(self, value: Words) -> Words:
         """Return this member's shares of a public value, which goes into share 0."""
@@ -160,6 +171,9 @@ class Party:
             elif self.position != outsider:
                 transfers.append(Transfer(receiver, outsider, x[receiver].copy()))
         return _then(self._messenger.exchange(transfers, ring.add), value)
+
+    def _open_pads(self) -> dict[int, Keystream]:
+        return {share: Keystream(derive_key(key, b"pads")) for share, key in self._keys.items()}
 
     def _pad_inputs(self, inputs: Iterable[JointInput], ring: Ring) -> Iterator[Transfer]:
         for receiver, outsider, total, compute in inputs:

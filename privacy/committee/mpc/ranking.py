@@ -42,6 +42,15 @@ def select_rows(multiply: Multiply, rows_SNBG: Words, chosen_SNRG: Words) -> Ste
     return selected_SRBG
 
 
+def select_pair(multiply: Multiply, table_SNNBG: Words, chosen_SNRG: Words) -> Steps[Words]:
+    """Return the entry (i, j) as S x B x G, where row i has the first of two wanted ranks, and row j the second."""
+    num_shares, num_rows, _, _, num_groups = table_SNNBG.shape
+    joined_SNBG = table_SNNBG.reshape(num_shares, num_rows, -1, num_groups)
+    first = yield from select_rows(multiply, joined_SNBG, chosen_SNRG[:, :, :1])
+    both = yield from select_rows(multiply, first.reshape(num_shares, num_rows, -1, num_groups), chosen_SNRG[:, :, 1:])
+    return both[:, 0]
+
+
 def _add_counts(multiply: Multiply, counts_SNMCG: Words) -> Steps[Words]:
     """Add the one-hot counts in pairs, which is a convolution."""
     num_shares, num_rows, num_parts, size, num_groups = counts_SNMCG.shape

@@ -16,9 +16,11 @@ import numpy as np
 from ....aggregators.decision import Closest, Middle
 from .channel import NUM_MEMBERS
 from .chunked_distances import MAX_WIDTH, Chunk, count_chunked_bits, count_half_bits, list_blocks, list_chunked_steps
-from .circuits import DEEP, SHALLOW, WHOLE, Circuits, Shape
+from .circuits import DEEP, SHALLOW, WHOLE, WIDE, Circuits, Shape
+from .distances import choose_conversion
+from .halves import DIGIT_BITS, HALVES, MIXED_PAIRS, count_digits
 from .party import PAIRS
-from .planes import WORD, Words, count_groups, packed_bytes
+from .planes import GROUP, WORD, Words, count_groups, packed_bytes
 from .steps import BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT, Pace, Steps, finish
 from .stored_halves import count_stored_bits, count_total_bits, count_zero_bits
 from .weighted import add_weighted, count_terms
@@ -36,10 +38,13 @@ MESSAGE_COST_BYTES: Final = 16 << 10
 # The temporary arrays of a step do not shrink with the width, so blocks of narrower values are sized as for this one.
 MIN_BLOCK_WIDTH: Final = 12
 MAX_RANKED_ROWS: Final = 17
-_EXTENSION_STEPS: Final = 22  # of ``ChunkedDistances`` after its last block
+_EXTENSION_STEPS: Final = {SHALLOW: 21, WIDE: 14}  # of ``ChunkedDistances`` after its last block
 
 # The alternatives to DEEP, in order of decreasing traffic.
-_RANKED_SHAPES: Final = tuple(Shape(segments, WHOLE, prefix_adders=True, ranks=True) for segments in (16, 4))
+_RANKED_SHAPES: Final = (
+    Shape(16, WHOLE, prefix_adders=True, ranks=True, pairs=True),
+    *(Shape(segments, WHOLE, prefix_adders=True, ranks=True) for segments in (16, 4)),
+)
 _SORTING_SHAPES: Final = (
     *(Shape(segments, WHOLE, prefix_adders=True) for segments in (16, 4)),
     *(Shape(segments, planes) for segments in (4, 2, 1) for planes in (WHOLE, 8, 4)),
@@ -122,7 +127,7 @@ class Scheduler:
         if has_halves and count_stored_bits(self.width, weights, num_skipped) < adder_bits:
             width = count_total_bits(self.width, weights) - num_skipped
             bits = 2 * (width + num_skipped)
-            found = self._choose(partial(_list_stored_steps, width), _ADDING_SHAPES, bits, BLOCK_BYTES // 2)
+            found = self._choose(partial(_list_stored_steps, width), (WIDE, *_ADDING_SHAPES), bits, BLOCK_BYTES // 2)
             return Schedule(found.shape, found.blocks, found.num_in_flight, found.cost, uses_halves=True)
         used = tuple(weight for weight in weights if weight)
         list_steps, bits = (
@@ -134,7 +139,8 @@ class Scheduler:
     def schedule_distances(self, chunks: Sequence[Chunk], *, has_origin: bool = False) -> Schedule:
         """Schedule the conversion to integers or to halves, and the opening of the distances."""
         list_steps = partial(_list_conversion_steps, self.num_rows - has_origin, self.width)
-        found = self._choose(list_steps, [SHALLOW], self.num_rows * 64, INTEGER_BLOCK_BYTES)
+        shape = choose_conversion(GROUP * count_groups(self.num_values) * self.num_rows * self.width, self.pace)
+        found = self._choose(list_steps, [shape], self.num_rows * 64, INTEGER_BLOCK_BYTES)
         opened = self.num_rows * (self.num_rows - 1) // 2 * (len(PAIRS) + NUM_MEMBERS) * WORD.itemsize // NUM_MEMBERS
         cost = Cost(found.cost.sent + opened, found.cost.time + 2 * self._time_step(opened // 2, 1))
         direct = Schedule(found.shape, found.blocks, found.num_in_flight, cost)
@@ -160,7 +166,9 @@ class Scheduler:
         sent = count_chunked_bits(chunks, steps, self.num_rows) // 8 // NUM_MEMBERS
         num_blocks = len(list_blocks(chunks, self.num_rows, num_in_flight))
         converted = self._estimate(steps, num_blocks, num_in_flight)
-        extended = _EXTENSION_STEPS * self._time_step((sent - converted.sent) // _EXTENSION_STEPS, 1)
+        num_sums = len(chunks) * self.num_rows * (self.num_rows - 1) // 2
+        num_steps = _EXTENSION_STEPS[choose_conversion(num_sums * (half_bits + 1), self.pace)]
+        extended = num_steps * self._time_step((sent - converted.sent) // num_steps, 1)
         return Schedule(DEEP, (), num_in_flight, Cost(sent, converted.time + extended), uses_halves=True)
 
     def _list_sorting_shapes(self) -> tuple[Shape, ...]:
@@ -232,13 +240,21 @@ def _list_weighted_steps(width: int, weights: tuple[int, ...], shape: Shape) -> 
     return _trace(lambda circuits, rows: add_weighted(circuits, rows, weights), len(weights), width, shape)
 
 
+@lru_cache(maxsize=64)
 def _list_stored_steps(width: int, shape: Shape) -> tuple[int, ...]:
-    return 2 * width, *_list_sum_steps(2, width, Middle(0), shape)
+    """Follow ``StoredHalves.add_weighted``."""
+    if not shape.wide_inputs:
+        return len(HALVES) * width, *_trace(lambda circuits, rows: circuits.sum_rows(rows, width), 2, width, shape)
+    num_digits = count_digits(width)
+    carries = _trace(lambda circuits, both: circuits.find_carries(both, DIGIT_BITS), 2, width - 1, shape)
+    return len(HALVES) * (width + (num_digits << DIGIT_BITS)), len(MIXED_PAIRS) * 2 * num_digits * DIGIT_BITS, *carries
 
 
 @lru_cache(maxsize=64)
 def _list_conversion_steps(num_rows: int, width: int, shape: Shape) -> tuple[int, ...]:
     """Follow ``to_integers``. Only two members open the sum, which takes as long as if all four did."""
+    if shape.wide_inputs:
+        return len(HALVES) * num_rows * width * 64, len(MIXED_PAIRS) * num_rows * 64
     added = _trace(lambda circuits, rows: circuits.add(rows, rows, width + 1), num_rows, width, shape)
     return *added, *(NUM_MEMBERS * num_rows * bits for bits in (width + 32, 96))
 

@@ -13,10 +13,9 @@ from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
-from ....aggregators.decision import Middle
 from ....errors import Corrupt
 from .circuits import DEEP, Circuits, Shape, sum_width
-from .halves import HALVES
+from .halves import HALVES, add_by_digits
 from .keystream import read_keystream
 from .party import BITS, PAIRS, JointInput, Party
 from .planes import GROUP, WORD, Words, as_words, planes_to_words
@@ -72,14 +71,10 @@ class StoredHalves:
         factors, constant = (weights, constant) if party.position < 2 else ([-weight for weight in weights], 0)
         num_skipped = count_zero_bits(weights)
         own_BG = self._sum_locally(groups, factors, constant, width)[num_skipped:]
-        width -= num_skipped
-        terms_SNBG = np.zeros((len(party.shares), len(HALVES), width, len(groups)), WORD)
-        inputs = [JointInput(*pair, party.by_share(terms_SNBG[:, row]), own_BG.view) for row, pair in enumerate(HALVES)]
-        steps = party.add_inputs(inputs, BITS)
-        del inputs, own_BG
-        yield from steps
-        total_SBG = yield from Circuits.of(party, shape).sum_kept(terms_SNBG, Middle(0))
-        return total_SBG[:, WEIGHT_BITS - num_skipped : width]
+        steps = add_by_digits(party, own_BG) if shape.wide_inputs else _add_by_bits(party, own_BG, shape)
+        del own_BG
+        total_SBG = yield from steps
+        return total_SBG[:, WEIGHT_BITS - num_skipped :]
 
     def _sum_locally(self, groups: range, factors: Sequence[int], constant: int, width: int) -> Words:
         sums_BG = np.zeros((width, len(groups)), WORD)
@@ -110,6 +105,16 @@ class StoredHalves:
         planes = read_keystream(self._key, offset, size)
         planes ^= as_words(encrypted)
         return planes.reshape(width, num_groups)
+
+
+def _add_by_bits(party: Party, own_BG: Words, shape: Shape) -> Steps[Words]:
+    """Return the result of ``add_by_digits`` with less traffic."""
+    terms_SNBG = np.zeros((len(party.shares), len(HALVES), *own_BG.shape), WORD)
+    inputs = [JointInput(*pair, party.by_share(terms_SNBG[:, row]), own_BG.view) for row, pair in enumerate(HALVES)]
+    steps = party.add_inputs(inputs, BITS)
+    del inputs, own_BG
+    yield from steps
+    return (yield from Circuits.of(party, shape).sum_rows(terms_SNBG, terms_SNBG.shape[2]))
 
 
 def count_total_bits(bits: int, weights: Sequence[int]) -> int:

@@ -6,7 +6,7 @@ Every message has a length that the receiver knows, and is checked before any pa
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, Protocol
@@ -15,6 +15,7 @@ from ...secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_uint
 from ...secagg.crypto.keys import KEY_BYTES, derive, generate_secret, load_private_key
 from ...secrets import Secret
 from ..mpc.channel import Channel
+from ..mpc.steps import Steps
 from ..roster import NUM_MEMBERS
 from .encoding import LABEL
 from .job import NUM_WITNESSES, CommitteeJob
@@ -173,18 +174,22 @@ class Admission:
     def lock(self, agreement: Agreement) -> None:
         """Bind the stage to the descriptor, the uploads and their admission. Call it before ``repair``.
 
-        Members compute only after the repair exchange, and so only after all honest members have locked.
+        Every later exchange needs a message from each member, so none is completed before all honest ones have locked.
         """
         self._lock.bind(self._job.inputs_digest + agreement.admission)
 
     def repair(self, agreement: Agreement) -> dict[int, Mapping[int, Secret]]:
         """Give each member who voted against an admitted upload the seeds that its box should have held.
 
+        If the confirmed ballots have no such vote, nothing is sent.
+
         Returns:
             This member's seeds for each admitted upload, by the upload's index.
         """
         job, own, dropped = self._job, self._position, agreement.dropped
         held = {index: dict(seeds or {}) for index, seeds in enumerate(self._seeds) if index not in dropped}
+        if all(agreement.count_yes(upload) == NUM_MEMBERS for upload in held):
+            return dict(held)
 
         def list_owed(sender: int, receiver: int) -> list[tuple[int, int]]:
             secret = (job.members[sender], job.members[receiver])
@@ -205,10 +210,11 @@ class Admission:
                 held[upload][index] = seed
         return dict(held)
 
-    def confirm_weights(self, weights: Sequence[int]) -> None:
+    def confirm_weights(self, own: bytes) -> Steps[None]:
         """Check that all members derived the same weights. Computing with different ones could leak secret bits."""
-        own = b"".join(encode_uint(weight, 4) for weight in weights)
-        for peer, message in self._exchange("weights", lambda _: own, lambda _: len(own)).items():
+        self._send(lambda _: own)
+        yield
+        for peer, message in self._receive("weights", lambda _: len(own)).items():
             _require(message.take(len(own)) == own, "members computed different weights", peer)
 
     def finish(self) -> None:
@@ -217,8 +223,14 @@ class Admission:
             _require(message.take(len(_DONE)) == _DONE, "the final message is invalid", peer)
 
     def _exchange(self, name: str, compose: Callable[[int], bytes], length: Callable[[int], int]) -> dict[int, Reader]:
+        self._send(compose)
+        return self._receive(name, length)
+
+    def _send(self, compose: Callable[[int], bytes]) -> None:
         for peer in self._peers:
             self._channel.send(peer, CONTROL_LANE, compose(peer))
+
+    def _receive(self, name: str, length: Callable[[int], int]) -> dict[int, Reader]:
         messages = {}
         for peer in self._peers:
             data = bytes(self._channel.receive(peer, CONTROL_LANE))

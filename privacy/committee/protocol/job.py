@@ -26,7 +26,7 @@ from .encoding import LABEL, decoding, encode_blob, encode_indices, read_blob, r
 from .header import MAX_HEADER_BYTES, ContributionHeader
 
 # Members and contributors refuse every other version, so the server cannot choose one with fewer checks.
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
 MAX_RANGE_ATTEMPTS: Final = 3
 NUM_WITNESSES: Final = 2  # one of whom is honest
 NONCE_BYTES: Final = 16

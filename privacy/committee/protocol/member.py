@@ -14,6 +14,7 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....errors import AccessDenied, CorruptTransfer, FoedusError, InvalidUpdate, TooFewUpdates
+from ...secagg.crypto.encoding import encode_uint
 from ...secagg.crypto.keys import public_key
 from ...secrets import Secret
 from ..limits import count_tolerated
@@ -21,7 +22,7 @@ from ..mpc.channel import Channel, Conflict, Stopped
 from ..mpc.evaluate import Section, Write, find_ranges, start_distances, start_sum, start_weighted_sum
 from ..mpc.party import BITS, Party
 from ..mpc.planes import as_words, unpack
-from ..mpc.schedule import list_batches
+from ..mpc.schedule import is_small, list_batches
 from ..mpc.steps import Steps, finish, gather
 from ..mpc.stored_halves import StoredHalves
 from ..roster import NUM_MEMBERS
@@ -33,7 +34,7 @@ from .job import CommitteeJob
 from .quantise import MAX_HEADROOM, smallest_exponent
 from .ranges import RANGE_BITS, decode_ranges, encode_ranges_record
 from .report import MemberReport, Outcome
-from .selection import Circuit, Selection, select
+from .selection import Circuit, select, take_median, takes_median_of_buffers
 from .shares import SharedUpload, derive_mask_key, list_parts, open_section, released_share
 from .weights import IntegerWeights
 
@@ -138,6 +139,8 @@ class _Member:
         self._job, self._position, self._scratch = job, position, scratch
         self._party: Party | None = None
         self._dropped: tuple[int, ...] = ()
+        self._distances: tuple[int, ...] = ()
+        self._weights: tuple[int, ...] = ()
         self._locked = self._lock_signature = b""
 
     def report(self, outcome: Outcome, reason: str = "", accused: Sequence[int] = ()) -> MemberReport:
@@ -173,20 +176,14 @@ class _Member:
         if job.descriptor.is_weighted and job.descriptor.stage is Stage.UPDATE:
             for index in range(len(job.descriptor.group_slices)):
                 sections[index] = replace(sections[index], halves=StoredHalves(self._scratch))
-        distances: tuple[int, ...] = ()
-        weights: tuple[int, ...] = ()
         if job.descriptor.stage is Stage.RANGES:
             self._find_ranges(self._party, sections[0], len(uploads), output, locks.ranges)
         else:
-            distances = self._reveal_distances(self._party, sections[:-1], len(uploads))
-            selection = select(job, self._dropped, distances)
-            if weights := selection.integers:
-                admission.confirm_weights(weights)
-            _combine(self._party, sections, selection, len(uploads) + job.num_missing, output)
+            self._apply_rule(self._party, admission, sections, len(uploads), output)
         admission.finish()
         digests = tuple(digest.digest() for digest in output.hashes)
         report = self.report(Outcome.DONE)
-        return replace(report, distances=distances, share_digests=digests, weights=weights)
+        return replace(report, distances=self._distances, share_digests=digests, weights=self._weights)
 
     def _share(self, index: int, file: BinaryIO, seeds: Mapping[int, Secret]) -> SharedUpload:
         digest, site = self._job.descriptor.digest, self._job.headers[index].site
@@ -203,7 +200,34 @@ class _Member:
         output.write(shares)
         lock.bind(self._open_ranges(party, shares))
 
-    def _reveal_distances(self, party: Party, groups: Sequence[Section], count: int) -> tuple[int, ...]:
+    def _apply_rule(
+        self, party: Party, admission: Admission, sections: Sequence[Section], count: int, output: _OutputShares
+    ) -> None:
+        """Write the result of each section. A small median of the buffers runs beside all other steps."""
+        job, (*groups, buffers) = self._job, sections
+        num_rows = count + job.num_missing
+        is_early = takes_median_of_buffers(job.descriptor.aggregator) and is_small(buffers.num_values, num_rows)
+
+        def combine() -> Steps[None]:
+            self._distances = yield from self._reveal_distances(party, groups, count)
+            selection = select(job, self._dropped, self._distances)
+            self._weights, checks = selection.integers, []
+            if self._weights:
+                encoded = b"".join(encode_uint(weight, 4) for weight in self._weights)
+                party.bind_pads(encoded)
+                checks.append(admission.confirm_weights(encoded))
+            circuits = (*selection.trainable, selection.buffers)
+            sums = _combine(party, groups if is_early else sections, circuits, num_rows, output)
+            # No step with the new pads may be received before the check, so it comes first in both ``gather`` calls.
+            yield from gather([*checks, sums])
+
+        held: list[list[memoryview]] = []
+        early = [_evaluate(party, buffers, take_median(count), held.append)] if is_early else []
+        finish(gather([combine(), *early]))
+        for shares in held:
+            output.write(shares)
+
+    def _reveal_distances(self, party: Party, groups: Sequence[Section], count: int) -> Steps[tuple[int, ...]]:
         """Return ``MemberReport.distances``."""
         descriptor = self._job.descriptor
         if not descriptor.uses_distances or descriptor.exponents is None:
@@ -216,7 +240,7 @@ class _Member:
             computations.append(start_distances(party, section, rows, sizes, shifts, has_origin=descriptor.uses_norms))
         distances = []
         for batch in list_batches([section.num_values for section in groups], len(rows)):
-            for squared_NN in finish(gather([computations[index] for index in batch])):
+            for squared_NN in (yield from gather([computations[index] for index in batch])):
                 distances += squared_NN[np.triu_indices(len(rows), 1)].tolist()
         return tuple(distances)
 
@@ -231,14 +255,13 @@ class _Member:
 
 
 def _combine(
-    party: Party, sections: Sequence[Section], selection: Selection, num_rows: int, output: _OutputShares
-) -> None:
-    circuits = (*selection.trainable, selection.buffers)
+    party: Party, sections: Sequence[Section], circuits: Sequence[Circuit], num_rows: int, output: _OutputShares
+) -> Steps[None]:
     for first, *small in list_batches([section.num_values for section in sections], num_rows):
         # The output has the order of the sections, so the small ones hold theirs back.
         held: dict[int, list[list[memoryview]]] = {index: [] for index in small}
         others = [_evaluate(party, sections[index], circuits[index], held[index].append) for index in small]
-        finish(gather([_evaluate(party, sections[first], circuits[first], output.write), *others]))
+        yield from gather([_evaluate(party, sections[first], circuits[first], output.write), *others])
         for blocks in held.values():
             for shares in blocks:
                 output.write(shares)

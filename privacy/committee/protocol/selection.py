@@ -18,9 +18,12 @@ from ....aggregators.compute.rows import ArrayRows
 from ....aggregators.decision import Combination, Coordinatewise, Decision, GroupedSum, Middle, WeightedSum
 from ....aggregators.geometry import Geometry, GroupGeometry, cosines
 from ....aggregators.protocols import DistanceRule, PlainRule
+from ....aggregators.registry import aggregator_for
 from ....aggregators.rule_input import RuleInput
 from ....aggregators.rules.agreement import Agreement
+from ....plan import AGREEMENT, AggregatorPlan
 from ...secagg.parameters.descriptor import FRESH_WEIGHT
+from ..limits import is_weighted
 from .descriptor import RoundDescriptor
 from .header import ContributionHeader
 from .job import CommitteeJob
@@ -73,6 +76,16 @@ def select(job: CommitteeJob, dropped: Collection[int], distances: Sequence[int]
         return _weigh(job, dropped, geometry)
     geometry = _add_defaults(geometry, job.num_missing, 2 * geometry.squared_PP.max() + 1)
     return decide(descriptor.rule, job.adjust_rule(len(dropped)), geometry, job.num_missing)
+
+
+def takes_median_of_buffers(aggregator: AggregatorPlan) -> bool:
+    """Return whether the buffers' result is the median of the admitted uploads, whatever the distances are."""
+    return aggregator.name == AGREEMENT or (is_weighted(aggregator) and aggregator_for(aggregator).rule.f != 0)
+
+
+def take_median(count: int) -> Coordinatewise:
+    """Return the median of the first ``count`` rows."""
+    return Coordinatewise(Middle((count - 1) // 2), tuple(range(count)))
 
 
 def _decode_distances(descriptor: RoundDescriptor, count: int, distances: Sequence[int]) -> list[Geometry]:
@@ -128,8 +141,9 @@ def _weigh(job: CommitteeJob, dropped: Collection[int], geometry: Geometry) -> S
     weights = cap_weights(round_weights(decision.weights_N[:count]), staleness, ranks)
     effective = WeightedSum(weights.real * discounts_K)
     decision = replace(decision, combination=effective, selected=effective.used)
-    if descriptor.rule.rule.f != 0 or not decision.selected:  # as in ``choose_buffer_combination``, but never zero
-        return Selection(decision, (weights,), Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
+    # As in ``choose_buffer_combination``, but never zero.
+    if takes_median_of_buffers(descriptor.aggregator) or not decision.selected:
+        return Selection(decision, (weights,), take_median(count))
     # Sites do not discount their buffers. Only the integers enter here, since the members compare only those.
     buffers = round_weights(np.multiply(weights.integers, staleness, dtype=np.float64))
     return Selection(decision, (weights,), cap_weights(buffers, [1] * count, ranks).normalise())
@@ -150,7 +164,7 @@ def _weigh_groups(job: CommitteeJob, dropped: Collection[int], geometries: Seque
     weights_GK = combination.weights_N * combination.factors_GN
     # Rounding up could double the tiny weight that clips a huge update.
     circuits = tuple(round_weights(weights_K, down=True) for weights_K in weights_GK)
-    return Selection(decision, circuits, Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
+    return Selection(decision, circuits, take_median(count))
 
 
 def _list_admitted(job: CommitteeJob, dropped: Collection[int]) -> list[ContributionHeader]:

@@ -8,7 +8,6 @@ from typing import Final
 
 import numpy as np
 
-from ....aggregators.decision import Coordinatewise, Middle
 from ....aggregators.geometry import Geometry
 from ....aggregators.registry import aggregator_for
 from ....plan import AGREEMENT, AggregatorPlan
@@ -16,15 +15,15 @@ from ..limits import DISTANCE_RULES, count_tolerated, is_weighted, opens_norms
 from ..mpc.chunked_distances import list_chunks
 from ..mpc.circuits import count_kept, sum_width
 from ..mpc.planes import packed_bytes
-from ..mpc.schedule import MESSAGE_COST_BYTES, Cost, Schedule, Scheduler, list_batches
+from ..mpc.schedule import MESSAGE_COST_BYTES, Cost, Schedule, Scheduler, is_small, list_batches
 from ..mpc.steps import Pace
 from ..mpc.weighted import count_units
 from ..network import TYPICAL_LINK, SiteLink
 from .quantise import BUFFER_BITS, CODE_BITS, MAX_HEADROOM, MAX_PUBLIC_VALUES, PUBLIC_BITS, count_trainable_bits
-from .selection import Circuit, decide
+from .selection import Circuit, decide, take_median, takes_median_of_buffers
 from .weights import IntegerWeights, round_weights
 
-_CONTROL_STEPS: Final = 4  # of a job: votes, confirmation, repair and end
+_CONTROL_STEPS: Final = 3  # of a job: votes, confirmation and end
 _TYPICAL_NOISY_BITS: Final = 9
 
 
@@ -75,10 +74,10 @@ def estimate_traffic(
         bits, num_stages = PUBLIC_BITS, 1
     elif has_noise_step:
         bits = _TYPICAL_NOISY_BITS
-    upload, output, costs, converted = 0, 0, [], []
+    upload, output, first_stage, costs, converted = 0, 0, Cost(), [], []
     if num_stages == 2:
         ranges = Scheduler(num_tensors, CODE_BITS, num_sites, pace)
-        costs.append(ranges.schedule_range(count_tolerated(aggregator, num_sites), MAX_HEADROOM).cost)
+        first_stage = ranges.schedule_range(count_tolerated(aggregator, num_sites), MAX_HEADROOM).cost
         upload += packed_bytes(num_tensors, CODE_BITS)
     if uses_distances:
         has_origin = opens_norms(aggregator)
@@ -96,13 +95,15 @@ def estimate_traffic(
         sums.append(schedule)
         upload += packed_bytes(size, width)
         output += packed_bytes(size, sum_width(width, num_added))
-    costs += _join(sums, list_batches([*groups, num_buffers], num_sites))
-    # Opening the ranges and comparing the weights take one more step each.
-    num_steps = num_stages * _CONTROL_STEPS + (num_stages - 1) + is_weighted(aggregator)
-    time = sum(cost.time for cost in costs) + num_steps * (pace.step_bytes + MESSAGE_COST_BYTES)
-    return Traffic(
-        upload, num_sites * upload, sum(cost.sent for cost in costs), output, time / link.member_rate, num_stages
-    )
+    early = []
+    if takes_median_of_buffers(aggregator) and is_small(num_buffers, num_sites):
+        early.append(sums.pop().cost)
+    costs += _join(sums, list_batches([*groups, num_buffers][: len(sums)], num_sites))
+    second_stage = _overlap([Cost(sum(cost.sent for cost in costs), sum(cost.time for cost in costs)), *early])
+    num_steps = num_stages * _CONTROL_STEPS + (num_stages - 1)  # opening the ranges takes one more
+    time = first_stage.time + second_stage.time + num_steps * (pace.step_bytes + MESSAGE_COST_BYTES)
+    sent = first_stage.sent + second_stage.sent
+    return Traffic(upload, num_sites * upload, sent, output, time / link.member_rate, num_stages)
 
 
 def _schedule_circuit(circuit: Circuit, size: int, width: int, pace: Pace, has_halves: bool) -> tuple[Schedule, int]:
@@ -115,13 +116,14 @@ def _schedule_circuit(circuit: Circuit, size: int, width: int, pace: Pace, has_h
 
 
 def _join(schedules: Sequence[Schedule], batches: Sequence[Sequence[int]]) -> list[Cost]:
-    """Return each batch's cost. Its sections wait together, but share the link."""
-    joined = []
-    for batch in batches:
-        costs = [schedules[index].cost for index in batch]
-        sent = sum(cost.sent for cost in costs)
-        joined.append(Cost(sent, sent + max(cost.time - cost.sent for cost in costs)))
-    return joined
+    """Return each batch's cost."""
+    return [_overlap([schedules[index].cost for index in batch]) for batch in batches]
+
+
+def _overlap(costs: Sequence[Cost]) -> Cost:
+    """Return the cost of computations that wait together, but share the link."""
+    sent = sum(cost.sent for cost in costs)
+    return Cost(sent, sent + max(cost.time - cost.sent for cost in costs))
 
 
 def _choose_circuits(aggregator: AggregatorPlan, num_sites: int) -> tuple[Circuit, Circuit]:
@@ -134,5 +136,4 @@ def _choose_circuits(aggregator: AggregatorPlan, num_sites: int) -> tuple[Circui
     weights = round_weights(np.sqrt(np.linspace(0.3, 1, num_sites)))
     if aggregator.name == AGREEMENT:  # most sites keep the full weight
         weights = round_weights(np.append(np.ones(num_sites - 1), 0.7))
-    median = Coordinatewise(Middle((num_sites - 1) // 2), tuple(range(num_sites)))
-    return weights, weights if aggregator.f == 0 else median
+    return weights, take_median(num_sites) if takes_median_of_buffers(aggregator) else weights

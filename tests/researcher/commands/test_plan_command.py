@@ -72,8 +72,8 @@ def test_the_time_follows_the_link(check):
 
     narrow = estimate("--values=25000000", "--mbit=8")
     assert narrow["seconds_per_round"] == pytest.approx(narrow["bytes_per_round"]["member_receives"] / 1e6, rel=0.25)
-    # The members alone need 36 sequential messages.
-    assert 36 < estimate("--values=7500", "--rtt-ms=1000")["seconds_per_round"] < 60
+    # The members alone need about 30 sequential messages.
+    assert 30 < estimate("--values=7500", "--rtt-ms=1000")["seconds_per_round"] < 60
     assert estimate()["seconds_per_round"] is None
     assert "per round at 100 Mbit/s and 40 ms" in check("--values=7500").output
     assert [check(flag).exit_code for flag in ("--mbit=0", "--mbit=nan", "--rtt-ms=-1")] == [2] * 3

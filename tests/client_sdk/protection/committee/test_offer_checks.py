@@ -143,7 +143,7 @@ async def test_strict_site_signs_its_default_limits_and_refuses_a_cohort_that_ca
 async def test_no_policy_accepts_another_protocol_or_rule_version(tmp_path, policy):
     async with CommitteeSite(tmp_path, policy).running() as site:
         assignment = site.assignment(privacy=dp_sgd(2.0))
-        for version in (0, 1, 2, 3, 5):
+        for version in (0, 1, 2, 3, 4, 6):
             assert f"offers committee protocol {version}" in await site.refuses(site.offer(assignment, version=version))
         rule = AggregatorPlan(name="agreement", f=1)
         fields = {"aggregator": rule, "groups": group_tensors(LAYOUT, rule)}

@@ -11,6 +11,7 @@ from foedus.errors import ProtocolError
 from foedus.privacy.committee.mpc import schedule
 from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, MAX_EVIDENCE_BYTES, Dispute, Evidence, Route, narrow
 from foedus.privacy.committee.mpc.channel import Conflict, Stopped
+from foedus.privacy.committee.mpc.circuits import SHALLOW, WIDE
 from foedus.privacy.committee.mpc.evaluate import reveal_distances, sum_kept
 from foedus.privacy.committee.mpc.messenger import Messenger
 from foedus.privacy.committee.mpc.party import Party
@@ -40,6 +41,11 @@ FAULTS = {
     "extended": lambda data: data + bytes(8),
     "withheld": lambda data: None,
 }
+
+
+@pytest.fixture(params=[SHALLOW, WIDE], ids=["adder", "wide"])
+def conversion(request, monkeypatch):
+    monkeypatch.setattr(schedule, "choose_conversion", lambda *_: request.param)
 
 
 @pytest.fixture
@@ -85,7 +91,7 @@ def check_fault(cheater, when, name, shares, honest):
 
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.parametrize("sample", [4, pytest.param(None, marks=pytest.mark.slow, id="all")])
-def test_a_faulty_message_stops_its_receiver_before_it_is_used(name, sample):
+def test_a_faulty_message_stops_its_receiver_before_it_is_used(conversion, name, sample):
     shares = share_rows(VALUES, WIDTH)
     honest = run(shares=shares, keys=[bytes([g]) * 32 for g in range(4)])
     assert open_output(honest, WIDTH, D).tolist() == MEDIANS
@@ -102,7 +108,7 @@ def test_blame_holds_with_several_blocks_in_flight(five_blocks, stride):
         check_fault(when % 4, when, "middle", shares, honest)
 
 
-def test_no_message_is_used_before_it_is_checked():
+def test_no_message_is_used_before_it_is_checked(conversion):
     """A member that computed on an altered value would send messages that depend on shares which the cheater lacks."""
     shares, keys = share_rows(VALUES, WIDTH), [bytes([g]) * 32 for g in range(4)]
     honest = run(shares=shares, keys=keys)
@@ -110,9 +116,9 @@ def test_no_message_is_used_before_it_is_checked():
         check_fault(1, when, "middle", shares, honest)
 
 
-def test_without_the_tags_an_altered_message_changes_the_result(monkeypatch):
+def test_without_the_tags_an_altered_message_changes_the_result(conversion, monkeypatch):
     monkeypatch.setattr(Messenger, "_check", lambda *_: None)
-    members = run(1, 0, FAULTS["middle"])
+    members = run(1, 1, FAULTS["middle"])
     assert all(member.error is None for member in members)
     assert any(member.result != DISTANCES for member in members)
 
@@ -174,7 +180,7 @@ def test_malformed_evidence_is_refused(data):
         Evidence.from_bytes(data)
 
 
-def test_no_pad_is_used_twice(five_blocks):
+def test_no_pad_is_used_twice(conversion, five_blocks):
     """With all shares zero and identical blocks, only the pads can make the transferred words differ."""
     members = run(shares=np.zeros_like(share_rows(VALUES, WIDTH)))
     assert all(member.error is None for member in members)
@@ -184,7 +190,7 @@ def test_no_pad_is_used_twice(five_blocks):
 
 
 @pytest.mark.parametrize("position", range(4))
-def test_every_bit_that_a_member_receives_depends_on_the_key_that_it_lacks(position):
+def test_every_bit_that_a_member_receives_depends_on_the_key_that_it_lacks(conversion, position):
     shares, keys = share_rows(VALUES, WIDTH), [os.urandom(32) for _ in range(4)]
     views = []
     for _ in range(2):
@@ -202,6 +208,7 @@ def test_every_bit_that_a_member_receives_depends_on_the_key_that_it_lacks(posit
 
 def test_the_value_opened_in_the_conversion_is_uniform(monkeypatch):
     opened, reveal = {}, Party.reveal
+    monkeypatch.setattr(schedule, "choose_conversion", lambda *_: SHALLOW)
 
     def record(position, steps):
         value = yield from steps

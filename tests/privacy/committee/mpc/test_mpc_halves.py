@@ -12,7 +12,7 @@ from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, Evidence, narrow
 from foedus.privacy.committee.mpc.channel import Conflict
 from foedus.privacy.committee.mpc.chunked_distances import ChunkedDistances, list_chunks
 from foedus.privacy.committee.mpc.evaluate import reveal_distances, sum_weighted
-from foedus.privacy.committee.mpc.halves import split
+from foedus.privacy.committee.mpc.halves import add_by_digits, split
 from foedus.privacy.committee.mpc.planes import pack, to_values
 from foedus.privacy.committee.mpc.schedule import Scheduler
 from foedus.privacy.committee.mpc.steps import Pace, finish
@@ -71,6 +71,18 @@ def test_the_halves_differ_by_the_value_and_each_is_uniform(width):
     for half_NWG in (s, r):
         ones_W = np.unpackbits(half_NWG.view(np.uint8), axis=2).mean(axis=(0, 2))
         assert np.abs(ones_W - 0.5).max() < 0.03
+
+
+@pytest.mark.parametrize("width", [2, 6, 7, 21, 36, 44])
+def test_halves_are_added_exactly_by_digits(width):
+    a, b = np.random.default_rng(width).integers(0, 1 << width, (2, 1024))
+    b[::2] = ~a[::2] & (1 << width) - 1 ^ 1 << np.arange(512) % width  # a carry passes through all bits above one
+
+    def program(member):
+        own = pack((a, b)[member.position // 2], width).reshape(-1, width).T
+        member.write([planes.T.tobytes() for planes in finish(add_by_digits(member.party, own))])
+
+    assert np.array_equal(open_output(run_members(program), width, 1024), (a + b) % (1 << width))
 
 
 @pytest.mark.parametrize("n", [2, 3, 9])
@@ -196,8 +208,8 @@ def test_a_member_that_alters_its_stored_half_gets_no_output(monkeypatch, cheate
     files = [Altered() if position == cheater else io.BytesIO() for position in range(4)]
     members = run_weighted(share_rows(draw_values(2), WIDTH), [87_381, 174_763], [512], [0], files)
     assert not any(member.output for member in members)
-    (suspects,) = narrow({member.position: member.party.collect_evidence() for member in members})
-    assert suspects == {cheater, cheater ^ 1}
+    disputes = narrow({member.position: member.party.collect_evidence() for member in members})
+    assert set(disputes) == {frozenset({cheater, cheater ^ 1})}
 
 
 def test_many_tiny_tensors_are_not_chunked(monkeypatch):

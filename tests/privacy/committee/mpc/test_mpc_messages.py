@@ -40,21 +40,21 @@ def hash_messages(statistic, d, **options):
     return hashlib.sha256(b"".join(digest.digest() for digest in digests)).hexdigest()[:16]
 
 
-# The hashes come from the engine of release 0.7.0.
+# The hashes come from the engine with which PROTOCOL_VERSION became 5.
 @pytest.mark.parametrize(
     ("statistic", "d", "step_bytes", "expected"),
     [
-        ("ranges", 100, 500000, "2cb53e7f8c6d58da"),
+        ("ranges", 100, 500000, "138fd15eec142a40"),
         (Middle(drop=1), 10000, 0, "14b7c9c4898fc25e"),
         (Middle(drop=1), 10000, 500000, "6d961102ab6bba07"),
         (Closest(count=2), 100, 500000, "becdb40f6ee4ee0d"),
-        (None, 110000, 0, "570f3944401d601d"),
-        ("weighted", 100, 500000, "71e37ccf08b4898e"),
-        ("weighted", 10000, 0, "b199be119f6ff577"),
-        ("weighted", 300000, 500000, "4a77dac0b3b4d700"),
+        (None, 110000, 0, "0a854add5cffc9f5"),
+        ("weighted", 100, 500000, "9e617b4a84f4ca78"),
+        ("weighted", 10000, 0, "89d605f9055ee741"),
+        ("weighted", 300000, 500000, "691a01e157a8cf95"),
         (Middle(drop=0), 300000, 0, "aefdb0d51622d8c0"),
     ],
     ids=str,
 )
-def test_the_messages_are_those_of_protocol_4(statistic, d, step_bytes, expected):
+def test_the_messages_are_those_of_protocol_5(statistic, d, step_bytes, expected):
     assert hash_messages(statistic, d, pace=Pace(step_bytes)) == expected

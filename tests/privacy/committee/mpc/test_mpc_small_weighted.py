@@ -8,6 +8,7 @@ import pytest
 from foedus.privacy.committee.mpc import schedule
 from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, narrow
 from foedus.privacy.committee.mpc.channel import Conflict
+from foedus.privacy.committee.mpc.circuits import SHALLOW
 from foedus.privacy.committee.mpc.evaluate import start_distances, start_weighted_sum
 from foedus.privacy.committee.mpc.planes import pack
 from foedus.privacy.committee.mpc.steps import Pace, finish, gather
@@ -15,7 +16,16 @@ from foedus.privacy.committee.mpc.stored_halves import StoredHalves
 from four_parties import open_output, run_members, share_rows
 
 KEYS = [bytes([g]) * 32 for g in range(4)]
-WEIGHTS, NUM_VALUES, PACE = [1 << 18, 973 << 8, 967 << 8, 683 << 3], 300, Pace(500_000)
+WEIGHTS, NUM_VALUES = [1 << 18, 973 << 8, 967 << 8, 683 << 3], 300
+
+
+@pytest.fixture(params=["wide", "adders"])
+def circuits(request, monkeypatch):
+    """Selects wide inputs, which the scheduler prefers here, or the prefix adders of a somewhat larger section."""
+    if request.param == "adders":
+        monkeypatch.setattr(schedule, "choose_conversion", lambda *_: SHALLOW)
+        monkeypatch.setattr(schedule, "WIDE", SHALLOW)
+    return request.param
 
 
 def share_with_origin(width):
@@ -30,7 +40,7 @@ def share_with_origin(width):
     return values[:, :NUM_VALUES], shares
 
 
-def run_sections(shares, width, num_sections=1, pace=PACE, **options):
+def run_sections(shares, width, num_sections=1, **options):
     """Compute the distances of sections that share a file, and the weighted sum of the last one."""
 
     def program(member):
@@ -41,11 +51,11 @@ def run_sections(shares, width, num_sections=1, pace=PACE, **options):
         finish(start_weighted_sum(member.party, sections[-1], WEIGHTS, member.write))
         return distances
 
-    return run_members(program, pace=pace, **options)
+    return run_members(program, pace=Pace(500_000), **options)
 
 
 @pytest.mark.parametrize("width", [2, 9, 24])
-def test_the_results_are_exact_across_blocks_and_sections(monkeypatch, width):
+def test_the_results_are_exact_across_blocks_and_sections(circuits, monkeypatch, width):
     monkeypatch.setattr(schedule, "INTEGER_BLOCK_BYTES", 4000)
     values, shares = share_with_origin(width)
     members = run_sections(shares, width, num_sections=2)
@@ -56,13 +66,13 @@ def test_the_results_are_exact_across_blocks_and_sections(monkeypatch, width):
     assert np.array_equal(open_output(members, width + 2, NUM_VALUES), signed + 3 * values[-1])
 
 
-def test_a_small_section_takes_few_round_trips():
+def test_a_small_section_takes_few_round_trips(circuits):
     _, shares = share_with_origin(24)
-    assert run_sections(shares, 24)[0].round_trips == 18
+    assert run_sections(shares, 24)[0].round_trips == {"wide": 9, "adders": 18}[circuits]
 
 
 @pytest.mark.adversarial
-def test_an_altered_message_is_noticed_before_it_is_used_in_any_step():
+def test_an_altered_message_is_noticed_before_it_is_used_in_any_step(circuits):
     _, shares = share_with_origin(4)
     honest = run_sections(shares, 4, keys=KEYS)
     for step in range(honest[0].party.num_steps):
@@ -81,7 +91,7 @@ def test_an_altered_message_is_noticed_before_it_is_used_in_any_step():
 
 @pytest.mark.adversarial
 @pytest.mark.parametrize("position", range(4))
-def test_every_received_word_depends_on_the_key_that_the_member_lacks(position):
+def test_every_received_word_depends_on_the_key_that_the_member_lacks(circuits, position):
     (_, shares), keys, views, claims = share_with_origin(9), list(KEYS), [], []
     for key in (b"a", b"b"):
         keys[position] = key * 32

@@ -100,7 +100,11 @@ def test_every_deviation_in_every_step_is_caught_and_attributed(name, position):
 
 
 def test_deviations_in_each_kind_of_step_are_caught_and_attributed():
-    sweep(Round("median", 3), [1], lambda count: (VOTE, CONFIRMATION, REPAIR, 5, count - 1))
+    case = Round("median", 3)
+    sweep(case, [1], lambda count: (VOTE, CONFIRMATION, CONFIRMATION + 1, count - 1))
+    case.spoil_boxes(2, [0])  # adds the repair
+    case.local.locks.clear()
+    sweep(case, [1], lambda count: (REPAIR, 5))
 
 
 @pytest.mark.slow
@@ -224,11 +228,11 @@ def test_the_final_barrier_withholds_the_result_of_a_job_whose_last_check_failed
 
 
 def honest_reports_accuse(case, cheater):
-    """Return whether the cheater is a party to every conflict that honest members report."""
-    reports = case.local.run(case.job(), cheater.wrap).reports
-    conflicts = [r for r in reports.values() if r.outcome is Outcome.CONFLICT and r.position != cheater.position]
-    assert conflicts
-    return all(cheater.position in report.accused for report in conflicts)
+    """Return whether the cheater is a party to every conflict that honest members report, or else to each timeout."""
+    honest = [r for r in case.local.run(case.job(), cheater.wrap).reports.values() if r.position != cheater.position]
+    assert not any(report.succeeded for report in honest)
+    conflicts = [report for report in honest if report.outcome is Outcome.CONFLICT]
+    return all(cheater.position in report.accused for report in conflicts or honest)
 
 
 @pytest.mark.parametrize("defended", [True, False], ids=["defended", "control"])
