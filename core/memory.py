@@ -19,6 +19,7 @@ REUSED_BLOCK_BYTES = 32 << 20  # larger allocations are mapped one by one; glibc
 SPARE_BYTES = 32 << 20  # free memory that the heap may keep for reuse
 BUSY_SPARE_BYTES = 512 << 20  # the same during ``keep_freed_memory``
 YOUNG_OBJECTS = 10_000  # net allocations between garbage collections
+IMPORT_OBJECTS = 50_000  # the same while a process imports its libraries
 _FROZEN_AT_START = 1000  # Python 3.12 freezes a few hundred objects of its own
 
 # cuBLAS, cuDNN and the driver allocate outside PyTorch's allocator, and raise a plain RuntimeError.
@@ -118,6 +119,22 @@ def collect_new_garbage() -> Iterator[None]:
     finally:
         if not was_frozen:
             gc.unfreeze()
+
+
+@contextmanager
+def freeze_imports() -> Iterator[None]:
+    """Collect garbage rarely while a block imports a program's libraries, and exempt them from later collections.
+
+    Modules create many objects and little garbage, so collecting at the usual rate takes a fifth of their import.
+    """
+    usual = gc.get_threshold()
+    gc.set_threshold(IMPORT_OBJECTS)
+    try:
+        yield
+        gc.freeze()
+    finally:
+        if gc.get_threshold()[0] == IMPORT_OBJECTS:  # otherwise a task has chosen its own
+            gc.set_threshold(usual[0])
 
 
 def tune_collector() -> None:

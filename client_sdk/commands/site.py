@@ -196,10 +196,13 @@ def up(home: Path, log_format: Any, with_dashboard: bool = False, port: int = 0)
 
     Stop it with Ctrl-C or SIGTERM. Unfinished work resumes at the next start.
     """
-    from ...core import logs
-    from ...core.supervision.service import record_failure
-    from ..site import Site
-    from ..storage.home import SiteHome
+    from ...core.memory import freeze_imports
+
+    with freeze_imports():
+        from ...core import logs
+        from ...core.supervision.service import record_failure
+        from ..site import Site
+        from ..storage.home import SiteHome
 
     if port and not with_dashboard:
         raise click.UsageError("--port needs --dashboard")

@@ -20,7 +20,7 @@ from typing import Any, cast
 import psutil
 
 from ...core.class_names import use_labels
-from ...core.memory import trim_heap
+from ...core.memory import freeze_imports, trim_heap
 from ...core.supervision.stacks import dump_stacks_on_signal
 from ...errors import FoedusError, TaskFailed
 from ...models.base_state import use_base_state
@@ -77,10 +77,9 @@ class Host:
             call = decode_call(message)
             rules = DataRules(**message["rules"])
             if isinstance(call, Load):
-                with use_data_rules(rules):  # a task may split its data on import
+                with freeze_imports(), use_data_rules(rules):  # a task may split its data on import
                     self._task = call.load()
-                gc.collect()
-                gc.freeze()  # a worker loads one task, so later collections need not visit it or its libraries
+                    gc.collect()  # the task's garbage may hold data
             with (
                 use_labels(tuple(message["labels"])),
                 use_base_state(message["base_state"]),

@@ -129,9 +129,12 @@ def up(home: Path, log_format: Any) -> None:
 
     SIGTERM shuts it down gracefully. Unfinished runs resume at the next start.
     """
-    from ...core import logs
-    from ..app import serve
-    from ..config import ServerHome
+    from ...core.memory import freeze_imports
+
+    with freeze_imports():
+        from ...core import logs
+        from ..app import serve
+        from ..config import ServerHome
 
     config = ServerHome(home).read_config()
     logs.configure(config.log_level, format=log_format)

@@ -1,4 +1,4 @@
-"""``collect_new_garbage`` frees a block's cycles, and leaves the collector as it was."""
+"""``collect_new_garbage`` and ``freeze_imports`` leave the collector as it was."""
 
 import subprocess
 import sys
@@ -30,3 +30,18 @@ print(earlier() is None)
 def test_new_cycles_are_freed_and_older_objects_stay_as_they_were(state):
     output = subprocess.run([sys.executable, "-c", PROGRAM, state], capture_output=True, text=True, check=True).stdout
     assert output.split() == ["True", str(state == "frozen"), "True"]
+
+
+@pytest.mark.parametrize(("task", "threshold"), [("pass", "123"), ("gc.set_threshold(9)", "9")])
+def test_imports_are_frozen_and_a_task_keeps_its_threshold(task, threshold):
+    program = f"""
+import gc
+from foedus.core.memory import freeze_imports
+
+gc.set_threshold(123)
+with freeze_imports():
+    module = []
+    {task}
+print(gc.get_threshold()[0], any(one is module for one in gc.get_objects()))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [threshold, "False"]
