@@ -16,7 +16,7 @@ def test_readme_is_short():
 
 
 @pytest.mark.slow
-def test_example_trains_a_private_model():
+def test_example_trains_a_private_model(caplog):
     (example,) = re.findall(r"^```python\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
     assert len(example.splitlines()) <= 25
     torch.manual_seed(0)
@@ -26,3 +26,4 @@ def test_example_trains_a_private_model():
     assert history.rounds[-1].metrics["loss"] < 0.3  # guessing gives 0.69
     assert history.spec.plan.protection == "committee"
     assert 7.9 < history.privacy_loss.epsilon <= 8
+    assert "dp_sgd_slow_passes" not in [record.msg for record in caplog.records]

@@ -46,6 +46,16 @@ def watch_loops() -> Iterator[dict[str, float]]:
 
 
 @contextmanager
+def hide_loops() -> Iterator[None]:
+    """Keep the loops of a block from the enclosing ``watch_loops``."""
+    token = _watchers.set(())
+    try:
+        yield
+    finally:
+        _watchers.reset(token)
+
+
+@contextmanager
 def time_loop(name: str) -> Iterator[None]:
     """Mark a block that runs an operation once per example."""
     start = time.perf_counter()

@@ -24,6 +24,7 @@ from ..checks.digests import UncacheableError, describe_settings, hash_batch, ha
 from ..checks.metadata import strip_metadata
 from ..checks.path_trial import BATCHED, LOOP, VMAP
 from ..checks.synthetic import FILLS, Fill, can_synthesize, describe_schema, describe_shapes, imitate, vary
+from ..gradients.fallback import hide_loops
 from ..gradients.model_state import ModelState
 from ..gradients.substitutes import substitute_values
 from ..loading.failures import release_frames
@@ -258,7 +259,8 @@ class TrialPlanner(Planner):
     def _compare(self, plan: PassPlan, seed: int, fill: Fill) -> Iterator[Trial]:
         """Yield a pass with one example in all slots. The server's buffers could hide a difference, so they change."""
         single = vary(plan.single, fill, seed) if fill == plan.fill else imitate(plan.single, fill, seed)
-        with self._open_trial(seed, buffers=True):
+        # A call that rejects a synthetic value runs once per example, which says nothing about the speed of a step.
+        with self._open_trial(seed, buffers=True), hide_loops():
             yield self._passes.prepare_trial(_copy_example(plan, single, plan.size))
 
     @contextmanager
