@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from ...core.parameters import TOTAL_EPSILON
 from ...core.rounding import round_down, round_up
@@ -74,6 +75,7 @@ def round_use(use: Use, terms: PublicTerms) -> Use:
     return replace(use, events=tuple(_round_event(event, terms) for event in use.events))
 
 
+@lru_cache(maxsize=256)  # each round reports all earlier ones, which have the same few events
 def _round_event(event: Event, terms: PublicTerms) -> Event:
     """Return an event that costs at least as much: it samples more, takes more steps and has less noise."""
     if not isinstance(event, PoissonSampledGaussian):

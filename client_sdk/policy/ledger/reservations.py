@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -100,7 +101,7 @@ def read_reservations(path: Path) -> list[Reservation]:
             return []
         content = path.read_bytes()
     try:
-        return [_parse_reservation(fields) for fields in json.loads(content)]
+        return list(_parse_reservations(content))
     except (ValueError, KeyError, TypeError, AttributeError, ConfigError) as error:
         raise Corrupt(
             f"cannot parse the reserved budgets in {path}",
@@ -117,6 +118,11 @@ def write_reservations(path: Path, reservations: Iterable[Reservation]) -> None:
             planned["use"]["events"] = [event_to_dict(event) for event in one.use.events]
         stored.append(fields)
     write_private(path, json.dumps(stored).encode())
+
+
+@lru_cache(maxsize=1)  # a round reads the file several times
+def _parse_reservations(content: bytes) -> tuple[Reservation, ...]:
+    return tuple(map(_parse_reservation, json.loads(content)))
 
 
 def _parse_reservation(fields: dict[str, Any]) -> Reservation:
