@@ -96,6 +96,12 @@ def test_a_study_is_measured_from_approval_to_verdict() -> None:
     assert row["site_mb"] > 0
 
 
+def test_the_readme_example_is_compared_with_importing_torch() -> None:
+    measured = rows("readme_example", "--repeats=1")
+    assert list(measured) == ["Wall time", "CPU time"]
+    assert measured["Wall time"]["ratio_to_limit"] > 0
+
+
 def test_compressed_runs_are_counted_on_the_wire() -> None:
     measured = rows("slow_links", "--data", "digits", "--sites", "3", "--rounds", "4")
     assert measured["top-k, int8 down"]["up_mb"] < measured["uncompressed"]["up_mb"] / 2
