@@ -1,10 +1,13 @@
-"""Compare the CPU time of a site that has finished many studies with that of a new one.
+"""Compare the CPU time of a site and a server that have finished many studies with that of new ones.
 
     python benchmarks/growth.py --page docs/results/privacy.md
 
 Two sites finish a study of 7 rounds. One of them is then given copies of that study's entries in its ledger and its
 record of studies. With DP-SGD, each copy has its own noise and sampling rate. Both sites approve a second study, and
 train it side by side. A round's time is that of the site's main process, without its task's processes.
+
+With "server", two federations of three sites finish a run of 20 rounds with masks. One server is then given copies of
+that run. Both restart, and get a second run. A command's time includes what the server spends meanwhile.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -36,9 +40,11 @@ from foedus.client_sdk.studies.record import StudyRecord
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.core.files import disable_fsync
 from foedus.privacy.events import Gaussian, PoissonSampledGaussian
+from foedus.server.config import ServerHome
 from foedus.simulations.local import OPEN_POLICY, LocalFederation
 from support.opt_outs import PLAIN_PLAN
 from support.report import make_parser, make_row, print_json, publish, table
+from support.run_copies import copy_run
 from support.timing import machine
 
 ARRAY_TASK = """
@@ -69,36 +75,48 @@ def make_task():
         test_data=lambda: test,
     )
 """
-SITES = ("new", "old")
+SITES, MASKING_SITES = ("new", "old"), ("a", "b", "c")
 PLAN = PLAIN_PLAN | {"task": "growth", "training": {"steps": 10, "batch_size": 32, "learning_rate": 0.1}}
 PRIVACY = {"unit": "example", "target_epsilon": 2.0, "ignore_noise_limit": True}
+MASKED_PLAN = """
+name = "second"
+task = "growth"
+rounds = {rounds}
+privacy = "none"
+protection = "masks"
+aggregator = {{ name = "mean" }}
+training = {{ steps = 1 }}
+"""
+MODES = ["DP-SGD", "no DP", "server"]
 BUDGET = 20.0
-COPIED_ROUNDS, SKIPPED_ROUNDS = 7, 10
+COPIED_ROUNDS, COPIED_SERVER_ROUNDS, SKIPPED_ROUNDS = 7, 20, 10
 WAIT_SECONDS = 900.0
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = make_parser(__doc__, page=True)
-    parser.add_argument("--studies", type=int, default=1000, help="that the old site has finished")
+    parser.add_argument("--studies", type=int, default=1000, help="that the old site or server has finished")
     parser.add_argument("--rounds", type=int, default=30, help=f"that are timed, after {SKIPPED_ROUNDS} others")
-    parser.add_argument("--modes", nargs="+", choices=["DP-SGD", "no DP"], default=["DP-SGD", "no DP"])
+    parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
     parser.add_argument("--keep", type=Path, help="keep the homes and logs in this new folder")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"  # both sites share this machine
     rows, cells = [], []
     with tempfile.TemporaryDirectory(prefix="foedus-growth-") as folder:
         for mode in options.modes:
-            for name, (new, old) in measure(options, (options.keep or Path(folder)) / mode, mode).items():
+            own = (options.keep or Path(folder)) / mode
+            measured = measure_servers(options, own) if mode == "server" else measure_sites(options, own, mode)
+            for name, (new, old) in measured.items():
                 rows.append(make_row(f"{name}, {mode}", old, new))
                 cells.append([f"{name}, {mode}", f"{new:.3g} s", f"{old:.3g} s", f"{old / new:.1f}"])
                 print(*cells[-1], sep="  ", file=sys.stderr, flush=True)
-    publish(options, "growth", table(["CPU time", "New site", f"After {options.studies:,} studies", "Ratio"], cells))
+    publish(options, "growth", table(["CPU time", "New", f"After {options.studies:,} studies", "Ratio"], cells))
     if options.json:
         print_json("growth", vars(options), machine(), rows)
 
 
-def measure(options: argparse.Namespace, folder: Path, mode: str) -> dict[str, list[float]]:
+def measure_sites(options: argparse.Namespace, folder: Path, mode: str) -> dict[str, list[float]]:
     """Return the seconds of each operation at both sites."""
     folder.mkdir(parents=True)
     (folder / "task.py").write_text(TORCH_TASK if mode == "DP-SGD" else ARRAY_TASK)
@@ -111,15 +129,13 @@ def measure(options: argparse.Namespace, folder: Path, mode: str) -> dict[str, l
         homes = [federation.add_site(name, entry, policy=policy) for name in SITES]
 
         def time_both(*arguments: str) -> list[float]:
-            return [time_command(home, *arguments) for home in homes]
+            return [time_command(*arguments, "--home", str(home.path)) for home in homes]
 
         for name in SITES:
             federation.start_site(name)
-        while sum(site.connected for site in federation.client.sites()) < len(SITES):
-            time.sleep(0.2)
+        wait_for_sites(federation, len(SITES))
         first = submit(federation, homes, plan | {"name": "first", "rounds": COPIED_ROUNDS}, task)
-        for home in homes:
-            approve_study(home, first, wait_for_study(home, first).subject.sha256, accept_exposure=True)
+        approve(homes, first)
         for home in homes:
             wait_for_study(home, first, has_ended=True)
         copy_study(homes[1], first, options.studies - 1)
@@ -127,6 +143,8 @@ def measure(options: argparse.Namespace, folder: Path, mode: str) -> dict[str, l
         seconds, rounds = {}, SKIPPED_ROUNDS + options.rounds
         # Further rounds follow, because the last one also stores the model.
         run = submit(federation, homes, plan | {"name": "second", "rounds": rounds + 2}, task)
+        if mode == "DP-SGD":  # this call composes all studies on the accountant's coarse grid
+            seconds["The first `site studies show`"] = time_both("site", "studies", "show", run)
         seconds["`site studies show`"] = time_both("site", "studies", "show", run)
         seconds["`site studies approve`"] = time_both("site", "studies", "approve", run)
         before, after = (sample_round(federation, run, number) for number in (SKIPPED_ROUNDS, rounds))
@@ -137,6 +155,86 @@ def measure(options: argparse.Namespace, folder: Path, mode: str) -> dict[str, l
     for listing in ("site studies", "ledger show", "ledger verify"):
         seconds[f"`{listing}`"] = time_both(*listing.split())
     return seconds
+
+
+def measure_servers(options: argparse.Namespace, folder: Path) -> dict[str, list[float]]:
+    """Return the seconds of each operation at both servers."""
+    seconds: dict[str, list[float]] = {}
+    rounds = SKIPPED_ROUNDS + options.rounds
+    with ExitStack() as stack:
+        new, old = (stack.enter_context(LocalFederation(folder / name)) for name in SITES)
+
+        def time_both(command: str, *arguments: str) -> None:
+            seconds[f"`{command}`"] = [time_at_server(one, *command.split(), *arguments) for one in (new, old)]
+
+        for federation, count in ((new, 0), (old, options.studies - 1)):
+            prepare_server(federation, count)
+            (federation.folder / "plan.toml").write_text(MASKED_PLAN.format(rounds=rounds + 2))
+        operator = "--operator", "server/operator"
+        time_both("run submit", "plan.toml", "--task", "task.py:make_task", *operator)
+        seconds["A round"] = [time_server_round(federation, rounds) for federation in (new, old)]
+        time_both("run show", "second", *operator)
+        time_both("server status", *operator)
+        time_both("run delete", "second", "--yes", *operator)
+        time_both("run ls", *operator)
+        time_both("server audit", "server")
+        time_both("server backup", "backup", "server")
+    return seconds
+
+
+def prepare_server(federation: LocalFederation, num_copies: int) -> None:
+    """Finish a run, give the server copies of it, and wait until the sites have reconnected."""
+    (federation.folder / "task.py").write_text(ARRAY_TASK)
+    entry, policy = f"{federation.folder}/task.py:make_task", {**OPEN_POLICY, "approve_studies": True}
+    federation.start_server()
+    homes = [federation.add_site(name, entry, policy=policy) for name in MASKING_SITES]
+    federation.sign_roster()
+    for name in MASKING_SITES:
+        federation.start_site(name)
+    wait_for_sites(federation, len(homes))
+    plan = PLAN | {"name": "first", "rounds": COPIED_SERVER_ROUNDS, "protection": "masks"}
+    run = submit(federation, homes, plan, load_task(entry, {}, federation.folder))
+    approve(homes, run)
+    for home in homes:
+        wait_for_study(home, run, has_ended=True)
+    federation.terminate("server")
+    copy_run(ServerHome(federation.folder / "server"), run, num_copies)
+    federation.start_server()
+    wait_for_sites(federation, len(homes))
+
+
+def time_server_round(federation: LocalFederation, rounds: int) -> float:
+    """Approve and finish the latest run, and return the server's CPU seconds per round."""
+    run, seconds = federation.client.runs()[-1].id, []
+    events = federation.client.watch(run)  # unlike polling, this costs the server the same in every round
+    next(events)
+    approve([SiteHome(federation.folder / name) for name in MASKING_SITES], run)
+    for event in events:
+        if event.name == "round_committed" and event.round in (SKIPPED_ROUNDS, rounds):
+            seconds.append(count_seconds(federation, "server"))
+    before, after = seconds
+    return (after - before) / (rounds - SKIPPED_ROUNDS)
+
+
+def time_at_server(federation: LocalFederation, *arguments: str) -> float:
+    """Return the CPU seconds of a command and of the server together."""
+    before = count_seconds(federation, "server")
+    own = time_command(*arguments, folder=federation.folder)
+    served = count_seconds(federation, "server") - before
+    print(f"{federation.folder.name}: {' '.join(arguments[:2])} took the server {served:.2f} s", file=sys.stderr)
+    return own + served
+
+
+def wait_for_sites(federation: LocalFederation, count: int) -> None:
+    """Wait until this many sites are connected."""
+    while sum(site.connected for site in federation.client.sites()) < count:
+        time.sleep(0.2)
+
+
+def approve(homes: list[SiteHome], run: str) -> None:
+    """Approve a run at each site."""
+    for home in homes:
+        approve_study(home, run, wait_for_study(home, run).subject.sha256, accept_exposure=True)
 
 
 def submit(federation: LocalFederation, homes: list[SiteHome], plan: dict[str, Any], task: Any) -> str:
@@ -169,14 +267,18 @@ def time_totals(home: SiteHome) -> float:
 def sample_round(federation: LocalFederation, run: str, number: int) -> dict[str, float]:
     """Wait for a round, and return the rounds done and each site's CPU seconds so far."""
     shown = federation.wait(run, lambda shown: shown.round >= number, WAIT_SECONDS)
-    seconds = {name: sum(psutil.Process(federation.processes[name].pid).cpu_times()[:2]) for name in SITES}
-    return {"round": shown.round, **seconds}
+    return {"round": shown.round, **{name: count_seconds(federation, name) for name in SITES}}
 
 
-def time_command(home: SiteHome, *arguments: str) -> float:
+def count_seconds(federation: LocalFederation, name: str) -> float:
+    """Return the CPU seconds so far of the server, or of a site's main process."""
+    return float(sum(psutil.Process(federation.processes[name].pid).cpu_times()[:2]))
+
+
+def time_command(*arguments: str, folder: Path | None = None) -> float:
     """Return the CPU seconds of a command, which is answered with yes."""
-    command, before = [sys.executable, "-m", "foedus", *arguments, "--home", str(home.path)], os.times()
-    done = subprocess.run(command, input="y\n", capture_output=True, text=True, check=False)
+    command, before = [sys.executable, "-m", "foedus", *arguments], os.times()
+    done = subprocess.run(command, input="y\n", cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
         raise SystemExit(f"{' '.join(command)}: {done.stderr}")
     return sum(os.times()[2:4]) - sum(before[2:4])

@@ -246,6 +246,11 @@ def test_an_old_site_is_compared_with_a_new_one() -> None:
     assert measured["A round, no DP"]["ratio_to_limit"] > 0
 
 
+def test_an_old_server_is_compared_with_a_new_one() -> None:
+    measured = rows("growth", "--studies", "3", "--rounds", "5", "--modes", "server")
+    assert measured["A round, server"]["ratio_to_limit"] > 0
+
+
 def test_a_long_run_is_sampled_at_the_server_and_every_site() -> None:
     measured = rows("long_run", "--rounds", "5", "--sites", "3", "--hidden", "4")
     assert list(measured) == ["server", "site-1", "site-2", "site-3"]
