@@ -3,7 +3,7 @@
     python benchmarks/wide_area.py --modes plain masks robust --page docs/results/secure-aggregation.md
     python benchmarks/wide_area.py --direct --modes trimmed-mean
     python benchmarks/wide_area.py --mb 100 --modes trimmed-mean --tasks transfer --rounds 1 --reset-seconds 60
-    python benchmarks/wide_area.py --mb 46.76 --modes plain robust --rounds 2  # as large as a ResNet-18
+    python benchmarks/wide_area.py --mb 46.76 --modes plain robust --tasks transfer --rounds 2  # a ResNet-18's size
 
 The server and the sites run as processes with mutual TLS and default settings, without evaluation. The task "transfer"
 does no training. The task "dp-sgd" trains a classifier with automatic settings at ε = 8. A row is the median round
