@@ -4,7 +4,6 @@ See ``write_homes.py`` and ``write_modes.py`` for the recordings.
 """
 
 import shutil
-from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -43,9 +42,10 @@ def read_ledgers(federation):
 
 def wait_for_reason(federation, run, text):
     """Wait until a run that has not ended says this."""
-    with suppress(FoedusError):  # the assertion shows the reason
-        federation.wait(run, lambda shown: shown.state != "running" or text in shown.reason, seconds=60)
-    shown = federation.show(run)
+    try:
+        shown = federation.wait(run, lambda shown: shown.state != "running" or text in shown.reason, seconds=60)
+    except FoedusError:  # the assertion shows the reason
+        shown = federation.show(run)
     assert (shown.state, text in shown.reason) == ("running", True), shown.reason
 
 
