@@ -104,7 +104,7 @@ def test_the_wheel_holds_all_data(wheel: Path) -> None:
         path
         for pattern in ("*.css", "*.js", "*.svg", "*.txt")
         for path in shipped(pattern)
-        if path.startswith("server/")
+        if path.startswith(("client_sdk/", "researcher/", "web/"))
     }
     assert wanted - names == set()
     assert {"researcher/dashboard/static/uPlot.iife.min.js", "researcher/dashboard/static/uPlot.LICENSE.txt"} <= wanted
