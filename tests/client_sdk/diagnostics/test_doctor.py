@@ -347,15 +347,24 @@ def test_a_server_that_does_not_tell_the_time(told):
     assert doctor.estimate_skew(told, 1.0, 2.0) is None
 
 
-async def test_behind_a_proxy_only_grpc_dials(federation, home, monkeypatch):
+async def test_the_port_is_checked_unless_a_proxy_applies(federation, home, monkeypatch):
     fed = federation()
     async with fed.running() as address:
         await enrolled(fed, home, address)
         monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         findings = await examine(home, ManualClock(fed.now))
-    assert "network" not in by_name(findings)
+        monkeypatch.setenv("no_proxy", "")
+        assert await doctor.examine_route(address) == []
+    assert by_name(findings)["network"].ok
     assert bad(findings) == set()
+
+
+async def test_a_proxy_without_a_scheme_is_pointed_out(federation, monkeypatch):
+    async with federation().running() as address:
+        monkeypatch.setenv("https_proxy", "127.0.0.1:1")
+        proxy, network = await doctor.examine_route(address)
+    assert ("https_proxy is ignored" in proxy.detail, network.ok) == (True, True)
 
 
 async def test_upper_case_proxy_is_pointed_out_and_the_port_is_checked(federation, home, monkeypatch):
