@@ -1,10 +1,13 @@
 """A site's process is killed, and its home is replaced by a snapshot, in a run with all three defences."""
 
 import shutil
+import sqlite3
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from foedus.server.config import ServerHome
 from release_federation import Federation
 
 pytestmark = pytest.mark.slow
@@ -56,7 +59,7 @@ def test_a_restored_site_stays_within_its_budget(tmp_path):
         federation.start(0)
         wait_until(lambda: "ledger_recovered" in federation.log(home.name))
         federation.json("run", "resume", run)
-        shown = federation.finish(run)
+        federation.finish(run)
         trainings = list_trainings(home)
         (balance,) = federation.json("ledger", "show", "--home", home)
 
@@ -64,4 +67,6 @@ def test_a_restored_site_stays_within_its_budget(tmp_path):
     assert trainings[:3] == lost[:3]
     assert [use["round"] for use in trainings] == [1, 2, 3, 4, 5, 6]
     assert balance["price"]["epsilon"] == pytest.approx(7.9, abs=0.05)
-    assert 7.85 < shown.privacy_by_site[home.name].training_epsilon <= 8
+    with closing(sqlite3.connect(ServerHome(tmp_path / "server").database)) as db:
+        reported = dict(db.execute("SELECT site, training_epsilon FROM privacy_reports"))
+    assert 7.85 < reported[home.name] <= 8
