@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, assert_never, get_args
 from ..errors import ConfigError, Corrupt
 
 if TYPE_CHECKING:
-    from .accounting.curves import CurveStore
+    from .curve_store import CurveStore
 
 Adjacency = Literal["add or remove", "replace"]
 

@@ -4,6 +4,8 @@ from graphlib import TopologicalSorter
 
 import grimp
 
+TORCH_MODULES = "foedus.client_sdk.tasks.torch_"
+
 
 def to_siblings(importer, imported):
     """Return the two children of the modules' closest common package."""
@@ -17,6 +19,8 @@ def test_the_package_has_no_import_cycle():
     modules = graph.find_descendants("foedus")
     for importer in modules - {"foedus.core.extensions"}:  # it names the extensions' types, and loads them on demand
         for imported in graph.find_modules_directly_imported_by(importer) & modules:
-            sorter.add(*to_siblings(importer, imported))
+            # The parts of TorchTask name its type. lint-imports checks that they do not import it at run time.
+            if not (imported == f"{TORCH_MODULES}task" and importer.startswith(TORCH_MODULES)):
+                sorter.add(*to_siblings(importer, imported))
     order = list(sorter.static_order())  # raises CycleError with the cycle
     assert order.index("foedus.client_sdk.task") < order.index("foedus.client_sdk.training")

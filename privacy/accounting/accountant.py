@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
 
 from ...errors import ConfigError
+from ..curve_store import CurveStore
 from ..events import (
     Adjacency,
     Event,
@@ -20,7 +21,6 @@ from ..events import (
     self_compose,
 )
 from .adjacency import describe_adjacency, list_samples, require_one_adjacency
-from .curves import CurveStore
 from .pld import COARSE, FINE, has_loss_distributions, pld_epsilon, sum_shifts
 from .renyi import epsilon as renyi_epsilon
 

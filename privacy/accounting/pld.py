@@ -14,9 +14,10 @@ from typing import TypeGuard
 
 import numpy as np
 
+from ..curve_store import Curve
 from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian, Total
 from .adjacency import list_samples
-from .curves import Curve, accumulate
+from .curves import accumulate
 from .discretisation import Directions, discretise_step
 from .distribution import Distribution, compose, find_epsilon
 

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError
+from ..curve_store import Curve
 from ..events import (
     DiscreteGaussianSum,
     Event,
@@ -31,7 +32,7 @@ from ..events import (
     Total,
 )
 from .adjacency import list_samples, require_one_adjacency
-from .curves import Curve, accumulate
+from .curves import accumulate
 
 # Closely spaced small orders serve large ε, and very large orders serve small ε.
 ORDERS: Final = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 257), *(2**power for power in range(9, 17)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-from ....privacy.accounting.curves import CurveStore
+from ....privacy.curve_store import CurveStore
 from ...data.people.disjoint import NO_RECORDS
 from .entries import OTHER_SPLIT, Charge, Entry, Use, find_origin
 from .index import Entries, Index

@@ -16,7 +16,7 @@ import numpy as np
 from .... import __version__
 from ....core.files import private_folder, write
 from ....errors import StoreError
-from ....privacy.accounting.curves import Curve, CurveStore
+from ....privacy.curve_store import Curve, CurveStore
 
 FORMAT = 2  # raise it with any change to how a curve is computed
 _HEX_DIGITS = 64

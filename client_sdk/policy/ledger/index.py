@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import overload
 
-from ....privacy.accounting.curves import CurveStore
+from ....privacy.curve_store import CurveStore
 from .entries import Charge, Entry, Recovered, Released, Use
 from .totals import Placed, RunningTotals
 

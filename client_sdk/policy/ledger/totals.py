@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
 from ....privacy.accounting.accountant import add_to_total
-from ....privacy.accounting.curves import CurveStore
+from ....privacy.curve_store import CurveStore
 from ....privacy.events import Event, NoiselessRelease, Total
 from .entries import OTHER_SPLIT, Use, find_origin
 from .units import to_example

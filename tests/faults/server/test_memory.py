@@ -32,6 +32,6 @@ def test_the_server_is_as_large_after_a_hundred_rounds_as_after_five(trial):
     assert set(trial.model(run)) == {3.0 * ROUNDS}
     settled = min(size for round in range(5, 16) for size in resident_bytes[round])
     at_the_end = min(size for round in range(ROUNDS - 10, ROUNDS) for size in resident_bytes[round])
-    assert at_the_end < 1.1 * settled
+    assert at_the_end - settled < 4 * SIZE, "one model's bytes; the allocator alone varies by over half of that"
     stored = list((trial.folder / "server/state/blobs").iterdir())
     assert len(stored) <= 3, "initial and last model"

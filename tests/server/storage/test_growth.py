@@ -45,10 +45,16 @@ async def count_work(local, monkeypatch):
     """Finish a run. Return it, with the steps of SQLite's virtual machine and the listings of the models."""
     fed, steps, listings, iterdir = local.fed, [], [], Path.iterdir
     run = await local.submit(plan(rounds=6, cohort={"count": 1}, evaluation={"every": 1}))
+
+    def is_finished():
+        before, state = len(steps), fed.runs.find(run).state
+        del steps[before:]  # a slow machine polls more often
+        return state is RunState.FINISHED
+
     with monkeypatch.context() as patch:
         patch.setattr(Path, "iterdir", lambda path: listings.append(path) or iterdir(path))
         fed.runs.store.backend.connection.set_progress_handler(lambda: steps.append(1), 1)
-        await until(lambda: fed.runs.find(run).state is RunState.FINISHED)
+        await until(is_finished)
         fed.runs.store.backend.connection.set_progress_handler(None, 0)
     return run, len(steps), listings.count(fed.blobs.folder)
 
@@ -61,7 +67,8 @@ async def test_a_run_does_not_read_earlier_runs(tmp_path, monkeypatch):
         for numbers in (range(30), range(30, NUM_COPIES)):  # a few queries read the latest 20 runs
             copy_run(fed, first, [f"{number:012x}" for number in numbers])
             await count_work(local, monkeypatch)  # reads the new runs once
-            costs.append((await count_work(local, monkeypatch))[1:])
+            # The least of four, because work that a timer starts falls into some of the runs.
+            costs.append(min([(await count_work(local, monkeypatch))[1:] for _ in range(4)]))
         assert {path.name for path in fed.blobs.folder.iterdir()} == fed.runs.blobs_in_use()
     (early, _), (late, num_listings) = costs
     assert late < 1.2 * early
