@@ -1,6 +1,6 @@
 """Compare the CPU time of a site and a server that have finished many studies with that of new ones.
 
-    python benchmarks/growth.py --page docs/results/privacy.md
+    python benchmarks/growth.py --page docs/results/scale.md
 
 Two sites finish a study of 7 rounds. One of them is then given copies of that study's entries in its ledger and its
 record of studies. With DP-SGD, each copy has its own noise and sampling rate. Both sites approve a second study, and

@@ -22,7 +22,7 @@ import foedus
 from foedus.errors import FoedusError
 from support.programs import HELD_OUT, PROGRAMS, reference
 from support.programs.program import Program, seeded
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, publish, table
 from support.timing import machine
 
 PLAN = {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": reference.EPSILON}}
@@ -103,6 +103,13 @@ def format_row(row: dict[str, Any]) -> list[str]:
     return [row["name"], row["metric"], *figures]
 
 
+def summarise(rows: list[dict[str, Any]]) -> str:
+    """Format the range of the shares, over the programs that have one."""
+    shares = [row["share"] for row in rows if "share" in row]
+    ends = [f"{end(shares):.2f}" if shares else "" for end in (min, max)]
+    return table(["Programs scored", "Lowest share", "Highest share"], [[str(len(shares)), *ends]])
+
+
 def main() -> None:
     parser = make_parser(__doc__, page=True)
     parser.add_argument("--programs", nargs="+", metavar="NAME", help="run only these programs")
@@ -122,8 +129,12 @@ def main() -> None:
         rows.append(measure(programs[name], options))
         print(*format_row(rows[-1]), rows[-1].get("error", ""), file=sys.stderr)
     header = ["Program", "Metric", "Constant", "Reference", "foedus", "Share"]
-    marker = "held-out-models" if options.held_out else "ordinary-models"
-    publish(options, marker, table(header, [format_row(row) for row in rows]))
+    details = table(header, [format_row(row) for row in rows])
+    if options.held_out:
+        publish(options, "held-out-models", details)
+    else:
+        print_table(options, details)
+        publish(options, "ordinary-models", summarise(rows))
     if options.json:
         print_json("ordinary_models", vars(options), machine(), rows)
 
