@@ -22,6 +22,7 @@ from .passes import Passes
 from .probe import Noiseless, randomize
 
 _TOLERANCE = 0.01
+_REMAINING_SHARE = 0.1  # a running variance is often unbiased, and so never quite equals that of a training pass
 
 
 def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
@@ -30,36 +31,62 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
     Only writes to parameters and buffers count. Other attributes, such as an auxiliary loss, are never uploaded.
 
     Raises:
-        CannotLearn: evaluation gives the loss of a training pass with that pass's writes, and another without them.
+        CannotLearn: evaluation gives the loss of a training pass with the writes of that pass, or of many such
+            passes, and another without them.
     """
-    runner, model = passes.runner, passes.runner.model
+    runner = passes.runner
     try:
         _compute_loss(passes, load)
         written = list(_copy_written(passes))
         if not runner.any(bool(written)):
             return
-        _reset(passes)
-        with module_mode(model, training=False):
-            stale = _compute_loss(passes, load)
+        stale = _evaluate(passes, load, {})
         _reset(passes)
         trained = _compute_loss(passes, load)
-        kept = _copy_written(passes)
-        _reset(passes)
-        for name, values in _list_tensors(passes).items():
-            if name in kept and local_values(kept[name]).shape == local_values(values).shape:
-                local_values(values).copy_(local_values(kept[name]))
-        with module_mode(model, training=False):
-            current = _compute_loss(passes, load)
+        once = _copy_written(passes)
+        states = (once, once | _find_limits(passes, load, once))
+        remaining = [abs(_evaluate(passes, load, state) - trained) for state in states]
     finally:
         passes.state.restore()
     gap = abs(stale - trained)
-    writes_close_gap = abs(current - trained) < _TOLERANCE * gap
+    writes_close_gap = any(rest < _REMAINING_SHARE * gap for rest in remaining)
     if runner.any(writes_close_gap and gap > _TOLERANCE * abs(trained)):
         raise CannotLearn(
             "the model's evaluation depends on state that its training passes write, and DP-SGD discards those writes",
-            hint="compute that state in evaluation mode too, or use torch.nn.utils.parametrizations.spectral_norm "
-            "instead of your own power iteration",
+            hint="compute that state in evaluation mode too; or use torch.nn.GroupNorm instead of your own running "
+            "statistics, and torch.nn.utils.parametrizations.spectral_norm instead of your own power iteration",
         ) from ValueError(f"a training pass writes {', '.join(written[:5])}")
+
+
+def _find_limits(passes: Passes, load: Callable[[], Any], once: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the values that moving averages approach. ``once`` has the tensors after one pass.
+
+    A second pass starts from buffers that are larger by 1. The share of that offset which it removes is the momentum.
+    """
+    _reset(passes)
+    starts = {}
+    for name, values in passes.runner.model.named_buffers("model"):
+        if name in once and values.is_floating_point() and values.shape == once[name].shape:
+            starts[name] = local_values(values).clone()
+            local_values(values).add_(1)
+    _compute_loss(passes, load)
+    shifted, limits = _list_tensors(passes), {}
+    for name, start in starts.items():
+        if name in shifted and shifted[name].shape == once[name].shape:
+            momentum = 1 - (local_values(shifted[name]) - local_values(once[name])).double().mean()
+            if 0 < momentum < 1:
+                limits[name] = start + (local_values(once[name]) - start) / momentum
+    return limits
+
+
+def _evaluate(passes: Passes, load: Callable[[], Any], state: dict[str, Tensor]) -> float:
+    """Return the loss in evaluation mode, after writing ``state`` to the model."""
+    _reset(passes)
+    for name, values in _list_tensors(passes).items():
+        if name in state and local_values(state[name]).shape == local_values(values).shape:
+            local_values(values).copy_(local_values(state[name]))
+    with module_mode(passes.runner.model, training=False):
+        return _compute_loss(passes, load)
 
 
 def _list_tensors(passes: Passes) -> dict[str, Tensor]:

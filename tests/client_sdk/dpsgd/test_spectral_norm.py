@@ -180,3 +180,37 @@ class Penalised(nn.Sequential):
 def test_an_auxiliary_loss_of_the_training_pass_is_accepted():
     task = replace(make_task(Penalised), loss=lambda model, batch: losses(model, batch).mean() + model[0].penalty)
     assert task.private_terms(PRIVATE).steps == 4
+
+
+class RunningNorm(nn.Module):
+    """Normalises by its input in training, and by moving averages in evaluation unless it only monitors them."""
+
+    def __init__(self, momentum, *, monitors=False):
+        super().__init__()
+        self.momentum, self.monitors = momentum, monitors
+        self.register_buffer("mean", torch.zeros(()))
+        self.register_buffer("variance", torch.ones(()))
+
+    def forward(self, x):
+        if self.training:
+            self.mean.lerp_(x.detach().mean(), self.momentum)
+            self.variance.lerp_(x.detach().var(), self.momentum)
+        if self.training or self.monitors:
+            return (x - x.mean()) / x.var(correction=0).add(1e-5).sqrt()
+        return (x - self.mean) / self.variance.add(1e-5).sqrt()
+
+
+def make_normalised_task(norm):
+    return make_task(lambda layer: nn.Sequential(layer, nn.Linear(3, 64), norm(), nn.Linear(64, 3)))
+
+
+@pytest.mark.parametrize("momentum", [0.1, 0.001])
+def test_running_statistics_that_evaluation_would_find_stale_are_refused(momentum):
+    with pytest.raises(CannotLearn, match="evaluation depends on state") as refusal:
+        make_normalised_task(partial(RunningNorm, momentum)).private_terms(PRIVATE)
+    assert "GroupNorm" in refusal.value.hint
+
+
+@pytest.mark.parametrize("norm", [partial(RunningNorm, 0.1, monitors=True), partial(nn.GroupNorm, 1, 64)])
+def test_normalisation_without_stale_statistics_is_accepted(norm):
+    assert make_normalised_task(norm).private_terms(PRIVATE).steps == 4
