@@ -453,7 +453,7 @@ class FetchedModel:
 
     path: Path
     sha256: str
-    which: str
+    which: str = "last"
     notices: tuple[Notice, ...]
 
     def __fspath__(self) -> str:
