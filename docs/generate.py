@@ -7,7 +7,6 @@ Either way it fails if a key, option or public name has no description.
 from __future__ import annotations
 
 import ast
-import importlib
 import importlib.util
 import inspect
 import json
@@ -32,12 +31,12 @@ from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.studies.description import list_properties
 from foedus.client_sdk.studies.outgoing import FIELDS, Item, Status, list_items, select_items
 from foedus.client_sdk.studies.terms import Terms
-from foedus.core.protections import MODES, Access
+from foedus.core.protections import MODES, Access, ProtectionMode
 from foedus.errors import ConfigError
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.no_code.plan import TabularPlan
 from foedus.plan import Plan
-from foedus.planning.capabilities import COORDINATORS, SETTINGS, Coordination, find_missing
+from foedus.planning.capabilities import COORDINATORS, SETTINGS, Coordination, Provider, Setting, find_missing
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
 from foedus.planning.consents import CONSENTS
 from foedus.planning.effects import CONDITIONS
@@ -69,41 +68,56 @@ COMMON_KEYS = {  # by page, which lists them first
         "datasets.NAME.unit tasks.NAME.code_sha256 tasks.NAME.dataset protections submitters hours"
     ),
 }
-# The modules of the Python reference, each with the names to document besides its ``__all__``.
+# The names of the Python reference, by module: those that the guides, examples and templates use, and their results.
+# A class is shown with its fields, its constructor, and the methods and properties in parentheses.
 API = {
-    "foedus": "",
-    "foedus.server.api.client": "Client",
-    "foedus.server.api.results": (
-        "RunSummary Run AmendedRun Round Participation SiteShare SiteCode Notice Event FetchedModel Deletion "
-        "RunVerdict Member RunReview SiteReview AuditEntry QuerySummary QueryResult QuerySite"
+    "foedus": (
+        "ArrayTask CsvTracker FoedusError(hint code) LocalResult MlflowTracker PooledMetrics(compute) "
+        "Site(from_home run serve) Standardize(center scale fit) TensorBoardTracker TorchTask(layout initial) "
+        "TrainingJob(correct_gradients correct_module) connect current_parameters export_model format_results "
+        "from_flower from_lightning from_trainer huggingface_task import_model local_federation needs_weights predict "
+        "segmentation_task simulate simulate_analysis simulate_gain sklearn_task split_records split_seed write_report"
     ),
-    "foedus.server.api.trackers.points": "Tracker",
-    "foedus.extensions.analytics.answer": "Answers Answer Estimate",
-    "foedus.extensions.analytics.analyses.results": "Results Result Table Heading Figure",
-    "foedus.client_sdk.task": "Task PrivateTask DpSgdParameters Measurement",
-    "foedus.client_sdk.adaptation.report": "SiteEvaluation SiteComparison",
-    "foedus.client_sdk.connection.results": "SiteModel",
-    "foedus.extensions.no_code.site.scoring": "Predictions",
-    "foedus.client_sdk.losses": "",
-    "foedus.client_sdk.tasks.huggingface.lora": "",
+    "foedus.server.api.client": "Client(submit runs show watch wait export extend fetch sites query analyse)",
+    "foedus.server.api.results": (
+        "RunSummary(ended) Run(metrics performance verdict curve frame site_frame) Round(complete num_sites) "
+        "RunVerdict(usable) Notice Event FetchedModel Member"
+    ),
+    "foedus.extensions.analytics.answer": "Answers(frame) Answer Estimate",
+    "foedus.extensions.analytics.analyses.results": "Results Result(table) Table(column frame)",
+    "foedus.extensions.no_code.site.scoring": "Predictions(frame to_csv)",
+    "foedus.client_sdk.task": (
+        "Task(name layout initial train evaluate) PrivateTask(private_terms train_privately) DpSgdParameters(events) "
+        "Measurement"
+    ),
+    "foedus.client_sdk.losses": (
+        "BinaryLoss CausalLMLoss ClassificationLoss PerExampleLoss(__call__ per_example compute) RegressionLoss "
+        "TokenClassificationLoss"
+    ),
+    "foedus.client_sdk.tasks.huggingface.lora": "freeze_lora_a",
     "foedus.client_sdk.training.conversion": "load_model module_to_layout",
-    "foedus.models.modelfile": "Model ModelFile write_model",
-    "foedus.models.layout": "Layout TensorSpec",
-    "foedus.aggregators": "",
-    "foedus.aggregators.protocols": "PlainRule DistanceRule SampleRule",
-    "foedus.algorithms.interface": "",
-    "foedus.privacy": "",
-    "foedus.simulations.history": "History Round",
-    "foedus.simulations.gain": "Gain",
+    "foedus.models.modelfile": "Model(of arrays) ModelFile(open read round_digest) write_model",
+    "foedus.models.layout": "Layout(num_trainable flatten unflatten) TensorSpec",
+    "foedus.aggregators": "rule",
+    "foedus.aggregators.protocols": (
+        "PlainRule(decide) DistanceRule(judge) SampleRule(samples coordinates judge_samples)"
+    ),
+    "foedus.algorithms.interface": (
+        "Algorithm(choose_options validate_plan validate_layout list_warnings uploads downloads broadcast update start "
+        "correct finish train) Contribution Correction Extra Feature ServerRound "
+        "SiteRound(learning_rates open_training_set train) Tensors Vector"
+    ),
+    "foedus.simulations.history": "History(reported verdict curve frame site_frame) Round",
+    "foedus.simulations.gain": "Gain(plot)",
+    "foedus.client_sdk.adaptation.report": "SiteComparison",
     "foedus.core.counts.intervals": "Interval",
     "foedus.simulations.datasets.classifier": "classifier",
-    "foedus.simulations.partitions": "",
-    "foedus.simulations.attacks": "",
+    "foedus.simulations.partitions": "by_key dirichlet iid quantities shards with_noise",
+    "foedus.simulations.attacks": "Attack(__call__) Informed Malicious attack label_flip",
     "foedus.simulations.virtual.fleet": "Fleet Machine Line",
-    "foedus.simulations.virtual.federation": "VirtualFederation",
-    "foedus.simulations.local": "LocalFederation",
-    "foedus.simulations.launch": "RunningFederation",
-    "foedus.simulations.flower": "",
+    "foedus.simulations.local": "LocalFederation(client start_server add_site add_host sign_roster start_site)",
+    "foedus.simulations.launch": "RunningFederation(close)",
+    "foedus.simulations.flower": "FoedusStrategy(from_plan) arrays_of client_app guard_ray_start model_of",
     "foedus.core.ray_start": "quiet_ray_start",
 }
 # Keys whose value is derived when a file omits them, whatever default the model declares.
@@ -139,6 +153,8 @@ ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {  # the rows of the table of al
     "`random-k` uploads": {"compression": {"name": "random-k"}},
     "`int8` downloads": {"compression": {"download": "int8"}},
 }
+# Submission turns these settings into a mixing method, before it checks what the coordinator provides.
+GOSSIP_MIXING = {"secure-aggregation": "masked mixing", "aggregator": 'only `"robust"`: clipped mixing'}
 EXIT_STATUSES = {
     0: "success",
     errors.EXIT_FAILED: "the run or command failed",
@@ -315,7 +331,7 @@ def render_signature(node: Definition) -> str:
     return f"{decorators}{keyword} {node.name}({arguments}) -> {ast.unparse(node.returns or ast.Constant(None))}"
 
 
-def render_definition(node: Definition | Assignment, name: str) -> Iterator[str]:
+def render_definition(node: Definition | Assignment, name: str, members: Iterable[str] = ()) -> Iterator[str]:
     yield f"{'####' if '.' in name else '###'} `{name}`"
     if isinstance(node, Assignment):
         yield f"```python\n{ast.unparse(node)}\n```"
@@ -323,20 +339,29 @@ def render_definition(node: Definition | Assignment, name: str) -> Iterator[str]
     signature = re.sub(r"\bextensions\.\w+\.", "", render_signature(node))
     yield f"```python\n{signature}\n```"
     yield render_docstring(require_description(ast.get_docstring(node), name))
-    for member in node.body if isinstance(node, ast.ClassDef) else ():
-        if isinstance(member, Definition) and (docstring := ast.get_docstring(member)):
-            if member.name == "__init__":
-                yield render_docstring(docstring)
-            elif member.name == "__call__" or not member.name.startswith("_"):
-                yield from render_definition(member, f"{name}.{member.name}")
+    methods = {each.name: each for each in reversed(node.body) if isinstance(each, Definition)}  # not the setters
+    if "__init__" in methods and (docstring := ast.get_docstring(methods["__init__"])):
+        yield render_docstring(docstring)
+    for member in members:
+        if member not in methods:
+            raise SystemExit(f"{name} does not define {member}; update API in docs/generate.py")
+        yield from render_definition(methods[member], f"{name}.{member}")
+
+
+def list_api(module: str) -> dict[str, list[str]]:
+    """Return the listed names of a module, each with its listed members."""
+    return {name: members.split() for name, members in re.findall(r"(\w+)(?:\((.*?)\))?", API[module])}
 
 
 def render_api() -> Iterator[str]:
-    yield "A name is [public](compatibility.md#stable-interfaces) only if this page lists it."
-    for module, names in API.items():
+    yield (
+        "This page lists the names that the guides, examples and templates use. They are "
+        "[stable](compatibility.md#stable-interfaces) under the import paths shown."
+    )
+    for module in API:
         yield f"## `{module}`"
-        for name in [*vars(importlib.import_module(module)).get("__all__", ()), *names.split()]:
-            yield from render_definition(find_definition(module, name), name)
+        for name, members in list_api(module).items():
+            yield from render_definition(find_definition(module, name), name, members)
 
 
 def make_plan(rule: str, protection: str, num_sites: int, **changes: Any) -> dict[str, Any]:
@@ -445,18 +470,27 @@ def render_limits() -> Iterator[str]:
 
 def render_capabilities() -> Iterator[str]:
     """Render the resolver's declarations."""
+
+    def format_supported(setting: Setting, provider: Provider | ProtectionMode) -> str:
+        if provider.name == "gossip" and setting.name in GOSSIP_MIXING:
+            return GOSSIP_MIXING[setting.name]
+        return "no" if find_missing(setting, provider) else "yes"
+
     for title, kind, providers in (("coordinator", Coordination, COORDINATORS), ("mode", Access, MODES)):
         yield f"## Settings by {title}"
         rows = [
-            (setting.label, *("no" if find_missing(setting, provider) else "yes" for provider in providers.values()))
+            (setting.label, *(format_supported(setting, provider) for provider in providers.values()))
             for setting in SETTINGS
             if any(isinstance(need, kind) for need in setting.needs)
         ]
         yield render_table(("", *(f"`{name}`" for name in providers)), rows)
-    yield (
-        '`gossip-leader` is gossip with `topology = "leader"`. Where late updates cannot be kept, they are dropped; '
-        "every other unsupported setting is refused."
-    )
+        if kind is Coordination:
+            yield (
+                '`gossip-leader` is gossip with `topology = "leader"`. Under [gossip](../guides/modes.md#gossip), '
+                '`protection = "auto"` selects masked mixing for the mean, on the topologies `full` and `groups`. '
+                "Clipped mixing has no masks. Without masks, `auto` needs DP-SGD, because other sites read each model."
+            )
+    yield "Where late updates cannot be kept, they are dropped. Every other unsupported setting is refused."
     yield "## Keys that need other settings"
     yield "Without them, a key is [refused or gets a warning](../guides/tasks.md#checking-a-plan)."
     yield render_table(("Key", "Needs"), [(f"`{key}`", condition.needs) for key, condition in CONDITIONS.items()])

@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from foedus.core.configuration import Settings
+from foedus.errors import ConfigError
+from foedus.plan import Plan
+from foedus.planning.resolver import fit_plan
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -36,9 +39,29 @@ def test_check_fails_on_an_edited_page(generator, tmp_path):
 def test_documented_definitions_are_the_exported_ones(generator):
     for module in generator["API"].keys() - {"foedus.simulations.flower"}:
         exports = importlib.import_module(module)
-        for name in vars(exports).get("__all__", ()):
+        for name in generator["list_api"](module).keys() & vars(exports).get("__all__", ()):
             if isinstance(node := generator["find_definition"](module, name), generator["Definition"]):
                 assert ast.get_docstring(node) == inspect.getdoc(getattr(exports, name)), name
+
+
+def test_an_unknown_member_is_an_error(generator):
+    node = generator["find_definition"]("foedus", "TorchTask")
+    with pytest.raises(SystemExit, match="TorchTask does not define fit"):
+        list(generator["render_definition"](node, "TorchTask", ["fit"]))
+
+
+def test_the_table_of_coordinators_says_what_gossip_accepts(generator):
+    def fit(**keys):
+        plan = Plan.model_validate({"name": "study", "task": "task", "coordinator": "gossip"} | keys)
+        return fit_plan(plan, 5).gossip.mixing
+
+    page = "\n".join(generator["render_capabilities"]())
+    assert f"| secure aggregation | yes | yes | {fit()} mixing | no |" in page
+    assert f'| [aggregator] | yes | yes | only `"robust"`: {fit(aggregator="robust")} mixing | yes |' in page
+    with pytest.raises(ConfigError, match=r"\[aggregator\] needs"):
+        fit(aggregator={"name": "median", "f": 1})
+    with pytest.raises(ConfigError, match="cannot hide the models"):
+        fit(aggregator="robust", privacy="none")
 
 
 def test_a_key_without_a_description_is_an_error(generator):
