@@ -446,7 +446,6 @@ class Requirements:
         return Objection(rule, exposure, self.strict_key, fix)
 
 
-DEFAULT_REQUIREMENTS = Requirements()
 # Those of a site that lists the default protections, and has neither a budget nor approvals.
 STRICT_REQUIREMENTS = Requirements(
     has_budget=False, has_default_budget=False, max_epsilon=math.inf, small_sums=False, approves_studies=False

@@ -671,12 +671,6 @@ class Policy(Settings):
         """Whether small sums cover every noisy query. The stated key covers only tables in a small federation."""
         return self.small_sums and "small_sums" not in self.model_fields_set
 
-    def limit_task(self, limits: SumPolicy, task: str) -> SumPolicy:
-        """Return the limits of the site as a whole, tightened to those of a task."""
-        if self.relaxed and not (own := self.for_task(task)).relaxed:
-            limits = own.for_sums()
-        return require_sites(limits, self.get_min_sites(task), "data.min_sites")
-
     def get_min_sites(self, task: str) -> int:
         """Return the task's own minimum of sites in a result: ``data.min_sites`` for the tabular task, or else 0."""
         return self.data.min_sites if self.trains_on_tables(task) else 0

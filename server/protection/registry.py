@@ -20,13 +20,6 @@ IMPLEMENTATIONS: dict[str, Callable[[Federation], ServerProtection]] = {
 }
 
 
-def register_server_protection(name: str, implementation: type[ServerProtection]) -> None:
-    """Serve the mode ``name`` of ``core.protections`` in the servers that start afterwards."""
-    if name in IMPLEMENTATIONS:
-        raise ValueError(f"the server already implements the protection {name!r}")
-    IMPLEMENTATIONS[name] = implementation
-
-
 def build_protections(fed: Federation) -> dict[str, Callable[[], ServerProtection]]:
     """Return a function for each mode that builds its object for one server, when it is first needed."""
     return {name: cache(partial(implementation, fed)) for name, implementation in IMPLEMENTATIONS.items()}

@@ -27,7 +27,6 @@ def register_table(max_epsilon, **settings):
 def test_strictness_is_decided_per_task():
     strict = open_policy(protections=["masks"]).for_updates()
     assert TWO_TASKS.for_training("notes") == strict
-    assert TWO_TASKS.limit_task(TWO_TASKS.for_updates(), "notes") == strict
     assert TWO_TASKS.for_training("heart") == open_policy().for_updates()
     assert [TWO_TASKS.for_task(task).needs_roster_key for task in ("notes", "heart")] == [True, False]
     assert "mixed_models" in check_task_round(TWO_TASKS, "notes", 5, "masks", prepares=True).reason

@@ -17,7 +17,7 @@ from foedus.plan import PROTECTIONS, Plan
 from foedus.planning.check.nearest import apply_changes
 from foedus.planning.check.verdict import Blocked, Runnable, check_plan
 from foedus.planning.outline import make_flat_layout
-from foedus.planning.requirements import DEFAULT_REQUIREMENTS, OPEN_REQUIREMENTS, STRICT_REQUIREMENTS
+from foedus.planning.requirements import OPEN_REQUIREMENTS, STRICT_REQUIREMENTS, Requirements
 from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error
@@ -136,7 +136,7 @@ def test_sites_with_the_open_policy_agree(num_sites, monkeypatch):
 
 
 def test_assumed_limits_are_those_of_the_site_policy():
-    assert Policy().derive_requirements() == DEFAULT_REQUIREMENTS
+    assert Policy().derive_requirements() == Requirements()
     assert Policy(**OPEN_POLICY).derive_requirements() == OPEN_REQUIREMENTS
     assert Policy(**OPEN_POLICY | {"protections": ["masks", "committee"]}).derive_requirements() == STRICT_REQUIREMENTS
 

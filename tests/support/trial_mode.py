@@ -13,7 +13,7 @@ from foedus.client_sdk.protection.registry import SITE_PROTECTIONS, register_sit
 from foedus.core.protections import MODES, Access, ProtectionMode, register_mode
 from foedus.server.model_update.plain import SiteUpdate, aggregate_by_rule
 from foedus.server.protection.plain.mode import PlainProtection
-from foedus.server.protection.registry import IMPLEMENTATIONS, register_server_protection
+from foedus.server.protection.registry import IMPLEMENTATIONS
 from foedus.server.rounds.admission import Upload
 from foedus.server.rounds.compression.updates import open_update
 
@@ -51,7 +51,7 @@ class ReversingServer(PlainProtection):
 @contextmanager
 def registered():
     register_mode(ProtectionMode(NAME, {Access.EXAMPLE_WEIGHTS}, "it is only a test"))
-    register_server_protection(NAME, ReversingServer)
+    IMPLEMENTATIONS[NAME] = ReversingServer
     register_site_protection(NAME, ReversingSite)
     try:
         yield

@@ -236,7 +236,7 @@ def test_training_needs_the_chosen_number_of_sites(site):
     site.add("--min-sites", "7")
     assert site.check_training(cohort_size=6)
     assert site.check_training(cohort_size=7) is None
-    assert site.policy.limit_task(site.policy.for_sums(), "tabular").min_survivors == 7
+    assert site.policy.for_training("tabular").min_survivors == 7
 
 
 def test_metrics_need_secure_aggregation_even_without_a_budget(site):

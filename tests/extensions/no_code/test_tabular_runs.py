@@ -268,7 +268,6 @@ async def test_metrics_obey_the_consent(tmp_path, monkeypatch, protection, min_s
     """A plan that evaluates without masks, and a minimum of sites that only the metrics miss."""
     async with federation(tmp_path, budget="none") as trial:
         monkeypatch.setattr(Policy, "get_min_sites", lambda _self, _task: min_sites)
-        monkeypatch.setattr(Policy, "limit_task", lambda _self, limits, _task: limits)
 
         def build_changed(*arguments):
             plan, model = build_run(*arguments)
