@@ -1013,6 +1013,11 @@ def _list_given(table: object) -> dict[str, Any] | None:
     return dict(table) if isinstance(table, dict) else None
 
 
+def _has_only_parameters(training: object) -> bool:
+    """Return whether a ``[training]`` table, before validation, holds only the task's own hyperparameters."""
+    return (_list_given(training) or {}).keys() == {"parameters"}
+
+
 def selects_tuning(privacy: object, training: object) -> bool:
     """Return whether a plan's tables, before validation, state or imply ``privacy.tune = "auto"``.
 
@@ -1090,7 +1095,7 @@ class Plan(_AdaptiveSettings):
             only evaluate the model, once. The default is "auto". With automatic DP-SGD settings, that is 31 short
             rounds, or fewer for a large model. Without DP, foedus chooses the optimizer and the learning rate, and
             ends the run within 60 rounds, once the validation loss stops falling. A number only changes that limit,
-            unless the plan has ``[training]`` or ``algorithm``. Other plans need a number.
+            unless the plan has ``algorithm``, or ``[training]`` beyond ``parameters``. Other plans need a number.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator. Without the table, the buffer spares a fifth of the sites,
@@ -1239,14 +1244,15 @@ class Plan(_AdaptiveSettings):
             return values
         is_open = values.get("rounds", "auto") == "auto"
         name = _name_algorithm(values.get("algorithm"))
-        is_limit = "training" not in values and bool(_read_integer(values.get("rounds")))
+        training = values.get("training", {})
+        leaves_training_open = "training" not in values or _has_only_parameters(training)
+        is_limit = leaves_training_open and bool(_read_integer(values.get("rounds")))
         if (is_open or is_limit) and name == "fedavg":
             values = values | {"algorithm": AUTO_SCHEDULE}
         elif name != AUTO_SCHEDULE:
             return values
         if is_open:
             values = values | {"rounds": MOST_AUTO_ROUNDS}
-        training = values.get("training", {})
         if isinstance(training, dict) and training.keys().isdisjoint({"epochs", "steps", "max_seconds"}):
             values = values | {"training": training | {"epochs": 1}}
         return values
@@ -1390,6 +1396,8 @@ class Plan(_AdaptiveSettings):
             plan.model_fields_set.difference_update(
                 {"privacy", "rounds", "training", "algorithm", "evaluation"} - values.keys()
             )
+            if plan.has_auto_schedule and _has_only_parameters(values.get("training")):
+                plan.training.model_fields_set.discard("epochs")
         return plan
 
     @model_serializer(mode="wrap")

@@ -123,6 +123,14 @@ def test_rounds_alone_limit_the_automatic_schedule():
     assert (plan.has_auto_schedule, plan.rounds) == (True, 7)
 
 
+def test_the_parameters_of_a_task_keep_the_automatic_schedule():
+    plan = fit(4, privacy="none", rounds=7, training={"parameters": {"lr": 0.05}}).plan
+    assert (plan.has_auto_schedule, plan.rounds, plan.training.parameters) == (True, 7, {"lr": 0.05})
+    assert not fit(
+        4, privacy="none", rounds=7, training={"parameters": {"lr": 0.05}, "epochs": 1}
+    ).plan.has_auto_schedule
+
+
 def test_a_conflict_with_the_default_rule_names_its_opt_out():
     with pytest.raises(ConfigError) as refusal:
         resolve_or_suggest(Plan(**BARE, secure={"colluders": 1}), 5)
