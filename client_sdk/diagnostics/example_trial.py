@@ -6,9 +6,9 @@ It runs in a simulation, and when an administrator approves code or a study. A s
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from ...core.parameters import use_parameters, watch_parameters
 from ...errors import ConfigError
@@ -26,6 +26,12 @@ from ..task import Task, get_privacy_unit
 from ..tasks.column_check import describe_padding
 from ..tasks.placement import find_torch_task
 from ..trainer.call import Call, Control
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from ..tasks.torch_task import TorchTask
+    from ..training.datasets import Data
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +70,17 @@ class FindFaults(Call[dict[Scope, str]]):
         return {scope: fault for scope, fault in faults.items() if fault}
 
     def _describe_misspelling(self, task: Task, _control: Control) -> str:
-        """Name a parameter that the model, data and loss do not read, if they look for a similar one in vain."""
-        torch_task = find_torch_task(task)
-        if torch_task is None or hasattr(task, "ranks") or not self.parameters:
+        """Name a parameter that the task does not read, if it looks for a similar one in vain."""
+        if hasattr(task, "ranks") or not self.parameters:
             return ""
-        with watch_parameters() as requested, use_data_scope(None), suppress(Exception):  # zeros may not suit the loss
-            torch_task.test_data()
-            torch_task.run_on_zeros(torch_task.fresh().eval())
+        with watch_parameters() as requested, use_data_scope(None), suppress(Exception):  # a trial may not suit it
+            if (torch_task := find_torch_task(task)) is not None:
+                held_out, module = torch_task.test_data(), torch_task.fresh().eval()
+                torch_task.run_on_zeros(module)
+                if self.parameters.keys() - requested and torch_task.train_function is None:
+                    _try_metrics(torch_task, module, held_out)
+            elif (look_up := getattr(task, "look_up_parameters", None)) is not None:
+                look_up()
         missing = {name.casefold(): name for name in requested - self.parameters.keys()}
         for name in sorted(self.parameters.keys() - requested):
             for meant in get_close_matches(name.casefold(), missing, 1, 0.75):
@@ -87,6 +97,23 @@ class FindFaults(Call[dict[Scope, str]]):
         from ..trainer.example_scan import describe_training_fault  # imports torch
 
         return describe_training_fault(torch_task, compares_batches=self.compares_batches)
+
+
+def _try_metrics(task: TorchTask, module: nn.Module, held_out: Data | None) -> None:
+    """Run the task's evaluation code on the CPU with one batch of two examples, and discard the results."""
+    import torch
+
+    from ..training.rng import isolated_randomness
+
+    if held_out is None:
+        return
+    cpu = torch.device("cpu")
+    with isolated_randomness(0, cpu), torch.no_grad():
+        batches = replace(task.batches(held_out, 2, cpu), share=slice(1))
+        if task.evaluation_loss is not None:
+            task.evaluation_loss(module, next(iter(batches)))
+        if task.metrics is not None:
+            task.metrics(module, batches)
 
 
 def _describe_records(task: Task, _control: Control) -> str:

@@ -107,6 +107,15 @@ def sklearn_task(
             rows = list(linear.evaluate_rows(arrays, linear.drop_ids(table)))
             yield from ([rows[index] for index in own] for own in order_by_person(linear.find_people(table)))
 
+    def look_up_parameters() -> None:
+        """Look up every name that the task reads in the plan's parameters, for the search for misspelt ones."""
+        data()
+        if test_data is not None:
+            test_data()
+        parameters = current_parameters()
+        for key in estimator.get_params().keys() - _FIXED_PARAMETERS:
+            parameters.get(key)
+
     task = _EstimatorTask(
         name=name,
         initial=lambda _seed: linear.zeros(),
@@ -119,6 +128,7 @@ def sklearn_task(
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
         pooled_metrics=linear.build_pooled_metrics(estimator),
     )
+    task.look_up_parameters = look_up_parameters
     if test_data is not None:
         task.open_records = lambda *, held_out: linear.list_rows(test_data() if held_out else data())
     if is_unsettled:
@@ -132,6 +142,7 @@ class _EstimatorTask(ArrayTask):
     labels: tuple[str, ...] = ()
     describe_repeats: Callable[..., str]  # see ``find_repeats``
     open_records: Callable[..., Any]  # see ``RecordsTask``
+    look_up_parameters: Callable[[], None]  # see ``FindFaults``
     _can_run_examples_alone = True  # see ``find_own_code_obstacle``
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:  # noqa: ARG002  (it has no batches)

@@ -246,3 +246,26 @@ def test_a_misspelt_parameter_is_a_fault(parameters, is_refused):
 
     with pytest.raises(ConfigError, match="default for 'smoothing'") if is_refused else nullcontext():
         foedus.simulate(make_task(loss=loss), sites=2, rounds=1, training={"epochs": 1, "parameters": parameters})
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("treshold", True), ("threshold", False), ("note", False)])
+def test_a_misspelt_parameter_of_the_metrics_is_a_fault(name, is_refused):
+    def metrics(model, batches):
+        risks = torch.cat([model(batch[0]).softmax(1)[:, 1] for batch in batches])
+        return {"flagged": (risks > foedus.current_parameters().get("threshold", 0.5)).float().mean().item()}
+
+    task = make_task(test_data=lambda: draw(50, 1), metrics=metrics)
+    with pytest.raises(ConfigError, match="default for 'threshold'") if is_refused else nullcontext():
+        history = foedus.simulate({"north": task}, rounds=1, training={"epochs": 1, "parameters": {name: 0.0}})
+        assert (history.rounds[-1].metrics["flagged"] == 1) == (name == "threshold")
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("alpah", True), ("alpha", False), ("max_items", False)])
+def test_a_misspelt_parameter_of_an_estimator_is_a_fault(name, is_refused):
+    def read_rows():  # its parameter resembles the estimator's max_iter
+        return tuple(one.numpy() for one in draw(foedus.current_parameters().get("max_items", 100)).tensors[:2])
+
+    estimator = pytest.importorskip("sklearn.linear_model").SGDClassifier()
+    task = foedus.sklearn_task(name="t", estimator=estimator, num_features=6, data=read_rows, classes=[0, 1])
+    with pytest.raises(ConfigError, match="default for 'alpha'") if is_refused else nullcontext():
+        foedus.simulate({"north": task}, rounds=1, training={"epochs": 1, "parameters": {name: 50}})
