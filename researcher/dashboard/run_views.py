@@ -186,7 +186,7 @@ async def _read_ledger_totals(source: Source, progress: RunProgress) -> list[Sit
 def _describe_privacy(progress: RunProgress, plan: Values, curves: pb.Curves, totals: Sequence[SiteTotals]) -> Values:
     tallies = [one for site in totals for one in site.tallies]
     work = [(one.latest.site, one.latest.phase, one.latest.verdict, one.latest_round) for one in tallies]
-    guarantees = read_guarantees(progress.run.privacy_reports, work)
+    guarantees = read_guarantees(progress.run.privacy_reports, work, progress.run.unevaluated_sites)
     spending = list_spending(plan, {site: one.to_json() if one else None for site, one in guarantees.items()})
     return {
         "statement": describe_privacy(

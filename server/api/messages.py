@@ -42,6 +42,7 @@ class RunDetails(RunSummary):
     calibrated_rounds: int = 0  # see ``Run``
     site_statuses: Mapping[str, str] = field(default_factory=dict)  # see ``SiteShare.status``
     privacy_reports: Mapping[str, PrivacyReport] = field(default_factory=dict)  # by site
+    unevaluated_sites: tuple[str, ...] = ()  # see ``read_guarantees``
     lineage_json: str = ""  # the runs that produced the initial model, and their guarantees
     code: tuple[SiteCode, ...] = ()
     labels_json: str = ""  # the class names
@@ -174,7 +175,7 @@ def narrow(kind: type[R], details: R) -> R:
 def read_run(run: RunDetails, rounds: Sequence[Round] = ()) -> Run:
     """Combine a run with its rounds."""
     work = [(part.site, part.phase, part.verdict, one.number) for one in rounds for part in one.participations]
-    guarantees = read_guarantees(run.privacy_reports, work)
+    guarantees = read_guarantees(run.privacy_reports, work, run.unevaluated_sites)
     accounts = [json.dumps(one.account) for one in rounds if one.account]
     # Only the evaluations of a tabular run have its class names.
     evaluated = next((tuple(one.pooled.get("labels", ())) for one in reversed(rounds) if one.pooled), ())

@@ -34,7 +34,9 @@ class PrivacyLoss:
 
 
 def read_guarantees(
-    reports: Mapping[str, PrivacyReport], work: Collection[tuple[str, str, str, int]]
+    reports: Mapping[str, PrivacyReport],
+    work: Collection[tuple[str, str, str, int]],
+    unevaluated: Collection[str] = (),
 ) -> dict[str, Guarantee | None]:
     """Return each site's differential privacy guarantee.
 
@@ -44,6 +46,7 @@ def read_guarantees(
     Args:
         reports: The latest report of each site.
         work: The site, phase, verdict and round of the run's participations. The latest of each kind is enough.
+        unevaluated: The sites whose evaluations were all empty, so that their ledgers had nothing to charge.
     """
     guarantees: dict[str, Guarantee | None] = {
         site: Guarantee(**{key.name: getattr(report, key.name) for key in fields(Guarantee)})
@@ -52,6 +55,8 @@ def read_guarantees(
     # Asynchronous secure aggregation trains in "prepare" and uploads later. The privacy loss belongs to the former.
     training = "prepare" if any(phase == "prepare" for _, phase, _, _ in work) else "train"
     for site, phase, verdict, number in work if reports else ():
+        if phase == "evaluate" and site in unevaluated:
+            continue
         if verdict == "accepted" and phase in (training, "evaluate"):
             report = reports.get(site)
             if report is None or report.round < number or (phase == "evaluate" and report.held_out_epsilon is None):

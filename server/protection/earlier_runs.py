@@ -9,7 +9,7 @@ from ...privacy.lineage import UNPROTECTED, Lineage, read_lineage
 from ..api.privacy import describe_runs, read_guarantees, read_site_level
 from ..federation import Federation
 from ..storage.noise import load_accounts
-from ..storage.privacy_reports import find_producer, list_latest_work, load_lineage, load_reports
+from ..storage.privacy_reports import find_producer, list_latest_work, list_unevaluated, load_lineage, load_reports
 from ..storage.records import Notice
 
 
@@ -18,9 +18,9 @@ def trace_lineage(fed: Federation, sha256: str) -> Lineage:
     store = fed.runs.store
     if (run := find_producer(store, sha256)) is None:
         return Lineage()
-    work, reports = list_latest_work(store, run), load_reports(store, run)
-    unreported = None if fed.runs.find(run).plan.example_privacy else UNPROTECTED
-    guarantees = read_guarantees(reports, work)
+    plan, work, reports = fed.runs.find(run).plan, list_latest_work(store, run), load_reports(store, run)
+    unreported = None if plan.example_privacy else UNPROTECTED
+    guarantees = read_guarantees(reports, work, list_unevaluated(store, run, plan, reports))
     guarantees |= {site: unreported for site, _, status, _ in work if status == "accepted" and site not in reports}
     return read_lineage(load_lineage(store, run)).extend(run, guarantees, read_site_level(load_accounts(store, run)))
 

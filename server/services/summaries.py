@@ -33,7 +33,7 @@ from ..monitoring.activity.shares import count_rounds
 from ..storage.audit_log import read_head
 from ..storage.database import Row, Store, json_members, json_value, matching
 from ..storage.database.schema import EVENTS, PARTICIPATIONS, ROUNDS, TIMELINES, TRAFFIC
-from ..storage.privacy_reports import list_latest_work, load_reports
+from ..storage.privacy_reports import list_latest_work, list_unevaluated, load_reports
 from ..storage.records import EXCLUDED, Run
 
 MAX_POINTS = 2000
@@ -113,7 +113,8 @@ def read_figures(store: Store, run: Run) -> RunFigures:
         error = _read_errors(pooled).get(metric, 0.0)
     plan = json.loads(run.plan_json if run.retired else run.plan.model_dump_json())
     site_level = read_site_level([_read_account(store, run.id)])
-    guarantees = read_guarantees(reports, list_latest_work(store, run.id) if reports else ())
+    work = list_latest_work(store, run.id) if reports else ()
+    guarantees = read_guarantees(reports, work, list_unevaluated(store, run.id, run.plan, reports))
     loss = find_privacy_loss(plan, site_level[0] if site_level else None, guarantees)
     return RunFigures(id=run.id, plan=plan, best=best, best_error=error, loss=loss)
 

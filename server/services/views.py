@@ -30,7 +30,7 @@ from ..notices import list_notices
 from ..rounds.queued_sites import describe_queued
 from ..rounds.upgrades import add_upgrades
 from ..storage.members import Member, MemberState
-from ..storage.privacy_reports import load_lineage, load_reports
+from ..storage.privacy_reports import list_unevaluated, load_lineage, load_reports
 from ..storage.queries import StoredQuery
 from ..storage.records import Participation, Round, RoundState, Run, RunState
 from ..storage.registry import SiteReputation
@@ -65,12 +65,13 @@ def summarise_run(fed: Federation, record: Run, *, brief: bool = False) -> resul
 
 def describe_run(fed: Federation, record: Run) -> RunDetails:
     """Convert a run with everything but its rounds."""
-    chain = fed.signatures.chain(record.id)
+    chain, reports = fed.signatures.chain(record.id), load_reports(fed.runs.store, record.id)
     return RunDetails(
         **vars(summarise_run(fed, record)),
         calibrated_rounds=record.calibrated_rounds,
         site_statuses=map_site_statuses(fed, record),
-        privacy_reports=load_reports(fed.runs.store, record.id),
+        privacy_reports=reports,
+        unevaluated_sites=list_unevaluated(fed.runs.store, record.id, record.plan, reports),
         lineage_json=load_lineage(fed.runs.store, record.id),
         code=tuple(results.SiteCode(**entry) for entry in describe_code(fed, record)),
         labels_json=format_names(fed.studies.find_labels(record.id)),

@@ -5,10 +5,12 @@ The server can verify neither.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
-from sqlalchemy import Select, bindparam, func, select
+from sqlalchemy import Select, bindparam, case, func, select
 
+from ...plan import Plan
 from ...protos.messages import PrivacyReport
 from .database import Store, matching
 from .database.schema import LEDGER_STATES, PARTICIPATIONS, PRIVACY_REPORTS, ROUNDS, RUNS
@@ -90,9 +92,25 @@ def list_latest_work(store: Store, run: str) -> list[tuple[str, str, str, int]]:
     return [(row["site"], row["phase"], row["verdict"], row["round"]) for row in rows]
 
 
+def list_unevaluated(store: Store, run: str, plan: Plan, reports: Mapping[str, PrivacyReport]) -> tuple[str, ...]:
+    """Return the sites that report no evaluation and have sent only empty ones, as without held-out records."""
+    silent = {site for site, report in reports.items() if report.held_out_epsilon is None}
+    # A masked evaluation looks empty too, except where the site states the noise that it has chosen.
+    states_noise = plan.example_privacy is not None and plan.evaluation.privacy is None
+    if not silent or (plan.evaluation.is_pooled and not states_noise):
+        return ()
+    return tuple(sorted(silent.intersection(row["site"] for row in store.query(_select_unevaluated, run=run))))
+
+
 def load_lineage(store: Store, run: str) -> str:
     """Return the lineage of a run's initial model as JSON, or "" if no known run produced that model."""
     return str(store.select(RUNS, "lineage", id=run)[0][0])
+
+
+def _select_unevaluated() -> Select[str]:
+    is_empty = matching(PARTICIPATIONS, num_examples=0, metrics="{}", privacy_json="")
+    answers = select(_PART.site).where(matching(PARTICIPATIONS, "run", phase="evaluate", verdict="accepted"))
+    return answers.group_by(_PART.site).having(func.count(case((~is_empty, _PART.site))) == 0)
 
 
 def _select_producer() -> Select[str]:
