@@ -51,6 +51,9 @@ def describe_pooling(metrics: Collection[str], pooled: Mapping[str, Any] | None)
         sentences.append(f"Pooled over all sites' examples{noise}: {', '.join(add_errors(pooled['metrics']))}.")
     if averages := list_site_averages(metrics, pooled):
         sentences.append(f"Averaged over sites: {_join(add_errors(averages))}.")
+    if (group := (pooled or {}).get("private_group")) and len(group["sites"]) > 1:
+        values = tuple(f"{name}={interval['value']:.3g}" for name, interval in group["metrics"].items())
+        sentences.append(f"Pooled separately over the {len(group['sites'])} sites that add noise: {_join(values)}.")
     for site, own in (pooled or {}).get("private_by_site", {}).items():
         if values := tuple(f"{name}={value:.3g}" for name, value in own.items()):
             sentences.append(f"Not included, and with noise for differential privacy, at {site}: {_join(values)}.")

@@ -336,6 +336,7 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
     missing = _list_missing_sites(run, later)
     failing = get_performance(later).get("failing_sites", {})
     sentences = [*_describe_gaps(later, missing, failing), *site_calibration, *sentences, *limits]
+    sentences += _describe_private_group(later, wanted)
     if not _is_last_evaluated(run):
         sentences.insert(0, "The last model was not evaluated.")
         unchecked = ("last_model", *unchecked)
@@ -415,6 +416,14 @@ def _describe_gaps(round: Json, missing: Collection[str], failing: Json) -> Iter
         worst = min(failing.values(), key=lambda interval: interval["high"])
         figure = f"{get_performance(round)['skill']['metric']} {format_interval(worst)}"
         yield f"The model fails at {format_sites(failing)}: {figure}{' at worst' * (len(failing) > 1)}."
+
+
+def _describe_private_group(round: Json, names: Iterable[str]) -> Iterator[str]:
+    """Give the figures of the sites whose noisy metrics are pooled apart from the exact ones."""
+    if group := (round.get("pooled") or {}).get("private_group"):
+        intervals = group["metrics"]
+        if values := [f"{name} {format_interval(intervals[name])}" for name in names if name in intervals]:
+            yield f"Pooled separately, with noise, at {format_sites(group['sites'])}: {', '.join(values)}."
 
 
 def _format_metric(run: Json, round: Json, name: str) -> str:

@@ -41,7 +41,7 @@ def describe_default(sites: Collection[str]) -> Notice:
 
 def describe_mixed(plan: Plan, sites: Collection[str]) -> Notice:
     """State that the run's metrics are exact, and leave out the sites that send private ones."""
-    shown = "They are not part of the masked sum." if plan.evaluation.is_pooled else "They are shown by site."
+    shown = "They are not part of the masked sum." if plan.evaluation.is_pooled else "They are pooled separately."
     text = (
         f"The run's metrics cover only the sites that send exact ones. The privacy budget requires noisy metrics at "
         f"{abridge(sorted(sites))}. {shown} To cover all sites, add [evaluation.privacy]."

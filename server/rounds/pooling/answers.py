@@ -23,11 +23,11 @@ from .counts import choose_layout
 from .outcome import EvaluationOutcome, combine_reports, combine_sum
 from .private import (
     Answers,
+    add_private_group,
     apply_choices,
     combine_private,
     estimate_sum_errors,
     label_private,
-    list_by_site,
     read_choices,
 )
 
@@ -46,7 +46,7 @@ def combine_unmasked(
 ) -> EvaluationOutcome:
     """Combine the sites' unmasked metrics and counts.
 
-    Exact metrics are not mixed with the private ones that sites have chosen, which count only if there are no others.
+    Exact metrics are not mixed with the private ones that sites have chosen, which are then pooled as a second group.
 
     Args:
         awaits_exact: Given the sites with private metrics, tells whether those with exact ones are only absent.
@@ -54,13 +54,14 @@ def combine_unmasked(
     """
     choices, counts = read_choices(plan, answers), {one.site: one.counts for one in answers}
     reports = list_reports([one for one in answers if one.site not in choices])
+    private = list_reports([one for one in answers if one.site in choices])
     if choices and not any(count for _, count, _ in reports) and not awaits_exact(choices):
-        reports = list_reports([one for one in answers if one.site in choices])
+        reports = private
         outcome = combine_private(plan, round, choices, reports, counts, list_vanished(reports))
     else:
         outcome = combine_reports(plan, round, reports, counts, list_vanished(reports))
         if choices:
-            outcome = list_by_site(plan, outcome, choices, {one.site: one.metrics for one in answers})
+            outcome = add_private_group(plan, round, outcome, choices, private, counts)
     pooled = outcome.pooled["metrics"] if outcome.pooled else ()
     return replace(outcome, metrics=limit_combined(plan, outcome.metrics, reports, pooled))
 

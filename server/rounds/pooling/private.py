@@ -107,15 +107,24 @@ def _describe_loss(
     return replace(outcome, score=score, pooled=pooled)
 
 
-def list_by_site(
-    plan: Plan, outcome: EvaluationOutcome, choices: Choices, metrics: Mapping[str, Mapping[str, float]]
+def add_private_group(
+    plan: Plan,
+    round: int,
+    outcome: EvaluationOutcome,
+    choices: Choices,
+    reports: Sequence[Report],
+    counts: Mapping[str, str],
 ) -> EvaluationOutcome:
-    """Add the ``metrics`` of the sites in ``choices`` beside an exact outcome, which does not cover these sites."""
+    """Add the private ``reports``, together and by site, beside an exact outcome that does not cover their sites."""
+    metrics = {site: values for site, _, values in reports}
     by_site = {
         site: clamp_metrics(metrics[site], apply_choices(plan, {site: privacy}).evaluation)
         for site, privacy in sorted(choices.items())[:MAX_SITES_LISTED]
     }
     pooled = {"metrics": [], **(outcome.pooled or {}), "private_by_site": by_site}
+    group = combine_private(plan, round, choices, reports, counts)
+    if intervals := (group.pooled or {}).get("performance", {}).get("metrics"):
+        pooled["private_group"] = {"sites": sorted(site for site, count, _ in reports if count), "metrics": intervals}
     return replace(outcome, pooled=pooled, notices=(*outcome.notices, describe_mixed(plan, choices)))
 
 

@@ -119,6 +119,20 @@ async def test_the_curve_stays_exact_over_the_sites_without_a_budget(tmp_path, p
         assert f"at site-0: accuracy={own['accuracy']:.3g}" in format_run(shown)
 
 
+async def test_one_exact_site_does_not_hide_the_pooled_metrics_of_the_others(tmp_path):
+    async with federation(tmp_path, budgeted=[1, 2, 3]) as trial:
+        shown = await finish(trial)
+    (round,) = shown.to_json()["rounds"]
+    assert round["evaluation_metrics"]["loss"] == pytest.approx(compute_exact(SIZES[:1])["loss"], abs=1e-9)
+    group = round["pooled"]["private_group"]
+    assert group["sites"] == ["site-1", "site-2", "site-3"]
+    found = {name: group["metrics"][name]["value"] for name in ("loss", "auc")}
+    assert found == pytest.approx(compute_exact(SIZES[1:]), abs=0.08)
+    assert f"auc {found['auc']:.2f}" in shown.verdict.result.split("Pooled separately")[1]
+    for text in (format_run(shown), render(shown.to_json())):
+        assert "over the 3 sites that add noise" in text
+
+
 @pytest.mark.slow
 async def test_too_few_exact_sites_are_masked_together_with_the_private_ones(tmp_path):
     async with federation(tmp_path, budgeted=[0, 1]) as trial:
