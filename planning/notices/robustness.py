@@ -39,10 +39,8 @@ def check_discarded_updates(plan: Plan, num_sites: int) -> Iterator[Notice]:
         return
     yield Notice(
         "rule_discards_updates",
-        f"Even without an attacker, {rule.name} discards {n - kept} of the {n} updates in every round. In simulations "
-        "of five to seven unequal sites with DP-SGD, Krum lost about 12 points of accuracy against the mean, and "
-        'Multi-Krum and Bulyan about 4. To learn from all sites, set aggregator.name = "robust" and '
-        'protection = "auto".',
+        f"Even without an attacker, {rule.name} discards {n - kept} of the {n} updates in every round, which costs "
+        'accuracy. To learn from all sites, set aggregator.name = "robust" and protection = "auto".',
     )
 
 
