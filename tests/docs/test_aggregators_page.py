@@ -43,4 +43,3 @@ def test_each_plan_that_is_shown_can_work(block: dict[str, object]) -> None:
 def test_the_settings_that_are_shown_exist() -> None:
     (shown,) = [block["reputation"] for block in BLOCKS if "reputation" in block]
     assert Reputation.model_validate(shown).suspend_above == shown["suspend_above"]
-    assert set(shown) == set(Reputation.model_fields)

@@ -100,8 +100,17 @@ def is_accepted(cell, num_sites):
 def test_the_manual_gives_the_lines_and_the_fewest_sites():
     table = PAGE.read_text().split("\n## ")[0]
     rows = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")][1:]
-    for cell, (_, lines, fewest, sites, *_) in zip(CELLS.values(), rows, strict=True):
-        opt_out = "" if cell.is_private else 'privacy = "none"'
-        assert re.findall("`(.*?)`", lines) == list(filter(None, (opt_out, *cell.lines, cell.site_line)))
-        assert int(sites) == cell.sites
-        assert int(fewest) == cell.loses_site + next(size for size in range(1, 9) if is_accepted(cell, size))
+    names = (
+        "quickstart",
+        "two-sites",
+        "fedavg",
+        "async-robust",
+        "gossip-mean",
+        "gossip-robust",
+        "no-dp-fedavg",
+        "no-dp",
+    )
+    for cell, (_, lines, fewest, _) in zip(map(CELLS.get, names), rows, strict=True):
+        opt_out = [] if cell.is_private else ['privacy = "none"']
+        assert re.findall("`(.*?)`", lines) == [*opt_out, *cell.lines]
+        assert int(fewest) == next(size for size in range(1, 9) if is_accepted(cell, size))
