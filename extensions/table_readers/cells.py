@@ -22,6 +22,7 @@ from .strings import (
     find_among,
     find_filled,
     find_final_digits,
+    find_matches,
     find_other_characters,
     find_substrings,
     rewrite,
@@ -36,6 +37,11 @@ _TIDY = "".join(chr(code) for code in range(32, 127) if chr(code) not in "='") +
 _PROTECTED = re.compile(r"""="([^"]*)"|'([-+]?\d[\d.,]*)""")  # how exports keep Excel from reading text as a number
 _RAISED_DIGITS = re.compile(r"([¹²³⁰⁴-⁹₀-₉①-⑳¼-¾⅐-⅞]+)")  # NFKC would turn 10² into 102
 _NO_BREAK_SPACES = "\u00a0\u202f"
+_PRINTABLE = "".join(map(chr, range(32, 127)))
+_DIRECTION_MARKS = re.compile("[\u061c\u202a-\u202e\u2066-\u2069]")  # Windows adds them to copied text
+_JOINERS = "\u200c\u200d"  # they affect only the letters on both sides
+# A C1 code after another non-ASCII character is part of UTF-8 that was once decoded as Latin-1, which is visible.
+_CONTROL = r"[\x00-\x1f\x7f]|(^|[ -~])[\x80-\x9f]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +157,11 @@ def collect_column(chunks: Strings, keep_R: Mask | None = None) -> RawColumn:
 
 
 def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, options: ReadOptions) -> Cells:
-    """Tidy a column's cells, and apply the options ``replace``, ``missing`` and ``keep``."""
+    """Tidy a column's cells, and apply the options ``replace``, ``missing`` and ``keep``.
+
+    Raises:
+        ConfigError: a cell has a control character.
+    """
     text, stored = column.text_D, np.zeros(len(column.text_D), np.bool_)
     wordy = find_other_characters(text, _IN_NUMBERS)
     if wordy.any() or find_substrings(text, " ", "'"):
@@ -176,7 +186,18 @@ def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, 
     if declared := collect_spellings(options.missing, name):
         whole = [spelling for one in declared for spelling in _spell_as_decimal(one)]
         missing |= find_among(pc.utf8_lower(text), [one.lower() for one in (*declared, *whole)])
-    return Cells(name, position, rows_R, column.codes_R, text, stored, wordy, missing, unknown & ~missing)
+    cells = Cells(name, position, rows_R, column.codes_R, text, stored, wordy, missing, unknown & ~missing)
+    _refuse_control_characters(cells, kept)
+    return cells
+
+
+def _refuse_control_characters(cells: Cells, kept: Collection[str]) -> None:
+    """Refuse a cell that looks like another but differs. Its control character may stand for lost text."""
+    if not cells.wordy_D.any() or not find_other_characters(cells.text_D, _PRINTABLE).any():
+        return
+    if (wrong := find_matches(cells.text_D, _CONTROL) & ~cells.missing_D & ~find_among(cells.text_D, kept)).any():
+        fix = f"correct the cell in the file, or add --skip-row {cells.locate(wrong)[0]} to leave the row out"
+        raise cells.refuse(wrong, "has an invisible control character", fix)
 
 
 def collect_spellings(by_column: dict[str, tuple[str, ...]], name: str) -> Collection[str]:
@@ -206,10 +227,13 @@ def _tidy(text: Strings) -> tuple[Strings, Mask]:
 
 
 def _tidy_cell(cell: str) -> str:
+    if "\0" in cell:  # databases and C programs end or pad text with NULs
+        cell = cell.rstrip("\0 \t\r\n")
     if protected := _PROTECTED.fullmatch(cell):
         cell = protected[1] or protected[2] or ""
     if cell.isascii():
         return normalise(cell)
-    parts = _RAISED_DIGITS.split(cell)
-    text = "".join(part if index % 2 else normalise(f"|{part}|")[1:-1] for index, part in enumerate(parts)).strip()
+    parts = _RAISED_DIGITS.split(_DIRECTION_MARKS.sub("", cell))
+    text = "".join(part if index % 2 else normalise(f"|{part}|")[1:-1] for index, part in enumerate(parts))
+    text = text.strip(" " + _JOINERS)
     return re.sub(r"(?<=\d)’(?=\d)", "'", re.sub(r"^[−–](?=[\d.,])", "-", text))

@@ -197,8 +197,9 @@ class DelimitedFile:
             ),
             arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False),
         )
-        if has_nul:
-            table = pa.table([pc.replace_substring(column, _NUL, "\0") for column in table.columns], names)
+        if has_nul:  # those that pad a cell must not hide a header, a blank row or a row of totals
+            unpadded = (pc.utf8_rtrim(column, _NUL) for column in table.columns)
+            table = pa.table([pc.replace_substring(column, _NUL, "\0") for column in unpadded], names)
         return table[1:], uneven
 
     def _check_line_breaks(self, block: Block) -> None:

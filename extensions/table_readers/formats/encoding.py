@@ -28,6 +28,7 @@ _BYTE_ORDER_MARKS = {  # UTF-32 first: its little-endian mark starts with that o
     "utf-8": (codecs.BOM_UTF8,),
 }
 _UNMARKED = ["utf_16_le", "utf_16_be", "utf_32_le", "utf_32_be"]
+_PADDING = re.compile(rb'(?<!\0)\0++(?=[,;\t|"\r\n ])')  # NULs at the end of a cell
 _LINE = re.compile(rb"[^\r\n]*")
 _STRAY_BYTES = {0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(128, 256)}
 # Text in another code page, read as Windows-1252, has symbols inside words, rare letters or long runs of accents.
@@ -66,6 +67,8 @@ class Utf8Chunks:
             if end := data.rfind(b"\n") + 1 or data.rfind(b"\r", 0, -1) + 1:
                 yield self._repair(pending + memoryview(data)[:end])
             pending = data[end:] if end else pending + data
+        if pending.endswith(b"\0\0"):  # what a crash or an interrupted download leaves in place of the last rows
+            raise ConfigError("the file seems to be cut off", hint="it ends in NUL bytes; export or copy it again")
         if pending := pending.rstrip(b"\x1a"):  # the end-of-file mark of DOS programs
             yield self._repair(pending)
 
@@ -110,7 +113,7 @@ def _detect_encoding(sample: bytes) -> str | None:
 
 
 def _has_zeros(sample: bytes) -> bool:
-    return sample.count(0) > len(sample) / 100
+    return b"\0" in sample and _PADDING.sub(b"", sample).count(0) > max(1, len(sample) / 100)
 
 
 def explain_encoding(reason: str) -> ConfigError:

@@ -67,7 +67,7 @@ def test_a_nul_after_a_long_cell_hides_no_delimiter(tmp_path, quoting):
     rows = [[index, "a long cell" * 2 + "x" * (index % 9) + "\0" * (index % 4 == 0), "b"] for index in range(20_000)]
     with (path := tmp_path / "t.csv").open("w", newline="") as file:
         csv.writer(file, quoting=quoting).writerows([["n", "a", "b"], *rows, rows[0][:2]])
-    assert read_table(path).values("a").tolist() == [row[1] for row in [*rows, rows[0]]]
+    assert read_table(path).values("a").tolist() == [row[1].rstrip("\0") for row in [*rows, rows[0]]]
 
 
 @pytest.mark.parametrize("position", [9000, 12_000])
