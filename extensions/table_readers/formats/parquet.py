@@ -65,7 +65,8 @@ class ParquetTable:
         if pa.types.is_dictionary(column.type):
             if not pa.types.is_primitive(column.type.value_type):
                 lengths = (pc.binary_length(chunk.dictionary).take(chunk.indices) for chunk in column.chunks)
-                self._count(sum(pc.sum(one).as_py() or 0 for one in lengths))
+                # Distinct values have already been counted in their stored form.
+                self._count(max(0, sum(pc.sum(one).as_py() or 0 for one in lengths) - sum(sizes)))
             column = column.cast(column.type.value_type)
         return column
 

@@ -61,7 +61,9 @@ def main() -> None:
     try:
         columns, answer = read(request, sys.stdin.buffer.read())
         if sum(column.nbytes for column in columns.values()) > request["max_bytes"]:
-            raise MemoryError
+            columns, answer = {}, {"error": "too large"}
+    except MemoryError:  # includes Arrow's
+        columns, answer = {}, {"error": "MemoryError"}
     except Exception as error:  # noqa: BLE001 - the parent reports it
         columns, answer = {}, {"error": type(error).__name__, "message": str(error)}
     table = pa.table(columns, metadata={"answer": json.dumps(answer)})

@@ -173,8 +173,14 @@ class StatisticalFile:
             )
         table = pa.ipc.open_stream(done.stdout).read_all()
         answer = json.loads(table.schema.metadata[b"answer"])
-        if answer.get("error") == "MemoryError":
+        if answer.get("error") == "too large":
             raise too_large(f"{MAX_BYTES >> 30} GiB after decompression")
+        if answer.get("error") == "MemoryError":
+            raise ConfigError(
+                "there is not enough memory to read the table",
+                hint=f"allow the process {readstat_worker.MAX_MEMORY_BYTES >> 30} GiB, which is the most that it uses, "
+                "or export only the rows and columns needed",
+            )
         if answer.get("error") == "UnicodeDecodeError" or "encoding" in answer.get("message", ""):
             raise explain_encoding(answer["message"])
         if "error" in answer:

@@ -16,6 +16,7 @@ from itertools import islice
 from typing import IO
 from zipfile import ZipFile
 
+import numpy as np
 from python_calamine import CalamineError, CalamineWorkbook, PasswordError, SheetTypeEnum, SheetVisibleEnum
 
 from ....client_sdk.policy.tables.options import ReadOptions, fold_name
@@ -29,6 +30,7 @@ _MAX_HEADER_LINES = 3
 _BLOCK_ROWS = 20_000
 MAX_SHEET_CELLS = 50_000_000
 _CHUNK_BYTES = 1 << 22
+_LISTED_CELL_BYTES, _GRID_CELL_BYTES = 40, 32  # calamine lists the stored cells, and then fills the rectangle
 _REFERENCE = re.compile(rb"""\sr=["']([A-Za-z]+)(\d+)["']""")
 _SPECIAL = re.compile(rb"""\st=["']e["']|<(?:\w+:)?f[\s>/]""")
 _CELL = re.compile(rb"<(?:\w+:)?c(\s[^>]*)?(?<!/)>(.*?)</(?:\w+:)?c>", re.DOTALL)
@@ -159,7 +161,7 @@ def _choose_sheet(sheets: Iterator[Worksheet], headers: Sequence[str], options: 
 
 def _to_text(cell: object) -> str:
     if isinstance(cell, str):
-        return cell
+        return cell.rstrip("\0")
     if isinstance(cell, bool):
         return str(cell).lower()
     if isinstance(cell, int | float):
@@ -172,13 +174,14 @@ def find_hidden_faults(archive: ZipFile, sheet: str) -> dict[tuple[int, int], st
 
     Raises:
         ConfigError: the sheet's extent is too large.
+        MemoryError: calamine could not load the sheet.
         KeyError: a part of the workbook is absent.
     """
     workbook = archive.read("xl/workbook.xml").decode(errors="replace")
     # Libraries that cannot calculate store 0 as each result, and ask the spreadsheet program to recalculate.
     stale = re.search(r"""fullCalcOnLoad=["'](1|true)""", workbook) is not None
     faults: dict[tuple[int, int], str] = {}
-    height = width = 0
+    height = width = num_cells = 0
     with archive.open(_find_part(archive, workbook, sheet)) as file:
         pending = b""
         while data := file.read(_CHUNK_BYTES):
@@ -191,6 +194,7 @@ def find_hidden_faults(archive: ZipFile, sheet: str) -> dict[tuple[int, int], st
             rows, pending = pending + data[:end], data[end:]
             # A self-closing cell has only a style, and calamine ignores it.
             if cells := re.findall(rb"""\sr=["']([A-Za-z]+)(\d{1,9})["'][^>]*(?<!/)>""", rows):
+                num_cells += len(cells)
                 letters, numbers = zip(*cells, strict=True)
                 height = max(height, *map(int, set(numbers)))
                 width = max(width, *(_index_column(one[:8]) + 1 for one in set(letters)))
@@ -198,6 +202,8 @@ def find_hidden_faults(archive: ZipFile, sheet: str) -> dict[tuple[int, int], st
                 raise too_large(f"{MAX_SHEET_CELLS:,} cells between A1 and the last cell of a worksheet")
             if _SPECIAL.search(rows):
                 faults.update(_list_faults(rows, stale))
+    # calamine aborts the process if an allocation fails, so try one of that size first. Its list grows by doubling.
+    np.empty((_LISTED_CELL_BYTES << num_cells.bit_length()) + _GRID_CELL_BYTES * height * width, np.uint8)
     return faults
 
 

@@ -14,6 +14,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 from foedus.errors import ConfigError
+from foedus.extensions.table_readers.formats import parquet
 from foedus.extensions.table_readers.reader import read_table
 
 pytestmark = pytest.mark.no_fork
@@ -24,6 +25,12 @@ resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))
 from foedus.extensions.table_readers.reader import read_table
 table = read_table(sys.argv[1], sys.argv[2:] or None)
 print(json.dumps([len(table), len(table.columns), table.numbers("c0").sum()]))
+"""
+READ_WITH_SPARE_BYTES = """
+import psutil, resource, sys
+from foedus.extensions.table_readers.reader import read_table
+resource.setrlimit(resource.RLIMIT_AS, (psutil.Process().memory_info().vms + int(sys.argv[2]),) * 2)
+read_table(sys.argv[1])
 """
 
 
@@ -40,6 +47,14 @@ def read_capped(path, *columns):
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ | one_thread, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
+
+
+def fail_with_little_memory(path, spare_bytes):
+    """Return the traceback when the reader has only this much address space left."""
+    command = [sys.executable, "-c", READ_WITH_SPARE_BYTES, path, str(spare_bytes)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 1, done.stderr
+    return done.stderr
 
 
 def make_names(num_columns):
@@ -80,6 +95,30 @@ def test_lack_of_memory_is_not_blamed_on_the_file(path, monkeypatch):
     monkeypatch.setattr(pyarrow.csv, "read_csv", lambda *_: pa.allocate_buffer(1 << 60))
     with pytest.raises(MemoryError):
         read_table(write_csv(path, 2, 2))
+
+
+def test_lack_of_memory_for_a_worksheet_does_not_abort_the_process(path):
+    workbook = openpyxl.Workbook()
+    workbook.active.append(["c0"])
+    workbook.active.cell(50_000, 1000, 7)
+    workbook.save(path)
+    assert "MemoryError" in fail_with_little_memory(path, 1 << 30)
+
+
+@pytest.mark.slow
+def test_lack_of_memory_for_a_statistical_file_is_named(path):
+    pd.DataFrame({"c0": np.full(40_000_000, 7, np.float32)}).to_stata(path, write_index=False, version=118)
+    assert "there is not enough memory to read the table\n" in fail_with_little_memory(path, 1 << 30)
+
+
+def test_distinct_text_in_parquet_counts_once(path, monkeypatch):
+    monkeypatch.setattr(parquet, "MAX_BYTES", 1 << 20)
+    cells = [f"t{index:04}".ljust(1000, "a") for index in range(1100)]
+    pq.write_table(pa.table({"c0": cells[:1000]}), path)
+    assert read_table(path).values("c0").tolist() == cells[:1000]
+    for column in (cells, cells[:1] * 1100):
+        pq.write_table(pa.table({"c0": column}), path)
+        assert_too_large(path, "after decompression")
 
 
 @pytest.mark.slow
