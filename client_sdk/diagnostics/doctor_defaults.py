@@ -19,21 +19,22 @@ _PROTECTIONS = Limit("for plain updates", 'protections = ["none", "masks", "comm
 
 
 def check_defaults(home: SiteHome, policy: Policy) -> list[Finding]:
-    """Return a warning with the opt-outs that a policy lacks, if the site's earlier studies needed one of them."""
+    """Return a warning with the opt-outs that a policy lacks and that the site's earlier studies needed."""
     silent = {
         _BUDGET: any(policy.has_default_budget(policy.dataset_of(task), task) for task in ("", *policy.tasks)),
         _APPROVAL: "approve_studies" not in policy.model_fields_set,
         _PROTECTIONS: "protections" not in policy.model_fields_set,
     }
-    opt_outs = tuple(one for one, is_silent in silent.items() if is_silent)
     studies: list[Study] = []
-    if opt_outs:
+    if any(silent.values()):
         with suppress(FoedusError):  # the ledger's own check reports that
             studies = list_studies(home)
-    if not any(one in opt_outs for study in studies for one in _list_needed(study)):
+    needed = {one for study in studies for one in _list_needed(study)}
+    opt_outs = tuple(one for one, is_silent in silent.items() if is_silent and one in needed)
+    if not opt_outs:
         return []
     detail = (
-        "warning: this site has done work that the defaults of its policy do not allow. To go on as under foedus 0.7, "
+        "warning: this site has done work that the defaults of its policy do not allow. To allow such work, "
         "put these lines at the top of policy.toml, or give the flags to 'foedus site policy'"
     )
     return [Finding("defaults", True, detail, limits=opt_outs)]

@@ -132,18 +132,18 @@ def test_each_requirement_is_printed_with_the_key_that_causes_it(home):
 
 
 @pytest.mark.parametrize(
-    ("event", "policy", "expected"),
+    ("event", "kind", "policy", "expected"),
     [
-        (NOISY, "", []),
-        (EXACT, "", ["max_epsilon", "approve_studies", "protections"]),
-        (EXACT, "approve_studies = true", ["max_epsilon", "protections"]),
-        (EXACT, 'max_epsilon = "none"', []),
+        (NOISY, "masked update", "", []),
+        (EXACT, "masked update", "", ["max_epsilon"]),
+        (EXACT, "masked update", 'max_epsilon = "none"', []),
+        (EXACT, "update", "", ["max_epsilon", "protections"]),
     ],
 )
-def test_the_opt_outs_are_printed_only_if_earlier_work_needed_one(tmp_path, event, policy, expected):
+def test_only_the_opt_outs_that_earlier_work_needed_are_printed(tmp_path, event, kind, policy, expected):
     site = StudiedSite(tmp_path)
     site.propose("r1")
-    site.train("r1", 1, event)
+    site.train("r1", 1, event, kind=kind)
     site.home.policy.write_text(policy)
     lines = [
         one.value for finding in check_defaults(site.home, load(Policy, site.home.policy)) for one in finding.limits
