@@ -14,7 +14,7 @@ from foedus.core.protections import RETIRED_MODES
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
 from foedus.simulations import local
-from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, Release
+from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, Release
 
 UNDECLARED = ("toy", "tables")  # the recorded datasets that are now the site's
 FIGURE = r"[εδ] = [\d.e-]+"
@@ -43,6 +43,11 @@ class Recording:
         """Whether its runs can be read, but not continued."""
         return self.release not in since(V0_7) or self.folder in RETIRED_MODES
 
+    @property
+    def states_opt_outs(self):
+        """Whether its policies state the defences that they turn off. In earlier ones, silence did that."""
+        return self.release in since(V0_8)
+
     def __str__(self):
         return f"{self.release.name}-{self.folder or self.archive}"
 
@@ -69,9 +74,10 @@ RECORDINGS = [
 ]
 
 
-def each_recording(*names, retired=None):
+def each_recording(*names, retired=None, states_opt_outs=None):
     """Parametrize a test with the recordings that have one of these archives or folders, or with all."""
     chosen = [one for one in RECORDINGS if not names or {one.archive, one.folder} & set(names)]
+    chosen = [one for one in chosen if states_opt_outs in (None, one.states_opt_outs)]
     return pytest.mark.parametrize("recording", [one for one in chosen if retired in (None, one.is_retired)], ids=str)
 
 

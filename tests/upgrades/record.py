@@ -15,7 +15,7 @@ from release import RELEASES
 
 HERE = Path(__file__).resolve().parent
 ARCHIVES = ("homes", "studies", "automatic", "scaled", "modes")
-SNAPSHOTS = ("constants", "json", "balances")
+SNAPSHOTS = ("constants", "json", "balances", "api")
 USER = {"LOGNAME": "administrator"}  # each approval stores it
 
 

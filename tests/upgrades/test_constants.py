@@ -6,18 +6,8 @@ from pathlib import Path
 import pytest
 from release import LATEST
 
-# The names that only the retired modes, the secret splits and the launcher before torchrun used.
-REMOVED = {
-    "event": (
-        "agent_failed machines_lost split_by_position split_by_secret split_by_shuffle split_overridden sums_delivered"
-    ),
-    "key-label": "blinds deal file/own file/vector seal/{} server/products server/sums",
-    "label": (
-        "fl-sa/v1/J fl-sa/v1/deals fl-sa/v1/group fl-sa/v1/groups fl-sa/v1/proofs fl-sa/v1/select "
-        "fl-sa/v1/selected-groups foedus/splits"
-    ),
-    "metric": "foedus_replaced_splits{} foedus_separate_evaluation{} foedus_split_secret{}",
-}
+# The names of each kind that were removed since the release. The changelog lists them.
+REMOVED = {}
 
 
 @pytest.fixture(scope="module")

@@ -68,7 +68,13 @@ def check_finishes(federation, name, run=None):
         federation.json("ledger", "verify", "--home", federation.home(index))
 
 
-@each_recording("homes", retired=False)
+@each_recording("homes", states_opt_outs=True)
+def test_interrupted_run_finishes(federation, recording, monkeypatch):
+    set_clock_after_kill(federation, monkeypatch)
+    check_finishes(federation, recording.folder.partition("-")[0], resume(federation))
+
+
+@each_recording("homes", retired=False, states_opt_outs=False)
 @pytest.mark.sample("0.7.0-committee-sqlite")
 def test_interrupted_run_waits_for_the_opt_outs_and_then_finishes(federation, recording, monkeypatch):
     """The sites' tables have a budget, which now also covers the task, whose earlier runs had no noise."""
@@ -81,7 +87,7 @@ def test_interrupted_run_waits_for_the_opt_outs_and_then_finishes(federation, re
     check_finishes(federation, recording.folder.partition("-")[0], run)
 
 
-@each_recording("plain", retired=False)
+@each_recording("plain", retired=False, states_opt_outs=False)
 def test_approved_plain_run_waits_for_the_command_that_it_names(federation):
     ledgers, run = read_ledgers(federation), resume(federation, federation.sites)
     command = "site policy --max-epsilon none --profile open"
@@ -153,7 +159,7 @@ def test_runs_can_be_amended_and_extended(federation, monkeypatch):
     federation.json("server", "audit", federation.folder / "server")
 
 
-@each_recording("committee-sqlite")
+@each_recording("committee-sqlite", states_opt_outs=False)
 def test_unbounded_ledger_refuses_a_private_run_until_the_budget_is_lifted(federation, recording):
     reported = read_reported(federation)
     _, tabular = reported["runs"]

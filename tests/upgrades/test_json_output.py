@@ -5,27 +5,10 @@ from pathlib import Path
 
 import pytest
 from release import CURRENT, LATEST
-from release_state import RETIRED_PLAN_KEYS
 from services import find_program
 
-ESTIMATES = (
-    *("memory_bytes", "state_bytes", "verdict", "virtual"),
-    *(f"{part}_seconds" for part in ("bubble", "compute", "dp", "pp", "tp", "update")),
-)
 # The ends of the keys that were removed since the release. The changelog lists them.
-REMOVED = (
-    *(f".{table}.{key}" for table, keys in RETIRED_PLAN_KEYS.items() for key in keys.split()),
-    ".retry_seconds",
-    "ledger verify $.data.splits",
-    *(f"site plan $.data.{key}" for key in ("accumulated", "alone_bytes", "device_bytes", "guide", "half_speedup")),
-    *(f"site plan $.data.{row}.{key}" for row in ("chosen", "considered[]") for key in ESTIMATES),
-    "site studies $.data[].fallback",
-    "site studies show $.data.fallback",
-    *(
-        f".hello.{key}"
-        for key in ("level", "committee_version", "describes_tasks", "reads_round_files", "secagg_version")
-    ),
-)
+REMOVED = ()
 
 
 @pytest.mark.slow

@@ -57,6 +57,8 @@ def check_balance(home, released):
     declared = {name: row for name, row in released.items() if name not in UNDECLARED}
     assert current.keys() == {"site", *declared}
     assert_includes(current, declared, str(home))
+    if "site" in released:
+        return
 
     site, charged = current["site"], [row for row in undeclared if row["num_charges"]]
     assert site["num_charges"] == sum(row["num_charges"] for row in charged)

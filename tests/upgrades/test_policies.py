@@ -60,7 +60,7 @@ def test_recorded_policy_keeps_what_it_states_and_is_otherwise_safe(release, tmp
         text = path.read_text()
         stated, policy = tomllib.loads(text), load(Policy, path)
         assert path.read_text() == text
-        assert policy.approve_studies
+        assert policy.approve_studies == stated.get("approve_studies", True)
         modes = stated.get("protections", ["masks", "committee"])
         assert list(policy.protections) == [mode for mode in modes if mode not in RETIRED_MODES]
         assert list(policy.analytics.exact_methods) == stated.get("analytics", {}).get("exact_methods", [])
@@ -68,7 +68,8 @@ def test_recorded_policy_keeps_what_it_states_and_is_otherwise_safe(release, tmp
         (dataset,) = policy.list_datasets()
         assert dataset == stated["tasks"]["toy"].get("dataset", "site")
         tables, limits = stated.get("datasets", {}).values(), policy.limits_of(dataset)
-        assert limits.max_epsilon == min((table["max_epsilon"] for table in tables), default=8)
+        budgets = [table["max_epsilon"] for table in (stated, *tables) if "max_epsilon" in table]
+        assert limits.max_epsilon == (None if budgets == ["none"] else min(budgets, default=8))
         assert (limits.unit == "person") == any(table.get("unit") == "person" for table in tables)
 
 

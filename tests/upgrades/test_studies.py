@@ -57,6 +57,8 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
             assert [decision["verdict"] for decision in study["decisions"]] == ["approved"]
             for key in ("outputs", "learns", "fallback"):  # sentences whose wording is not stable
                 study.pop(key, None)
+            for key in ("label", "connection") if study["state"] == "running" else ():  # whether the site is up
+                study.pop(key, None)
             for one in (study, now) if "costs" in study else ():
                 one["costs"] = [cost.partition(";")[0] for cost in one["costs"][:2]]  # without the explanations
             if now["retired"]:
@@ -65,7 +67,8 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
                 assert "no longer supports" in now["retired"]
                 for key in FORECAST:
                     study.pop(key, None)
-        if [(row["dataset"], bool(row["max_epsilon"])) for row in released["ledger show"]] != [("toy", True)]:
+        budgets = [(row["dataset"], bool(row["max_epsilon"])) for row in released["ledger show"]]
+        if not recording.states_opt_outs and budgets != [("toy", True)]:
             del released["ledger show"]  # test_ledgers.py checks the composed balance
             for study, key in itertools.product(released["site studies"], BUDGET):
                 study.pop(key, None)

@@ -1,4 +1,4 @@
-"""Processes of the latest release and of the current code wait for each other, and then finish a recorded run."""
+"""Processes of the previous minor release and of the current code wait for each other, and finish a recorded run."""
 
 import sqlite3
 from contextlib import closing
@@ -11,17 +11,14 @@ from foedus.cli import root
 from foedus.errors import UpgradeRequired
 from foedus.protos.versions import is_compatible
 from foedus.server.config import ServerHome
-from release import LATEST
+from release import RELEASES
 from release_federation import reference_scaffold
 from release_state import Recording, opt_out
 from scraping import wait_for
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-    pytest.mark.skipif(is_compatible(LATEST.name), reason="the latest release has the current minor version"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
+PREVIOUS = [release for release in RELEASES.values() if not is_compatible(release.name)][-1]
 UPGRADE = f"must upgrade to {__version__.rpartition('.')[0]}"
 
 
@@ -39,14 +36,14 @@ def finish(federation, run):
 
 @pytest.fixture
 def recording():
-    return Recording(LATEST, "homes", "scaffold-sqlite")
+    return Recording(PREVIOUS, "homes", "scaffold-sqlite")
 
 
 def test_released_site_waits_for_its_upgrade(federation):
     work = read_work(federation, 0)
     federation.start_server()
     (run,) = (run["id"] for run in federation.json("run", "ls") if run["state"] == "running")
-    federation.environment = LATEST.export().environment
+    federation.environment = PREVIOUS.export().environment
     federation.start(0)
     federation.environment = {}
     for index in federation.sites[1:]:
@@ -71,7 +68,7 @@ def test_sites_wait_for_the_upgrade_of_a_released_server(federation):
     work = [read_work(federation, index) for index in federation.sites]
     with closing(sqlite3.connect(ServerHome(federation.folder / "server").database)) as db:
         ((run,),) = db.execute("SELECT id FROM runs WHERE state = 'running'")
-    federation.environment = LATEST.export().environment
+    federation.environment = PREVIOUS.export().environment
     federation.start_server()
     federation.environment = {}
     with pytest.raises(UpgradeRequired, match=f"the server {UPGRADE}"):

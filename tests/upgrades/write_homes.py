@@ -28,6 +28,7 @@ from pathlib import Path
 from foedus.cli import main
 from foedus.server.commands import init
 from foedus.server.storage.database import Store
+from foedus.server.storage.database.schema import PARTICIPATIONS
 from foedus.simulations import local
 from release import ROOT
 from release_clock import START_OF_2020, set_clock_back
@@ -36,9 +37,6 @@ from services import Postgres
 
 CERTIFICATE_SECONDS = 200 * 365 * 86_400
 SITES = range(5)
-UPDATES = """
-    SELECT count(*) FROM participations WHERE run = ? AND round = ? AND phase = 'train' AND verdict = 'accepted'
-"""
 
 
 def anonymise(member):
@@ -62,7 +60,7 @@ def kill_server_after_updates(folder, *, round, count):
         if not order.exists():
             return False
         run = order.read_text()
-        if store.query(UPDATES, run, round)[0][0] < count:
+        if len(store.select(PARTICIPATIONS, "site", run=run, round=round, phase="train", verdict="accepted")) < count:
             return False
         started = [folder / log.stem for log in folder.glob("site-*.log")]
         return all((home / "outbox" / f"{run}-{round}.update").exists() for home in started)
