@@ -65,4 +65,7 @@ def _explain(run: Json, round: Json) -> str:
         return ""
     if plan.get("gossip"):
         return "A gossip run pools only noisy counts. A plan with rounds = 0 evaluates a model."
-    return "That needs the sites' counts of PooledMetrics."
+    return (
+        "That needs the sites' counts of PooledMetrics. A site that requires secure aggregation sends them without "
+        'noise only if its policy sets evaluation_counts = "any".'
+    )
