@@ -17,7 +17,7 @@ from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
 from foedus.client_sdk.losses import CausalLMLoss, ClassificationLoss
 from foedus.client_sdk.training.rng import isolated_randomness
 from foedus.client_sdk.training.trainer import Batches
-from foedus.errors import ConfigError
+from foedus.errors import CannotLearn, ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from observed_passes import add_checkpoint, observe_passes
 from torch import nn
@@ -338,11 +338,30 @@ def test_only_example_losses_select_batches(layer, options, path, passes):
     assert passes.paths == {path}
 
 
+class Accumulating(nn.Module):
+    """Would carry each example into the next ones, in both modes."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("total", torch.zeros(()))
+
+    def forward(self, x):
+        self.total.add_(x.detach().mean())
+        return x + self.total
+
+
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_buffers_of_a_scripted_layer_are_restored():
+    task, records = make_task(lambda: torch.jit.script(Accumulating())), draw_records()
+    stateless = make_task(lambda: Apply(lambda _, x: x + x.detach().mean(), nn.Identity()))
+    assert distance(clipped_sum(task, records), reference(stateless, records, task.loss)) < 1e-4
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_scripted_batch_norm_is_refused_because_its_statistics_would_stay_initial():
     task = make_task(lambda: Apply(lambda self, x: self.inner(x.mT).mT, torch.jit.script(nn.BatchNorm1d(WIDTH))))
-    records = draw_records()
-    assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
+    with pytest.raises(CannotLearn, match="evaluation depends on state"):
+        clipped_sum(task, draw_records())
 
 
 def test_batch_that_the_probe_did_not_foresee_is_clipped_one_example_at_a_time():
