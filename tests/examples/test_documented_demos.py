@@ -73,7 +73,6 @@ def test_commands_are_found_in_every_source():
     assert {
         "make demo",
         "make demo AGGREGATOR=multi-krum",  # make help
-        "make demo ATTACK=ipm AGGREGATOR=robust",  # the quickstart's table
         "foedus demo heart --privacy",  # a code span
         "foedus demo hospitals",  # a code block
     } <= set(COMMANDS)

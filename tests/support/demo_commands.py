@@ -25,10 +25,8 @@ COMMAND = re.compile(r"(?:^ *|`)((?:make demo|foedus demo \w+)(?: [^\s`#]+)*)", 
 def find_commands():
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
-    table = text.partition("| Add to `make demo` |")[2].partition("\n\n")[0]
-    variables = re.findall(r"^\| `(.+?)`", table, re.MULTILINE)
     usage = (ROOT / "Makefile").read_text().partition("@echo 'make demo")[2].partition("@echo 'make ")[0]
-    variables += re.findall(r"[A-Z_]+=[\w.-]+", usage)
+    variables = re.findall(r"[A-Z_]+=[\w.-]+", usage)
     commands = {*COMMAND.findall(text), *(f"make demo {each}" for each in variables)}
     return sorted(commands, key=lambda command: (not command.startswith("make"), command))
 

@@ -340,7 +340,9 @@ def test_preview_names_spreadsheet_rows_and_needs_noise(site, tmp_path):
 
 def test_cell_text_cannot_control_the_terminal(site):
     site.file.write_text('age,sex\n1,"\x1b[2Jx"\n')
-    assert "\x1b" not in site.add()
+    with pytest.raises(ConfigError, match="control character") as refusal:
+        site.add()
+    assert "\x1b" not in f"{refusal.value} {refusal.value.hint}"
 
 
 @pytest.mark.slow
