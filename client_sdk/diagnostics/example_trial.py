@@ -6,9 +6,9 @@ It runs in a simulation, and when an administrator approves code or a study. A s
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from ...core.parameters import use_parameters, watch_parameters
 from ...errors import ConfigError
@@ -26,12 +26,6 @@ from ..task import Task, get_privacy_unit
 from ..tasks.column_check import describe_padding
 from ..tasks.placement import find_torch_task
 from ..trainer.call import Call, Control
-
-if TYPE_CHECKING:
-    from torch import nn
-
-    from ..tasks.torch_task import TorchTask
-    from ..training.datasets import Data
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +72,9 @@ class FindFaults(Call[dict[Scope, str]]):
                 held_out, module = torch_task.test_data(), torch_task.fresh().eval()
                 torch_task.run_on_zeros(module)
                 if self.parameters.keys() - requested and torch_task.train_function is None:
-                    _try_metrics(torch_task, module, held_out)
+                    from ..tasks.metrics_trial import try_metrics  # lazy: it imports torch
+
+                    try_metrics(torch_task, module, held_out)
             elif (look_up := getattr(task, "look_up_parameters", None)) is not None:
                 look_up()
         missing = {name.casefold(): name for name in requested - self.parameters.keys()}
@@ -97,23 +93,6 @@ class FindFaults(Call[dict[Scope, str]]):
         from ..trainer.example_scan import describe_training_fault  # imports torch
 
         return describe_training_fault(torch_task, compares_batches=self.compares_batches)
-
-
-def _try_metrics(task: TorchTask, module: nn.Module, held_out: Data | None) -> None:
-    """Run the task's evaluation code on the CPU with one batch of two examples, and discard the results."""
-    import torch
-
-    from ..training.rng import isolated_randomness
-
-    if held_out is None:
-        return
-    cpu = torch.device("cpu")
-    with isolated_randomness(0, cpu), torch.no_grad():
-        batches = replace(task.batches(held_out, 2, cpu), share=slice(1))
-        if task.evaluation_loss is not None:
-            task.evaluation_loss(module, next(iter(batches)))
-        if task.metrics is not None:
-            task.metrics(module, batches)
 
 
 def _describe_records(task: Task, _control: Control) -> str:
