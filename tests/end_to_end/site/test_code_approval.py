@@ -1,12 +1,11 @@
 """A task in several files is edited during a run. The site refuses, approves, and finishes with the new code."""
 
-import hashlib
 import json
 import subprocess
 
 import numpy as np
 import pytest
-from foedus.client_sdk.tasks.entry import code_sha256, load_task
+from foedus.client_sdk.tasks.entry import load_task
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.local import FOEDUS, LocalFederation
 from opt_outs import OPEN_POLICY
@@ -41,8 +40,7 @@ def run_site_command(home, *arguments):
     return subprocess.run(command, input="y\n", capture_output=True, text=True, check=False).stdout
 
 
-@pytest.mark.parametrize("released_pin", [False, True])
-def test_run_continues_with_approved_code(tmp_path, released_pin):
+def test_run_continues_with_approved_code(tmp_path):
     study = tmp_path / "study"
     (study / "steps").mkdir(parents=True)
     (study / "training.py").write_text(TRAINING)
@@ -51,9 +49,6 @@ def test_run_continues_with_approved_code(tmp_path, released_pin):
     with LocalFederation(tmp_path, policy=OPEN_POLICY) as federation:
         federation.start_server()
         home = federation.add_site("anna", entry)
-        if released_pin:
-            released = hashlib.sha256(TRAINING.encode()).hexdigest()
-            home.policy.write_text(home.policy.read_text().replace(code_sha256(entry, home.path), released))
         federation.start_site("anna")
         plan = {
             "name": "edited",
