@@ -11,6 +11,7 @@ import sys
 from collections.abc import Collection
 from dataclasses import dataclass
 from importlib.util import find_spec
+from itertools import islice
 from typing import IO, Any
 
 import pyarrow as pa
@@ -96,7 +97,9 @@ class StatisticalFile:
     def __init__(self, file: IO[bytes], format: Format, max_bytes: int, encoding: str | None) -> None:
         if find_spec("pyreadstat") is None:
             raise diagnose_import(missing := ModuleNotFoundError(name="pyreadstat")) or missing
-        self.format, self._encoding, self._content = format, encoding, file.read(max_bytes + 1)
+        # A single read would reserve the whole limit, however small the file is.
+        blocks = islice(iter(lambda: file.read(1 << 20), b""), (max_bytes >> 20) + 1)
+        self.format, self._encoding, self._content = format, encoding, b"".join(blocks)
         self.legacy_sample = b""
         if len(self._content) > max_bytes:
             raise too_large(f"{max_bytes >> 20} MiB after decompression for a file of this size")
