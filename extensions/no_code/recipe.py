@@ -148,7 +148,10 @@ def _choose_settings(
     training = {"steps": 1, "batch_size": FULL_BATCH, "learning_rate": 1.0, "weight_decay": 1 / num_rows}
     is_encrypted = plan.protection in MODES and MODES[plan.protection].hides_model
     only_averages = own_server_step or is_encrypted
-    adam = {"name": "fedadam", "learning_rate": 0.1, "beta1": 0.8}
+    # FedAdam has no bias correction, so its first steps overshoot. A short run has no time to undo that, or to damp the
+    # oscillations of a high momentum.
+    damping = math.sqrt(min(plan.rounds / 10, 1))
+    adam = {"name": "fedadam", "learning_rate": 0.1 * damping, "beta1": min(0.8, max(0.5, 1 - 10 / plan.rounds))}
     if plan.privacy is None and (plan.tabular.widths or only_averages or count_trainings(plan.algorithm) > 1):
         steps = min(40, max(5, round(num_rows / 40)))  # more would overfit a small table
         local = {"steps": steps, "batch_size": 64, "learning_rate": 0.1, "max_gradient_norm": 3.0}
@@ -172,8 +175,7 @@ def _choose_settings(
     if is_debiased and not plan.privacy.clip_norm:  # the decay would outweigh gradients that are clipped much more
         noise = clip_norm * multiplier * math.sqrt(statistics.num_sites)
         training["weight_decay"] = debiasing.choose_weight_decay(statistics, num_rows, noise, is_network=is_network)
-    # FedAdam has no bias correction, so its first steps overshoot. A short run has no time to undo that.
-    rate *= math.sqrt(min(plan.rounds / 10, 1, 50 / plan.rounds))
+    rate *= min(damping, math.sqrt(50 / plan.rounds))
     rate *= 0.3 if plan.tabular.widths else 1
     optimizer = {"name": "fedavg"} if is_encrypted else adam | {"learning_rate": rate, "beta1": 0.5}
     return training, optimizer, clip_norm

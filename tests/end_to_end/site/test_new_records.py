@@ -173,10 +173,10 @@ def test_a_target_epsilon_holds_while_the_dataset_grows(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # 60 rounds with five site processes
 def test_a_replaced_table_is_read_again_and_replay_keeps_its_rows(tmp_path):
-    """Between a run and its extension, every table is replaced with cheaper patients from other wards."""
+    """Between a run and its extension, every table is replaced with patients who cost 6,000 less."""
     patients, test = make_patients(1500), make_patients(500, seed=1)
-    test[test.ward == "Oncology"].to_csv(tmp_path / "test.csv", index=False)
-    later = make_patients(900, seed=2).query("ward != 'Oncology'").assign(cost=lambda rows: rows.cost - 3000)
+    test.to_csv(tmp_path / "test.csv", index=False)
+    later = make_patients(900, seed=2).assign(cost=lambda rows: rows.cost - 6000)
     # Sites without a budget have the strict limits. These need five sites, consent to each algorithm that keeps state,
     # and consent to several runs from one initial model.
     policy = {"algorithms": ["*", "replay", "ewc"], "secure": {"repeat_starts": ["same-participants"]}}
@@ -203,9 +203,9 @@ def test_a_replaced_table_is_read_again_and_replay_keeps_its_rows(tmp_path):
             finish(federation, run)
             federation.fetch(run, "last", path := tmp_path / "last.safetensors", overwrite=True)
             predicted = foedus.predict(path, tmp_path / "test.csv").columns["predicted_cost"]
-            errors[name] = np.abs(predicted - test[test.ward == "Oncology"].cost).mean()
-    assert errors["replay"] < 0.7 * errors[""]
-    assert errors["ewc"] < 0.7 * errors[""]
+            errors[name] = np.abs(predicted - test.cost).mean()
+    # Both algorithms give the old records about half of the weight.
+    assert errors == pytest.approx({"": 6000, "replay": 3000, "ewc": 3000}, rel=0.15)
 
 
 @pytest.mark.slow

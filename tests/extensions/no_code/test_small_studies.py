@@ -86,3 +86,12 @@ def test_a_run_of_two_rounds_does_not_overshoot(tmp_path):
     patients.to_csv(tmp_path / "all.csv", index=False)
     history = foedus.simulate_tabular(make_plan(epsilon=8, rounds=2), write_sites(tmp_path, patients))
     assert r2_score(patients.cost, foedus.predict(history.model, tmp_path / "all.csv").columns["predicted_cost"]) > 0.4
+
+
+@pytest.mark.parametrize(("rounds", "least"), [(5, 0.8), (10, 0.9)])
+def test_a_short_run_without_dp_does_not_oscillate(tmp_path, rounds, least):
+    patients = make_patients(1500)  # least squares reaches 0.95
+    patients.to_csv(tmp_path / "all.csv", index=False)
+    history = foedus.simulate_tabular(make_plan(rounds=rounds), write_sites(tmp_path, patients))
+    predicted = foedus.predict(history.model, tmp_path / "all.csv").columns["predicted_cost"]
+    assert r2_score(patients.cost, predicted) > least
