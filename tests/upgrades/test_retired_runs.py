@@ -69,7 +69,9 @@ def test_site_keeps_its_charges_and_releases_its_reservation(federation, recordi
     assert all(path.read_bytes().startswith(content) for path, content in stored.items())
     current = federation.json("ledger", "show", "--home", home)
     assert [row["price"] for row in current] == [row["price"] for row in balance]
-    assert all(rows <= read_spent(home)[table] for table, rows in spent.items())
+    for session, _ in spent.pop("spent", ()):  # the ledger takes over the answers to queries
+        assert session.hex() in (home / "ledger/ledger").read_text()
+    assert not {table: lost for table, rows in spent.items() if (lost := rows - read_spent(home)[table])}
     if recording.archive == "modes":
         check_exposure(home, run)
 
