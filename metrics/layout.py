@@ -206,6 +206,12 @@ class CountLayout:
         return layout
 
 
+def describes_segmentation(text: str) -> bool:
+    """Return whether a site's encoded counts are those of a segmentation."""
+    match = _LAYOUT.fullmatch(text.partition(":")[0])
+    return match is not None and match[1].endswith("segmentation")
+
+
 REGRESSION = CountLayout("regression", 1)  # see metrics/regression.py
 COUNTED_NAMES = frozenset(prefix + name for prefix in ("", GLOBAL_PREFIX) for name in COUNTED_METRICS)
 

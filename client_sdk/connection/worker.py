@@ -18,7 +18,6 @@ from ...core import extensions
 from ...core.clock import SystemClock
 from ...core.logs import log_event
 from ...errors import DiskFull, FoedusError, NotFound, SiteVeto, StaleRound, StoreError
-from ...metrics.gain import keep_gain
 from ...metrics.layout import CountLayout
 from ...models.layout import Layout
 from ...models.modelfile import Model, round_sha256
@@ -350,8 +349,8 @@ class SiteWorker(BaseWorker):
             default = await asyncio.to_thread(self._choose_default_evaluation, assignment)
             result = await self._compute_metrics(job, task, default, own)
             policy, applied = self._budgets.policy, default or assignment.evaluation_settings
-            if not policy.allows_counts(assignment.task, applied, assignment.cohort_size):
-                result = replace(result, counts=keep_gain(result.counts))
+            counts = policy.filter_counts(assignment.task, applied, assignment.cohort_size, result.counts)
+            result = replace(result, counts=counts)
             if assignment.evaluation is None and default is None:
                 return result
             charged = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run)

@@ -404,8 +404,8 @@ def _evaluate(
     if plan and default and find_private_obstacle(task.task, plan.evaluation):
         return None
     settings = default or (plan.evaluation if plan else None)
-    is_allowed = policy.allows_counts(task.task.name, settings or EvaluationPlan(), num_sites)
-    sends_counts = is_allowed and (phase is Phase.EVALUATE or (settings is not None and settings.privacy is not None))
+    applied = settings or EvaluationPlan()
+    pools_counts = phase is Phase.EVALUATE or applied.privacy is not None
     try:
         use = budgets.plan_use(task, job, Phase.EVALUATE, "none", settings)
         result = evaluate_task(
@@ -418,12 +418,13 @@ def _evaluate(
             dp_sgd=job.privacy is not None,
             is_default=default is not None,
             is_final=True,
-            sends_counts=sends_counts,
+            sends_counts=pools_counts and policy.allows_counts(task.task.name, applied, num_sites),
         )
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:
         return None
-    counts = {"counts": _describe_counts(result.counts if sends_counts else keep_gain(result.counts))}
+    allowed = policy.filter_counts(task.task.name, applied, num_sites, result.counts)
+    counts = {"counts": _describe_counts(allowed if pools_counts else keep_gain(allowed))}
     if settings is not None and settings.pooled_metrics:
         return (
             asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics} | counts

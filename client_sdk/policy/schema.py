@@ -29,6 +29,8 @@ from ...core.parameters import Scalar, to_json
 from ...core.protections import RETIRED_MODES
 from ...core.retired_keys import Retired, UserInput, note_ignored
 from ...errors import SiteVeto
+from ...metrics.gain import keep_gain
+from ...metrics.layout import describes_segmentation
 from ...plan import (
     DEFAULT_EPSILON,
     MIN_MASKED_SITES,
@@ -402,8 +404,8 @@ class Policy(Settings):
         evaluate: Allow evaluating models and reporting the metrics to the server.
         evaluation_counts: When the counts behind pooled metrics may leave the site. Exact ones for an AUC reveal every
             held-out example's score and label. "protected" requires masks or noise. If unset, a dataset with a
-            privacy budget sends only noisy counts. For others it is "any" if the task's plain updates are allowed and
-            ``min_examples`` is not set, and otherwise "protected".
+            privacy budget sends only noisy counts, and one with ``min_examples`` has "protected". Others have "any" for
+            a segmentation or if the task's plain updates are allowed, and otherwise "protected".
         protections: The allowed secure aggregation modes. Omit "none" to refuse sending plain updates. Adding
             "homomorphic" accepts that any site or submitter of a run who colludes with the server reads every update.
         algorithms: The allowed algorithms besides FedAvg. "*" stands for all installed ones that need no consent. One
@@ -596,6 +598,14 @@ class Policy(Settings):
             return evaluation.privacy is not None
         is_open = "none" in self.for_task(task).protections and not limits.min_examples
         return protected or is_open
+
+    def filter_counts(self, task: str, evaluation: Evaluation, num_sites: int, counts: str) -> str:
+        """Return the part of an evaluation's encoded counts that may be sent."""
+        limits = self.limits_of(self.dataset_of(task))
+        is_restricted = self.evaluation_counts is not None or limits.limited or limits.min_examples
+        if describes_segmentation(counts) and not is_restricted and not evaluation.is_pooled:
+            return counts  # the means and variances of scores, which need no more consent than the metrics
+        return counts if self.allows_counts(task, evaluation, num_sites) else keep_gain(counts)
 
     def allows_overlap_report(self, task: str) -> bool:
         """Return whether the server may learn that held-out records were trained on. That report has no noise."""

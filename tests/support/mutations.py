@@ -369,6 +369,12 @@ MUTATIONS = {
     "counts-against-policy": Mutation(
         "Policy.allows_counts", "test_policy_withholds_the_counts_but_not_the_metrics", "protected or is_open", "True"
     ),
+    "scan-sums-against-policy": Mutation(
+        "Policy.filter_counts",
+        "test_a_secure_site_sends_the_sums_of_a_segmentation_but_no_scores",
+        "not is_restricted",
+        "True",
+    ),
     "unchecked-counts": Mutation("Counts.validate", "test_malformed_counts_leave_the_averages_and_name_the_site"),
     "cache-ignores-the-example": Mutation(
         "EncoderCache.prepare", "test_only_changed_records_are_encoded_again", "scope + digest", "scope"

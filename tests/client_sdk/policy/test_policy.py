@@ -2,10 +2,13 @@ import re
 from dataclasses import replace
 from datetime import time
 
+import numpy as np
 import pytest
+from foedus import PooledMetrics
 from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_toml, is_within_hours
 from foedus.core.configuration import load
 from foedus.errors import ConfigError, PolicyRefused, error_classes
+from foedus.metrics.layout import Counts
 from foedus.plan import Evaluation
 from foedus.protos.bounds import printable
 from hypothesis import assume, given
@@ -166,3 +169,23 @@ def test_a_dataset_with_a_budget_sends_exact_counts_only_by_consent(evaluation, 
     assert policy(datasets=datasets).allows_counts("heart", settings) == allowed
     assert policy(datasets=datasets, evaluation_counts="any").allows_counts("heart", settings)
     assert policy().allows_counts("heart", settings)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_sent"),
+    [
+        ({}, True),
+        ({"evaluation_counts": "protected"}, False),
+        ({"evaluation_counts": "none"}, False),
+        ({"datasets": {"site": {"min_examples": 10}}}, False),
+        ({"datasets": {"site": {"max_epsilon": 8, "metrics": "non-private"}}}, False),
+    ],
+)
+def test_a_secure_site_sends_the_sums_of_a_segmentation_but_no_scores(keys, is_sent):
+    def encode(kind):
+        layout = PooledMetrics(kind, 3).layout
+        return Counts(layout, np.zeros(layout.size, np.int64)).to_text()
+
+    secure, sums = policy(protections=["masks"], **keys), encode("segmentation")
+    assert secure.filter_counts("heart", Evaluation(), 4, sums) == (sums if is_sent else "")
+    assert not secure.filter_counts("heart", Evaluation(), 4, encode("multiclass"))
