@@ -23,11 +23,12 @@ toy = foedus.TorchTask(
 )
 """
 PLAN = {"privacy": {"unit": "example", "noise_multiplier": 1.0}, "cohort": {"count": 1}, "evaluation": {"every": 1}}
+EXACT_METRICS = '[datasets.site]\nmetrics = "non-private"\n'
 
 
 async def run(folder, loss):
     async with loopback(folder) as local:
-        home = await enrolled(local, "anna", source=SOURCE.replace("LOSS", loss))
+        home = await enrolled(local, "anna", source=SOURCE.replace("LOSS", loss), policy_tables=EXACT_METRICS)
         initial = load_task("toy.py:toy", {}, home.path).initial(0)
         async with serving(local, home, isolate=True):
             shown = await local.ended(await local.submit(plan(**PLAN), initial))

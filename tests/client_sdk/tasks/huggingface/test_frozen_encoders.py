@@ -122,4 +122,5 @@ def test_a_private_simulation_reuses_outputs_over_rounds(tmp_path, monkeypatch):
         return len(calls)
 
     monkeypatch.setattr(transformers.BertModel, "forward", count_calls)
+    monkeypatch.setattr("foedus.simulations.simulation.require_sound_tasks", lambda *_: None)  # its sample is random
     assert 2 * NUM <= simulate(1) == simulate(5)
