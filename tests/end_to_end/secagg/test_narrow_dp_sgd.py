@@ -10,7 +10,6 @@ from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
-from opt_outs import OPEN_POLICY
 from torch import nn
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -41,6 +40,8 @@ def build_model():
 
 
 def test_aggregate_matches_the_noised_updates_and_each_round_is_charged_once(tmp_path):
+    from opt_outs import OPEN_POLICY  # the sites import this file without the test support
+
     plan = {"name": "mlp", "task": "mlp", "rounds": ROUNDS, "protection": "masks", "evaluation": {"every": 0}}
     plan |= {"cohort": {"minimum": 3, "deadline_seconds": 300}, "training": {"steps": 2, "batch_size": 16}}
     plan |= {"privacy": {"unit": "example", "clip_norm": 1.0, "noise_multiplier": 1.5}}

@@ -38,4 +38,4 @@ def test_dp_sgd_is_refused_with_cause_and_fix(operator):
         operator.submit(plan, flower_client.task)
     assert 'privacy = "none"' in refusal.value.hint
     with pytest.raises(RoundFailed, match=r"DP-SGD.*TorchTask"):  # with only a model, the sites refuse
-        operator.wait(operator.submit(plan, flower_client.task.initial(0)), timeout=60)
+        operator.wait(operator.submit(plan, flower_client.task.initial(1)), timeout=60)

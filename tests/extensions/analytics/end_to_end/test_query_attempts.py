@@ -189,7 +189,7 @@ async def test_result_names_an_offline_site_and_a_misspelt_one_is_refused(tmp_pa
     monkeypatch.setattr("foedus.extensions.analytics.server.attempts.GATHER_SECONDS", 0.0)
     async with query_trial(tmp_path, 6) as trial, serving(trial.local, *trial.homes[:5]):
         with pytest.raises(ConfigError, match="sites names 'site5'"):
-            await typed(run_query(trial.local.operator(), asked(MEAN, sites=("site-0", "site5"))))
+            await typed(run_query(trial.local.operator(), asked(MEAN, sites=("site-0", "site-1", "site5"))))
         shown = await run_query(trial.local.operator(), asked(MEAN))
     assert value(shown) == mean_of(0, 1, 2, 3, 4)
     assert [(one.site, one.reason) for one in shown.sites if one.verdict != "accepted"] == [("site-5", "not connected")]
