@@ -15,10 +15,11 @@ from foedus.server.api.results import Round
 from foedus.server.api.trackers import following
 from loopback import plan
 from made_results import make
+from opt_outs import PLAIN
 from shell import Shell
 from threaded_federation import load_toy, serve
 
-PLAN = {"rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 2}, "evaluation": {"metric": "auc"}}
+PLAN = PLAIN | {"rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 2}, "evaluation": {"metric": "auc"}}
 ODD_NAMES = ["loss", "loss/main", "dice[0 of 2]", "../../up", "a b", "a_b", "a?b", "a*b", "<b>", "é" * 128, "=1+1"]
 
 

@@ -158,7 +158,8 @@ async def test_asynchronous_rounds_use_narrow_words(group):
 
 
 def list_awaited(group, run):
-    return [site.site for site in describe_progress(group.fed, group.fed.runs.find(run)).sites if site.awaited]
+    progress = describe_progress(group.fed, group.fed.runs.find(run), details=None)
+    return [site.site for site in progress.sites if site.awaited]
 
 
 async def test_only_the_missing_site_is_shown_as_awaited_and_ready_sites_outlast_the_deadline(group):
