@@ -7,7 +7,12 @@ import click.testing
 import pytest
 
 # Warnings that old libraries raise about their own code.
-IGNORED = ("DTensor random operators", "TypedStorage is deprecated", "Could not find a config file in")
+IGNORED = (
+    "DTensor random operators",
+    "TypedStorage is deprecated",
+    "Could not find a config file in",
+    r"'\w+' (argument is )?deprecated",
+)
 REFUSED_LAYOUT = re.compile(r"a layout with .* needs PyTorch [\d.]+ or newer")
 # Tests of behaviour that the old libraries lack, by the start of their names.
 SKIPPED = {

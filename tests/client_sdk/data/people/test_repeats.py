@@ -1,5 +1,6 @@
 """A task whose patients visibly repeat does no private work until it names or declines ``person``."""
 
+import sysconfig
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -129,6 +130,12 @@ def test_one_example_for_each_patient_needs_no_person(case):
 def test_the_split_of_another_task_does_not_count():
     split_task(convert).train_data()
     require_person(make_task(lambda: convert(VISITS[:700])))
+
+
+def test_an_installed_command_does_not_connect_two_programs():
+    command = str(Path(sysconfig.get_path("scripts"), "pytest"))
+    exec(compile("run()", command, "exec"), {"__name__": "launcher", "run": lambda: split(VISITS)})  # noqa: S102
+    assert [len(keyed_splits.list_splits_of([file])) for file in (__file__, command)] == [1, 0]
 
 
 def test_a_launcher_without_a_file_does_not_connect_two_programs(tmp_path, monkeypatch):
