@@ -23,6 +23,8 @@ SKIPPED = {
     ),
     "test_tensors_that_transformers_fuses_need_the_tasks_code": "transformers 4 fuses no tensors",
     "test_virtual_tokens[seq2seq-PrefixTuningConfig]": "peft 0.17.0 uses a cache attribute that transformers removed",
+    "test_llama_with_its_own_token_mean_loss[True-False": "with the old libraries, it runs one example at a time",
+    "test_ranks_are_children_of_torchrun": "a process of psutil 5 has no net_connections",
     "test_the_flight_recorders_of_gloo_and_nccl": "gloo has no Flight Recorder in torch 2.6",
     "test_the_commands_measure_choose_and_record": "foedus refuses FSDP on torch 2.6",
     "test_rounding_to_the_models_own_dtype_is_no_update[shards": "foedus refuses FSDP on torch 2.6",
