@@ -44,6 +44,9 @@ parameters = {{ sites = {sites} }}
 
 [plan]
 rounds = {rounds}
+privacy = "none"
+protection = "none"
+aggregator = "mean"
 cohort = {{ count = {cohort} }}
 training = {{ epochs = 1, batch_size = 10, learning_rate = 0.1 }}
 evaluation = {{ every = 0 }}

@@ -122,7 +122,7 @@ def test_site_without_approvals_waits_too_and_a_later_approval_is_refused(tmp_pa
 
         export(tmp_path / "west.npz", "west", to_micromoles)
         set_policy(west, {"approve_studies": True})
-        third = client.submit(plan, model).id
+        third = client.submit(plan | {"cohort": {"minimum": len(SITES)}}, model).id  # west reconnects meanwhile
         wait_for_proposal(west, third)
         until(lambda: ColumnStore(west, third).read().scale)
         assert "--accept-columns" in approve(west, third).exception.hint

@@ -20,7 +20,8 @@ from pathlib import Path
 import grpc
 from foedus import __version__
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.protos.messages import Heartbeat, Hello, TaskOffer
+from foedus.protos.messages import Heartbeat, Hello, StudyReview, TaskOffer
+from foedus.protos.objections import hash_review
 from foedus.protos.v1 import common_pb2, session_pb2, session_pb2_grpc, transfer_pb2, transfer_pb2_grpc
 from foedus.protos.wire import site_message_to_pb
 
@@ -86,7 +87,12 @@ class Flooder:
         session = session_pb2_grpc.SessionStub(self.channel).Open(wait_for_ready=True)
         await session.write(self.hello)
         while not self.assignment.model_sha256:
-            self.assignment = (await session.read()).assignment
+            first = await session.read()
+            for message in (first, *first.following):
+                if (asked := message.study_proposal).asks_review:
+                    review = StudyReview(asked.run, hash_review(asked.request_json, asked.num_sites))
+                    await session.write(site_message_to_pb(review))
+                self.assignment.MergeFrom(message.assignment)
         print(flush=True)
 
         async def repeat() -> None:
