@@ -73,7 +73,7 @@ def test_the_study_gives_a_useful_model(shell, tmp_path):
         wait_for_event(tmp_path / f"{site}.log", "study_proposed")
     assert shell(approve).count("approved up to ε = 8") == len(SITES)
     assert "run finished: improved" in shell(finish)
-    assert "<title>Calibration</title>" in (tmp_path / "report.html").read_text()
+    assert 'aria-label="Calibration"' in (tmp_path / "report.html").read_text()
 
     run = foedus.connect(tmp_path / "ada").show("heart")
     assert (run.plan["protection"], run.plan["aggregator"]["name"]) == ("committee", "agreement")
