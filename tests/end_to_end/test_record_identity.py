@@ -24,7 +24,7 @@ def task(out):
 """
 
 
-@pytest.mark.parametrize("person", [2, None])
+@pytest.mark.parametrize("person", [2, False])
 def test_patients_come_and_go_between_runs_with_exact_metrics(person, tmp_path):
     sizes = {"anna": 120, "bert": 180, "cleo": 240, "dora": 360}
     everyone = {site: make_rows(seed, size + 10) for seed, (site, size) in enumerate(sizes.items())}
