@@ -25,7 +25,10 @@ import pyreadstat
 import pytest
 import tomlkit
 from dashboards import Dashboard
+from foedus.client_sdk.policy import Policy
+from foedus.core.configuration import load
 from manual import DOCS, EXAMPLES, FORMATS, PLAN_KEYS, write_page_files
+from opt_outs import OPEN_POLICY, PLAIN
 from packaging.requirements import Requirement
 from threaded_federation import load_toy, serve
 from wheels import ROOT, build_wheel
@@ -134,7 +137,7 @@ def empty_folder(tmp_path, monkeypatch):
 def finished(tmp_path_factory):
     with serve(tmp_path_factory.mktemp("federation")) as operator:
         client = foedus.connect(operator)
-        yield operator, client.wait(client.submit({"rounds": 2, "training": {"steps": 1}}, load_toy()))
+        yield operator, client.wait(client.submit(PLAIN | {"rounds": 2, "training": {"steps": 1}}, load_toy()))
 
 
 def test_environment_has_the_wheel_and_only_its_extras(installed):
@@ -188,8 +191,8 @@ def test_table_is_registered(suffix, installed):
     pyreadstat.write_sav(patients, "patients.sav")
     for line in read_first_block("tables").replace(".csv", suffix).splitlines():
         assert re.search(r"age .*30.*89", installed.for_guide("tables").run("sh", "-c", line))
-    (budget,) = tomllib.loads((home / "policy.toml").read_text())["datasets"].values()
-    assert budget["max_epsilon"] == 8
+    policy = load(Policy, home / "policy.toml")
+    assert policy.limits_of(policy.dataset_of("tabular")).max_epsilon == 8
 
 
 def test_a_site_adapts_the_model(installed, tmp_path):
@@ -198,8 +201,10 @@ def test_a_site_adapts_the_model(installed, tmp_path):
         features = np.random.default_rng(seed).normal(3 * np.eye(10)[labels])
         np.savez(f"rows-{part}.npz", features=features.astype(np.float32), labels=labels)
     sites = {"berlin": {"width": 10, "prefix": str(tmp_path / "rows")}}
-    plan = {"rounds": 1, "training": {"steps": 1}, "cohort": {"minimum": 1}}
-    with foedus.local_federation(mode_site.ENTRY, sites=sites, folder=tmp_path / "homes") as federation:
+    plan = PLAIN | {"rounds": 1, "training": {"steps": 1}, "cohort": {"minimum": 1}}
+    with foedus.local_federation(
+        mode_site.ENTRY, sites=sites, policy=OPEN_POLICY, folder=tmp_path / "homes"
+    ) as federation:
         federation.client.wait(federation.client.submit(plan, mode_site.make(10)))
     Path("foedus-site").symlink_to("homes/berlin")
     installed.for_guide("adapting").run("sh", "-ec", read_first_block("adapting"))
