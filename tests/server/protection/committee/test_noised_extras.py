@@ -191,7 +191,7 @@ async def test_plain_rules_accept_a_zero_round(world, name):
 async def test_preview_counts_extras(world, tmp_path):
     await world.enrol(1)
     text = 'name = "toy"\ntask = "toy"\nrounds = 1\nprotection = "committee"\ntraining.steps = 1\ncohort.minimum = 5\n'
-    text += 'aggregator = { name = "median", buffers = "local" }\n'
+    text += 'privacy = "none"\naggregator = { name = "median", buffers = "local" }\n'
     sizes = []
     for index, algorithm in enumerate(("", 'algorithm.name = "survey"')):
         (path := tmp_path / "plan.toml").write_text(text + algorithm)
