@@ -192,6 +192,11 @@ def run(
             raise_difference(task.compare_base(initial.layout.base_state))
     with use_labels(labels):
         require_sound_tasks(plan, admitted)
+        if plan.evaluation.every and any(map(find_torch_task, admitted.values())):
+            from .task_split import divide_shared_test_sets  # needs PyTorch
+
+            with use_parameters(plan.training.parameters):
+                admitted = divide_shared_test_sets(admitted)
     if runtime is not Runtime.LOCAL_FEDERATION:  # whose server makes the choice
         with use_labels(labels):
             spec, initial = settle_layers(spec, admitted, initial)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from itertools import islice
 from typing import Any
@@ -24,14 +26,17 @@ with explain_imports():
         WeightedRandomSampler,
     )
 
+from ..client_sdk.data.held_out.seed import SPLIT_SEED
 from ..client_sdk.data.people.columns import remove_person
-from ..client_sdk.task import EvaluationOutline, Measurement, compares_with_constant, evaluates_unpadded
+from ..client_sdk.task import EvaluationOutline, Measurement, Task, compares_with_constant, evaluates_unpadded
 from ..client_sdk.tasks.pooled_metrics import PooledMetrics
+from ..client_sdk.tasks.torch_data import hash_sample
 from ..client_sdk.tasks.torch_evaluation import Evaluator
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..client_sdk.training.datasets import Data, distinct_examples, visits_all
 from ..client_sdk.training.loading import Batches, Examples
 from ..client_sdk.training.order import SeededShuffle
+from ..client_sdk.training.rng import isolated_randomness
 from ..core.parameters import current_parameters, to_json
 from ..errors import ConfigError
 from ..models.modelfile import Model
@@ -86,14 +91,28 @@ def split_task(
     examples = _to_indexable(batches, task)
     views = views or {}
     _warn_of_shared_people(task, examples, sites)
-    return {
-        name: _make_site_task(
-            task,
-            _wrap_like(data, batches, views.get(name, IDENTITY).of(_select(examples, name, indices)), indices),
-            evaluator,
-            slice(number, None, len(sites)),
-        )
-        for number, (name, indices) in enumerate(sites.items())
+
+    def make(number: int, name: str, indices: Indices) -> TorchTask:
+        own = _wrap_like(data, batches, views.get(name, IDENTITY).of(_select(examples, name, indices)), indices)
+        share, declines_person = slice(number, None, len(sites)), task.person is None  # see ``describe_repeats``
+        return _make_site_task(task, evaluator, share, train_data=lambda: own, declines_person=declines_person)
+
+    return {name: make(number, name, indices) for number, (name, indices) in enumerate(sites.items())}
+
+
+def divide_shared_test_sets(tasks: Mapping[str, Task]) -> dict[str, Task]:
+    """Return the tasks, where those that have the same test set divide it as in ``split_task``."""
+    groups = defaultdict[str, dict[str, TorchTask]](dict)
+    for name, task in tasks.items():
+        if type(task) is TorchTask:  # a subclass may evaluate in its own way
+            with suppress(Exception), isolated_randomness(SPLIT_SEED, torch.device("cpu")):  # a job reports the error
+                if (records := task.open_records(held_out=True)) is not None and len(records):
+                    groups[hash_sample(records, task.person)][name] = task
+    return dict(tasks) | {
+        name: _make_site_task(task, _CachedEvaluator(task), slice(number, None, len(group)))
+        for group in groups.values()
+        for number, (name, task) in enumerate(group.items())
+        if len(group) > 1
     }
 
 
@@ -250,10 +269,9 @@ class _SiteTask(TorchTask):
         return self.evaluator.fingerprint_split(check) or TorchTask.fingerprint_split(self, check)
 
 
-def _make_site_task(task: TorchTask, examples: Data, evaluator: _CachedEvaluator, share: slice) -> _SiteTask:
+def _make_site_task(task: TorchTask, evaluator: _CachedEvaluator, share: slice, **changes: Any) -> _SiteTask:
     kept = {field.name: getattr(task, field.name) for field in fields(TorchTask)}
-    own = {"train_data": lambda: examples, "evaluator": evaluator, "share": share}
-    return _SiteTask(**kept | own | {"declines_person": task.person is None})  # see ``describe_repeats``
+    return _SiteTask(**kept | changes, evaluator=evaluator, share=share)
 
 
 class _CachedEvaluator:

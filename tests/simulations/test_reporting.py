@@ -2,6 +2,8 @@
 
 import itertools
 import pickle
+from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -91,3 +93,13 @@ def test_without_privacy_the_verdict_is_on_the_exact_metrics():
     assert history.verdict.status == "improved"
     assert history.verdict.metrics["loss"] == history.rounds[-1].metrics["loss"]
     assert history.verdict.epsilon is None
+
+
+@pytest.mark.parametrize("seeds", [(10, 10, 10, 10), (10, 11, 10, 10), (10, 11, 12, 13)])
+def test_an_example_counts_once_if_tasks_have_the_same_test_set(seeds):
+    tasks = {f"s{n}": replace(make_task(n), test_data=partial(make_data, seed)) for n, seed in enumerate(seeds)}
+    history = simulate(tasks, rounds=1, training={"steps": 1, "learning_rate": 0.01})
+    inputs, labels = map(torch.cat, zip(*(make_data(seed).tensors for seed in set(seeds)), strict=True))
+    accuracy = (tasks["s0"].load_module(history.model)(inputs).argmax(1) == labels).double().mean().item()
+    assert history.rounds[-1].pooled["performance"]["num_examples"] == len(labels)
+    assert history.rounds[-1].metrics["accuracy"] == pytest.approx(accuracy)
