@@ -212,6 +212,14 @@ def describes_segmentation(text: str) -> bool:
     return match is not None and match[1].endswith("segmentation")
 
 
+SentCounts = Literal["all", "segmentation", "none"]
+
+
+def is_sent(sent: SentCounts, *, is_segmentation: bool) -> bool:
+    """Return whether counts reach the server from a site that sends those in ``sent``."""
+    return sent == "all" or (sent == "segmentation" and is_segmentation)
+
+
 REGRESSION = CountLayout("regression", 1)  # see metrics/regression.py
 COUNTED_NAMES = frozenset(prefix + name for prefix in ("", GLOBAL_PREFIX) for name in COUNTED_METRICS)
 

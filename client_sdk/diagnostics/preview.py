@@ -418,7 +418,7 @@ def _evaluate(
             dp_sgd=job.privacy is not None,
             is_default=default is not None,
             is_final=True,
-            sends_counts=pools_counts and policy.allows_counts(task.task.name, applied, num_sites),
+            sends_counts=policy.choose_counts(task.task.name, applied, num_sites) if pools_counts else "none",
         )
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:

@@ -30,7 +30,7 @@ from ...core.protections import RETIRED_MODES
 from ...core.retired_keys import Retired, UserInput, note_ignored
 from ...errors import SiteVeto
 from ...metrics.gain import keep_gain
-from ...metrics.layout import describes_segmentation
+from ...metrics.layout import SentCounts, describes_segmentation, is_sent
 from ...plan import (
     DEFAULT_EPSILON,
     MIN_MASKED_SITES,
@@ -599,13 +599,18 @@ class Policy(Settings):
         is_open = "none" in self.for_task(task).protections and not limits.min_examples
         return protected or is_open
 
-    def filter_counts(self, task: str, evaluation: Evaluation, num_sites: int, counts: str) -> str:
-        """Return the part of an evaluation's encoded counts that may be sent."""
+    def choose_counts(self, task: str, evaluation: Evaluation, num_sites: int) -> SentCounts:
+        """Return which counts may be sent. A segmentation's are means and variances, as its metrics are."""
+        if self.allows_counts(task, evaluation, num_sites):
+            return "all"
         limits = self.limits_of(self.dataset_of(task))
         is_restricted = self.evaluation_counts is not None or limits.limited or limits.min_examples
-        if describes_segmentation(counts) and not is_restricted and not evaluation.is_pooled:
-            return counts  # the means and variances of scores, which need no more consent than the metrics
-        return counts if self.allows_counts(task, evaluation, num_sites) else keep_gain(counts)
+        return "segmentation" if not is_restricted and not evaluation.is_pooled else "none"
+
+    def filter_counts(self, task: str, evaluation: Evaluation, num_sites: int, counts: str) -> str:
+        """Return the part of an evaluation's encoded counts that may be sent."""
+        sent = self.choose_counts(task, evaluation, num_sites)
+        return counts if is_sent(sent, is_segmentation=describes_segmentation(counts)) else keep_gain(counts)
 
     def allows_overlap_report(self, task: str) -> bool:
         """Return whether the server may learn that held-out records were trained on. That report has no noise."""

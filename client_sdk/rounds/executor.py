@@ -158,7 +158,7 @@ class JobExecutor:
         state, policy = self._states.select(assignment), self.accounts.policy
         # The server can omit DP-SGD from an evaluation's assignment, after which a cluster may read training records.
         has_budget = policy.limits_of(policy.dataset_of(assignment.task)).limited
-        allows_counts = policy.allows_counts(assignment.task, self._evaluation, assignment.cohort_size)
+        sent = policy.choose_counts(assignment.task, self._evaluation, assignment.cohort_size)
         call = Evaluate(
             model,
             self._evaluation,
@@ -171,7 +171,7 @@ class JobExecutor:
             origin=JobOrigin(assignment.work.run, assignment.work.round, self.training.site),
             is_default=self.default_evaluation is not None,
             is_final=assignment.is_final,
-            sends_counts=allows_counts and assignment.peers is None,
+            sends_counts=sent if assignment.peers is None else "none",
         )
         async with self._use_charge(use, repeatable=repeatable):
             with self.job.timer.measure(ActivityKind.EVALUATE):

@@ -18,7 +18,7 @@ from ...core.metric_direction import GLOBAL_PREFIX
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
 from ...metrics.gain import Gain, keep_gain
-from ...metrics.layout import COUNTED_NAMES, R2, CountLayout, Counts
+from ...metrics.layout import COUNTED_NAMES, R2, CountLayout, Counts, SentCounts, is_sent
 from ...metrics.predictions import CountedMetrics, Predictions
 from ...metrics.regression import sum_exactly
 from ...metrics.reported import flatten_metrics
@@ -221,7 +221,7 @@ def evaluate_task(
     origin: JobOrigin | None = None,
     is_default: bool = False,
     is_final: bool = False,
-    sends_counts: bool = True,
+    sends_counts: SentCounts = "all",
 ) -> Measurement:
     """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
 
@@ -237,7 +237,7 @@ def evaluate_task(
         origin: the run, round and site, which a task can read with ``current_evaluation``.
         is_default: whether ``evaluation`` comes from ``add_default_privacy``, so that its bounds are still open.
         is_final: whether the model is the run's last, for ``evaluation.favour_last``.
-        sends_counts: whether exact counts reach the server. A task without them reports its gain over a constant.
+        sends_counts: which exact counts reach the server. A task without them reports its gain over a constant.
 
     Raises:
         ConfigError, TaskFailed: the task cannot provide the metrics.
@@ -255,7 +255,8 @@ def evaluate_task(
         num_models = 1 if models.beside is None else 2
         declared = declared and replace(declared, num_models=num_models)
         if evaluation.privacy is None:
-            with constant_comparison(enabled=not evaluation.is_pooled and (declared is None or not sends_counts)):
+            has_counts = declared is not None and is_sent(sends_counts, is_segmentation=declared.is_segmentation)
+            with constant_comparison(enabled=not evaluation.is_pooled and not has_counts):
                 measured = models.evaluate(lambda one: evaluate_model(task, one, check))
             measured = _attach_counts(measured, declared, evaluation)
         elif is_default:

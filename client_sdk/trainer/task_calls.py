@@ -16,6 +16,7 @@ from ...algorithms.scaling.measuring_round import HISTOGRAMS
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
+from ...metrics.layout import SentCounts
 from ...models.frozen_base import FrozenBase, Manifest, locate_tensors
 from ...models.modelfile import Model, ModelFile, parse_round_model, write_round_model
 from ...models.site_state import NoSiteState, SiteState
@@ -193,7 +194,7 @@ class Evaluate(Call[Summary]):
     origin: JobOrigin | None = None
     is_default: bool = False
     is_final: bool = False
-    sends_counts: bool = True
+    sends_counts: SentCounts = "all"
 
     def perform(self, task: Task, control: Control) -> Summary:
         parameters, state = self.training.parameters, self.state.open()

@@ -370,7 +370,7 @@ MUTATIONS = {
         "Policy.allows_counts", "test_policy_withholds_the_counts_but_not_the_metrics", "protected or is_open", "True"
     ),
     "scan-sums-against-policy": Mutation(
-        "Policy.filter_counts",
+        "Policy.choose_counts",
         "test_a_secure_site_sends_the_sums_of_a_segmentation_but_no_scores",
         "not is_restricted",
         "True",

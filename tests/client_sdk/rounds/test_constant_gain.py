@@ -13,6 +13,7 @@ from foedus.client_sdk.tasks.torch_held_out import TaskEvaluation
 from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.client_sdk.trainer.private_metrics import add_default_privacy
 from foedus.metrics.gain import Gain
+from foedus.metrics.layout import describes_segmentation
 from foedus.plan import Evaluation
 from foedus.privacy.evaluation_gain import ExampleLosses, release_gain
 from foedus.privacy.mechanisms import gaussian
@@ -145,7 +146,18 @@ def test_a_large_set_is_sampled_evenly(monkeypatch):
 def test_a_task_reports_its_gain_only_in_place_of_counts():
     task = make_task(F.binary_cross_entropy_with_logits, SIGNAL, SIGNAL > NOISE, metrics=PooledMetrics("binary"))
     assert Gain.from_text(measure(task).counts) is None
-    assert Gain.from_text(measure(task, sends_counts=False).counts).value > 0
+    for sent in ("none", "segmentation"):
+        assert Gain.from_text(measure(task, sends_counts=sent).counts).value > 0
+
+
+def test_a_small_segmentation_reports_its_sums_wherever_they_are_sent():
+    masks = RNG.random((20, 4, 4)) < 0.3
+    logits = np.stack([~masks, masks], 1) + RNG.normal(size=(20, 2, 4, 4)) / 10
+    task = make_task(lambda out, mask: F.cross_entropy(out, mask.long()), logits, masks)
+    task = replace(task, metrics=PooledMetrics("segmentation", 2))
+    assert describes_segmentation(measure(task).counts)
+    assert measure(task, sends_counts="segmentation").counts == measure(task).counts
+    assert Gain.from_text(measure(task, sends_counts="none").counts).value > 0
 
 
 @pytest.mark.parametrize("evaluate", [measure, measure_privately])
