@@ -111,7 +111,9 @@ def _holds_objects(dataset: Any) -> bool:
     """Return whether a dataset is a list whose items have an identity. Python shares equal numbers and texts."""
     if not isinstance(dataset, list | tuple) or not dataset:
         return False
-    return not isinstance(dataset[0], int | float | str | bytes)
+    with suppress(Exception):  # a subclass may load its items, and the first may be unreadable
+        return not isinstance(dataset[0], int | float | str | bytes)
+    return True
 
 
 def hash_examples(

@@ -281,3 +281,15 @@ def test_a_table_that_was_hashed_before_shows_each_change():
     labels[2] = 1
     for examples in (TensorDataset(features, labels), TensorDataset(features), TensorDataset(features.view(2, 6))):
         assert hash_examples(examples, no_check).tobytes() == b"".join(map(hash_record, examples))
+
+
+@pytest.mark.parametrize("unreadable", [0, 1])
+def test_copies_are_found_in_a_list_that_loads_its_items_although_one_is_unreadable(unreadable):
+    class Scans(list):
+        def __getitem__(self, index):
+            if index == unreadable:
+                raise OSError("unreadable")
+            return X[super().__getitem__(index)], 0
+
+    records = CopyFinder()(Scans([0, 1, 2, 3, 2]), no_check)
+    assert sorted(map(list, records.examples)) == [[0], [1], [2, 4], [3]]
