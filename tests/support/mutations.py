@@ -2214,12 +2214,14 @@ def _copy_checkout(folder):
     return copy
 
 
-def _run_tests(copy, arguments):
+def _run_tests(copy, arguments, *, forks=True):
     """Run pytest without slow cases in the copy. Return (a test failed, the process)."""
     report = copy.with_name("report.xml")
     report.unlink(missing_ok=True)
     options = ["-q", "--tier=quick", "--tier=middle", "--no-fork", f"--junitxml={report}", *arguments]
     command = [sys.executable, Path(__file__).with_name("run_code.py"), f"import pytest; exit(pytest.main({options}))"]
+    if not forks:  # with this file on the stack, all tests would be one program that shares its split_records
+        command = [Path(sys.executable).with_name("pytest"), *options]
     environment = os.environ | {"PYTHONPATH": str(copy.parent)}
     done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
     # An error in an import or a fixture does not show that the test notices the fault.
@@ -2253,7 +2255,7 @@ def try_faults(chosen, jobs):
         distinct = sorted(set(tests.values()))
         shares = [distinct[job::jobs] for job in range(min(jobs, len(distinct)))]
         folders = [_copy_checkout(Path(folder, str(job))) for job in range(len(shares))]
-        for _, control in pool.map(_run_tests, folders, shares):
+        for _, control in pool.map(partial(_run_tests, forks=False), folders, shares):
             if control.returncode != 0:
                 sys.exit(f"{control.stdout}{control.stderr}\nThe tests must pass without any fault.")
         copies = queue.SimpleQueue()
