@@ -118,6 +118,7 @@ async def test_sites_with_clusters_choose_and_train_the_head(tmp_path):
     assert deep_site.score(model) > 0.6  # guessing gives 0.1
 
 
+@pytest.mark.sample
 async def test_a_drowned_network_without_a_head_is_announced_before_the_approval_and_then_refused(tmp_path):
     async with Consortium(tmp_path) as world:
         await start_sites(world, BUDGET, SIZES[2:], approves=True, has_head=False)

@@ -568,6 +568,12 @@ MUTATIONS = {
         "accumulator.accumulate", "test_an_example_that_raises_counts_as_zero", "not part.members", "True"
     ),
     "one-dtype-promotes-the-batch": Mutation(
+        "stacking._have_equal_types",
+        "test_an_example_of_another_dtype_changes_no_other",
+        "len({tensor.dtype for tensor in examples}) == 1",
+        "True",
+    ),
+    "one-dtype-promotes-a-mapping": Mutation(
         "stacking._list_types", "test_an_example_of_another_dtype_changes_no_other"
     ),
     "group-follows-its-first-example": Mutation(

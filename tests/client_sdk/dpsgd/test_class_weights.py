@@ -219,8 +219,9 @@ def test_an_example_that_a_weighted_loss_masks_keeps_the_whole_clip_norm():
 
     task, (*others, labelled) = make_task(example_losses=each, clip_by_class=True), draw_records(30)
     others = [record for record in others if record[1] != 2]
-    change = clipped_sum(task, [*others, labelled]) - clipped_sum(task, others)
-    assert np.linalg.norm(change) == pytest.approx(TIGHT, rel=1e-3)
+    for own in (task, replace(task, example_losses=add_checkpoint(task.example_losses))):
+        change = clipped_sum(own, [*others, labelled]) - clipped_sum(own, others)
+        assert np.linalg.norm(change) == pytest.approx(TIGHT, rel=1e-3)
 
 
 def test_shares_are_not_taken_from_reordered_examples():
@@ -231,7 +232,8 @@ def test_shares_are_not_taken_from_reordered_examples():
         return weighted_each(logits[order], labels[order])[order.argsort()]
 
     task, records = make_task(example_losses=each), draw_records()
-    assert_close(clipped_sum(task, records), reference(task, records, weigh_sum))
+    for own in (task, replace(task, example_losses=add_checkpoint(task.example_losses))):
+        assert_close(clipped_sum(own, records), reference(task, records, weigh_sum))
 
 
 @pytest.mark.parametrize("clipping", ["flat", "per-layer"])

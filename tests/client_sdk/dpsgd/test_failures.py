@@ -42,12 +42,14 @@ def test_an_example_that_raises_counts_as_zero(faults, path, ragged, caplog):
 
 
 @pytest.mark.parametrize("path", [VMAP, BATCHED])
-def test_an_example_of_another_dtype_changes_no_other(path):
+@pytest.mark.parametrize("pack", [tuple, lambda row: dict(enumerate(row))], ids=["tuple", "dict"])
+def test_an_example_of_another_dtype_changes_no_other(path, pack):
     def losses(model, batch):  # integer labels are classes, and others are regression targets
         outputs = model(batch[0])
         return (outputs[:, 0] - batch[1]) ** 2 if batch[1].is_floating_point() else -outputs[:, 1] * batch[1]
 
     records = [(x, torch.tensor(label)) for x, label, _ in Records().rows] + [(torch.ones(2, 8), torch.tensor(0.5))]
+    records = list(map(pack, records))
     work = replace(
         task(), example_losses=add_checkpoint(losses) if path == BATCHED else losses, train_data=lambda: records
     )

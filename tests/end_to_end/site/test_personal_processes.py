@@ -92,8 +92,8 @@ def test_a_cluster_keeps_its_personal_weights(tmp_path):
 def test_a_site_predicts_with_its_own_intercept(tmp_path):
     files = write_sites(tmp_path, patients := make_patients(1500), (0.3, 0.3, 0.4))
     (table := pd.read_csv(files[0])).assign(cost=table.cost + 20_000).to_csv(files[0], index=False)
-    tables = {file.stem: file for file in files}
-    with foedus.local_federation(tables=tables, columns=[*FEATURES, "cost"], folder=tmp_path / "homes") as federation:
+    sites = {"tables": {file.stem: file for file in files}, "policy": {"algorithms": ["*", "fedper"]}}
+    with foedus.local_federation(**sites, columns=[*FEATURES, "cost"], folder=tmp_path / "homes") as federation:
         run = federation.client.wait(
             federation.client.submit(make_plan(epsilon=6, rounds=12, algorithm={"name": "fedper"}, aggregator="mean"))
         )

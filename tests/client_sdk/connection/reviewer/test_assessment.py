@@ -504,8 +504,9 @@ def test_an_extension_pays_for_the_evaluation_at_the_earlier_end(site):
     assert list_studies(site.home)[0].requested_epsilon == pytest.approx(1.05 * true, rel=0.005)
 
 
-def test_an_approval_limits_the_training_although_metrics_are_exact(site):
-    site.configure(approves=True, metrics="non-private")
+@pytest.mark.parametrize("limits", [{"metrics": "non-private"}, {"max_epsilon": "none"}])
+def test_an_approval_limits_the_training_although_metrics_are_exact(site, limits):
+    site.configure(approves=True, **limits)
     plan = make_plan(2.0)
     site.review(plan)
     assert approve_study(site.home, "r1", list_studies(site.home)[0].sha256).epsilon == 2
