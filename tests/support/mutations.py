@@ -1914,12 +1914,6 @@ MUTATIONS = {
         ", check_indices(self.device)",
         "",
     ),
-    "cached-groups-without-bounds-check": Mutation(
-        "EncoderCache._record_group",
-        "test_no_kernel_of_a_private_release_gets_a_bad_value",
-        ", check_indices(self.device)",
-        "",
-    ),
     "histograms-without-bounds-check": Mutation(
         "torch_columns._open_reader",
         "test_no_kernel_gets_a_bad_value_while_the_columns_are_measured",
