@@ -46,7 +46,15 @@ def accumulate(
     }
     within = torch.zeros((), dtype=torch.int64, device=next(iter(sums.values())).device)
 
+    states: list[ModelState] = []  # the snapshot is taken before the task's code first sees a record
+
+    def restore(part: MicroBatch) -> None:
+        if not part.seeds:
+            states[0].restore()
+
     def add(part: MicroBatch) -> Iterable[MicroBatch]:
+        if not states and not part.seeds:  # only the pass of a graph has them
+            states.append(ModelState(model, losses.loss, losses.example_losses, writes_frozen=writes_frozen))
         try:
             clipped = clip(part, bound)
         except Exception as error:
@@ -55,18 +63,18 @@ def accumulate(
             if not part.members:  # such a part runs none of the task's code
                 raise
             release_frames(error)
-            state.restore()
+            restore(part)
             return retry(part, error)
-        state.restore()
+        restore(part)
         within.add_((clipped.norms_B[: part.size] <= bound.clip_norm).sum())  # norms_B: one norm per example
-        for name, value in clipped.sums.items():
-            sums[name] += value
+        if clipped.sums:
+            torch._foreach_add_([sums[name] for name in clipped.sums], list(clipped.sums.values()))
         return ()
 
     with frozen_statistics(model), disable_tf32(within.device):
-        state = ModelState(model, losses.loss, losses.example_losses, writes_frozen=writes_frozen)
         _add_all(add, parts)
-        state.verify()
+        for state in states:
+            state.verify()
     return sums, within
 
 

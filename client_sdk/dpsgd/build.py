@@ -14,8 +14,8 @@ from .checks.validation import ClippingPath, choose_path
 from .checks.weighting import settle_clipping
 from .encoder_cache.augmentation import is_augmented
 from .encoder_cache.encoders import disable_frozen_dropout
-from .encoder_cache.runner import open_cache
 from .encoder_cache.store import OutputStore
+from .graph.frozen_outputs import open_cache
 from .loss.losses import Losses
 from .ranks import Ranks
 from .runner import Runner
@@ -61,7 +61,7 @@ def build_dp_sgd(
     path = choose_path(module, data, losses, at_once, runner, base)
     cache = None
     if _may_cache(runner, path):
-        cache = open_cache(module, store, data.device, base)
+        cache = open_cache(module, store, base)
     if cache is not None and is_augmented(data):
         cache = None
     return DpSgd(
@@ -85,6 +85,7 @@ def build_dp_sgd(
         paddings=losses.paddings,
         plans=losses.plans,
         num_fitting=num_fitting,
+        base=base,
     )
 
 

@@ -24,12 +24,13 @@ from ..task import DpSgdParameters, TrainingJob, no_check
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.trainer import module_mode
-from .batching.physical_batch import BatchSearch, stack_copies
+from .batching.physical_batch import BatchSearch
 from .checks.doubts import collect_doubts, note_doubts
 from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
 from .checks.stale_state import require_current_state
+from .checks.synthetic import stack_copies
 from .checks.weight_origins import WeightOrigins
 from .checks.weighting import expects_weights, require_usable_weights
 from .loading.failures import collect_failures

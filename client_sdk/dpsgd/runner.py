@@ -12,9 +12,8 @@ from torch import Tensor, nn
 
 from ..training.rng import seed_everything
 from .loss.losses import Losses
-from .paths.clipper import Clipper, GhostClipper
+from .paths.clipper import Clipper, GhostClipper, GraphClipper
 from .paths.index_bounds import check_indices
-from .paths.vmap_clipper import VmapClipper
 
 
 class Runner:
@@ -30,9 +29,9 @@ class Runner:
         """Return the batched clipper."""
         return GhostClipper(model)
 
-    def build_vmap_clipper(self, model: nn.Module) -> Clipper:
-        """Return the clipper for passes under ``vmap``."""
-        return VmapClipper(model)
+    def build_graph_clipper(self, model: nn.Module) -> Clipper:
+        """Return the clipper with which each shape takes its own path."""
+        return GraphClipper(model)
 
     @contextmanager
     def context(self, seed: int, device: torch.device) -> Iterator[None]:

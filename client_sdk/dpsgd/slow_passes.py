@@ -8,13 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from .gradients.fallback import watch_loops
-from .loading.failures import log_locally
+from .loading.failures import SLOW_HINT, log_locally
 
 log = logging.getLogger(__name__)
 
 _FEWEST_EXAMPLES = 32
 _FEWEST_PASSES, SMALL_PASS = 16, 8
-_HINT = 'see "Making DP-SGD faster" in docs/guides/models.md'
 _reported: set[tuple[str, str]] = set()  # for the whole process, since the sites of a simulation have the same code
 
 
@@ -40,4 +39,4 @@ def report_slow_passes(loss: object) -> Iterator[list[int]]:
     for cause, reason in reasons.items():
         if (key := (getattr(loss, "__qualname__", ""), cause)) not in _reported:
             _reported.add(key)
-            log_locally(log, "dp_sgd_slow_passes", reason=reason, hint=_HINT)
+            log_locally(log, "dp_sgd_slow_passes", reason=reason, hint=SLOW_HINT)

@@ -24,33 +24,32 @@ from .accumulator import accumulate
 from .batching.feed import Feed, Share
 from .batching.padding import Padding
 from .batching.physical_batch import choose_limit
-from .checks.path_trial import BATCHED, VMAP
-from .encoder_cache.encoders import can_cache
-from .encoder_cache.runner import EncoderCache
+from .gradients.per_sample_gradients import LOSS, PerSampleGradient
+from .graph.frozen_outputs import FrozenOutputs
 from .loading.sampling import MicroBatch
 from .loading.stacking import is_stacking
 from .loss.losses import Losses
 from .loss.weight_rules import WeightRules
 from .mechanism import DpSgdMechanism, GaussianNoise
 from .passes.fixed import FixedPass
-from .passes.planning import Demand, Planner, TrialPlanner
-from .passes.replay import Replayer
-from .passes.slots import bound_sample
+from .passes.planning import Planner, TrialPlanner
+from .passes.slots import Demand, bound_sample
 from .passes.training import TrainingPasses
-from .paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
+from .paths.clipper import Clipper, GraphClipper, SingleExampleClipper, trainable_parameters
 from .paths.clipping import ClipBound, ClippedSums
-from .paths.vmap_clipper import VmapClipper
-from .precision import ScaledClipper
+from .precision import LOSS_SCALE, ScaledClipper
 from .ranks import Ranks
 from .rehearsal import try_example
 from .runner import Runner
 from .slow_passes import SMALL_PASS, report_slow_passes
+from .tuning.measurement import Summarising
 from .tuning.step import RoundTuning
 from .units import UnitClipper
 
-_Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
+_Gradients = Mapping[str, PerSampleGradient]
+_Clip = Callable[[Feed, MicroBatch, ClipBound], ClippedSums]
 _FEWEST_PADDED = 64  # examples per round; for fewer, the trials of padding cost more than they save
-_MOST_PADDED = 1 << 25  # values of the model, of which a trial keeps several copies
+_MOST_PADDED = 1 << 25  # weights of a model that a CPU runs no faster on several examples at once
 
 
 @dataclass
@@ -82,6 +81,7 @@ class DpSgd:
         fixed_values: The coordinates of the values that get no gradient, by parameter name.
         paddings, plans: See ``Losses``.
         num_fitting: The most examples that fit into memory. A few records decide it, so it changes no pass.
+        base: A digest of the frozen weights, if it is known.
     """
 
     module: nn.Module
@@ -99,13 +99,14 @@ class DpSgd:
     tuning: RoundTuning | None = None
     scales_loss: bool = False
     runner: Runner | None = None
-    cache: EncoderCache | None = None
+    cache: FrozenOutputs | None = None
     ranks: Ranks = field(default_factory=Ranks)
     weights: WeightRules = field(default_factory=WeightRules)
     fixed_values: Mapping[str, Tensor] = field(default_factory=dict)
     paddings: dict[bytes, Any] = field(default_factory=dict)
     plans: dict[bytes, Any] = field(default_factory=dict)
     num_fitting: int | None = None
+    base: bytes = b""
 
     def __post_init__(self) -> None:
         self._parameters = trainable_parameters(self.module)
@@ -123,9 +124,9 @@ class DpSgd:
         self._passes = TrainingPasses(
             self._runner, self._losses, self.data, clipper, self.cache, self._is_alone, remove_centres
         )
-        self._padding, self._planner = self._open_padding(), self._open_planner()
-        self._replayer = None if self._is_alone or self.scales_loss else Replayer(self._passes)
-        self._feed = self._open_feed(clipper, self._choose_limit(), self.terms.sampling_probability)
+        self._padding, self._planner = self._open_padding(), self._open_planner(1.0)
+        planner = self._open_planner(LOSS_SCALE) if self.scales_loss else self._planner
+        self._feed = self._open_feed(clipper, planner, self._choose_limit(), self.terms.sampling_probability)
         if self.tuning is not None:
             self.tuning.centre(self.module, self.ranks.centred_layer)
 
@@ -174,13 +175,14 @@ class DpSgd:
         return {name: self.ranks.gather_sum(one, sums.pop(name)).cpu() for name, one in self._parameters.items()}
 
     def sum_sample(
-        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
+        self, wrap: Callable[[Clipper], Summarising], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Return the sums of other statistics than the gradient, over all replicas. See ``SampleSummer``."""
-        feed = self._open_feed(wrap(self.ranks.gather_gradients(self.clipper)), min(limit, self._choose_limit()), rate)
+        clipper = wrap(self.ranks.gather_gradients(self.clipper))
+        feed = self._open_feed(clipper, self._planner, min(limit, self._choose_limit()), rate)
 
-        def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
-            clipped = self._clip(units, part, bound, may_replay=False)  # a replay returns no losses
+        def clip(feed: Feed, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = self._clip(feed, part, bound, clipper.complete)
             if not part.size:  # the statistics of padding are not zero, although its gradient is
                 return replace(clipped, sums={})
             return clipped
@@ -195,14 +197,14 @@ class DpSgd:
         """
         norms: dict[int, float] = {}
 
-        def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
-            clipped = self._clip(units, part, bound)
+        def clip(feed: Feed, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = self._clip(feed, part, bound)
             norms.update(zip(part.members, clipped.norms_B.tolist(), strict=True))
             return clipped
 
         with module_mode(self.module, training=True):
             self._sum_clipped(self._feed, clip, 0, indices, self._get_shards())
-        return norms
+        return {member: norm for member, norm in norms.items() if member not in self._feed.failures.skipped}
 
     def try_example(self) -> bool | None:
         """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
@@ -229,12 +231,14 @@ class DpSgd:
     ) -> tuple[dict[str, Tensor], Tensor]:
         """Return the result of ``accumulate`` for this replica's share of the sample."""
         bound = self._mechanism.bound
+        if isinstance(feed.planner, TrialPlanner):
+            feed.planner.engine.begin_step()
         if self.tuning is not None:
             self.tuning.refresh()
             bound = replace(bound, groups=self.tuning.groups)
 
         def clip_and_count(part: MicroBatch, bound: ClipBound) -> ClippedSums:
-            clipped = clip(feed.units, part, bound)
+            clipped = clip(feed, part, bound)
             if part.members:
                 sizes.append(part.size)
             return clipped
@@ -258,20 +262,26 @@ class DpSgd:
                 is_sharded=self._runner.is_sharded,
             )
 
-    def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound, *, may_replay: bool = True) -> ClippedSums:
+    def _clip(
+        self, feed: Feed, part: MicroBatch, bound: ClipBound, complete: Callable[[_Gradients], _Gradients] | None = None
+    ) -> ClippedSums:
+        """Run a pass. ``complete`` adds further statistics to the gradients of a graph."""
+        units, planner = feed.units, feed.planner
         if not part.members:
             return units.close(part, bound)
-        was_all_cached = self._is_all_cached
-        self._is_all_cached = False  # in case the pass raises
-        runner, gradients = self._passes.find_runner(part), None
-        if may_replay and self._replayer is not None and isinstance(part, FixedPass):
-            gradients = self._replayer.replay(part)
-        if gradients is not None:
-            clipped = units.add(part, partial(torch.zeros, ()), bound, gradients)
+        was_all_cached, self._is_all_cached = self._is_all_cached, False
+        if isinstance(part, FixedPass) and part.route.graph and isinstance(planner, TrialPlanner):
+            if units.has_people or complete:
+                gradients, is_valid_B, readings_BK = planner.engine.run(part.route.graph, part.batch, part.seeds)
+                gradients = complete(gradients) if complete else {k: v for k, v in gradients.items() if k != LOSS}
+                clipped = units.add_gradients(part.keep(is_valid_B), gradients, bound)
+            else:
+                clipped, readings_BK = units.add_graph(planner.engine, part, bound)
+            planner.note(part, readings_BK)
+            self._is_all_cached = was_all_cached and part.route.graph.frozen is not None
         else:
-            with self._passes.open(part, runner) as losses:
+            with self._passes.open(part) as losses:
                 clipped = units.add(part, losses, bound)
-        self._is_all_cached = was_all_cached and runner is not self._runner
         if len(clipped.norms_B):
             self._latest_norms_B = clipped.norms_B
         return clipped
@@ -281,7 +291,7 @@ class DpSgd:
         with module_mode(self.module, training=True), closing_steps(steps):
             return self._sum_clipped(feed, clip, *next(steps), outputs)[0]
 
-    def _open_feed(self, clipper: Clipper, limit: int, rate: float) -> Feed:
+    def _open_feed(self, clipper: Clipper, planner: Planner | None, limit: int, rate: float) -> Feed:
         """Return a feed whose passes have at most ``limit`` slots."""
         expected = rate * self.terms.num_examples / self.ranks.num_replicas
         largest = sys.maxsize if self.people else -(-self.terms.num_examples // self.ranks.num_replicas)
@@ -295,22 +305,21 @@ class DpSgd:
             self.ranks.draw_secret(),
             self.seed,
             secret_seeds=self.losses is not None,
-            planner=self._planner,
+            planner=planner,
             demand=Demand(expected, largest, limit, limit > 1 and is_stacking(self.data.collate)),
             pieces=max(1, min(self.data.workers.num_workers, loaded)),
             padding=self._padding,
         )
         return Feed(self.data, share)
 
-    def _open_planner(self) -> Planner | None:
-        if self._choose_limit() == 1:
+    def _open_planner(self, loss_scale: float) -> Planner | None:
+        if self._choose_limit() == 1 and self.cache is None:
             return None
-        if not isinstance(self.clipper, VmapClipper):
-            return Planner(BATCHED)
-        if self._runner.is_sharded:
-            return Planner(VMAP)
-        variant = self._has_substitutes(), self.tuning is None, self.weights.clips_by_class
-        return TrialPlanner(self._passes, self.plans, variant, self.ranks.num_replicas)
+        if not isinstance(self.clipper, GraphClipper):
+            return Planner()
+        variant = self._has_substitutes(), self.tuning is None, self.weights.clips_by_class, loss_scale
+        passes = replace(self._passes, loss_scale=loss_scale)
+        return TrialPlanner(passes, self.plans, variant, self.base, self.ranks.num_replicas)
 
     def _has_substitutes(self) -> bool:
         """Return whether ``Standardize`` has substitute outputs in this round."""
@@ -320,18 +329,20 @@ class DpSgd:
         """Return the padding, if any."""
         if self._is_alone or is_stacking(self.data.collate):
             return None
-        if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED or can_cache(self.module):
+        if self.terms.batch_size * self.terms.steps < _FEWEST_PADDED and self.cache is None:
             return None
-        if sum(parameter.numel() for parameter in self.module.parameters()) > _MOST_PADDED:
+        is_large = sum(parameter.numel() for parameter in self.module.parameters()) > _MOST_PADDED
+        if is_large and self.data.device.type == "cpu" and self.cache is None:
             return None
         # A trial would need all ranks at once, or would depend on the step in which it runs.
         if self._runner.is_sharded or trains_spectral_norm(self.module):
             return None
-        return Padding(self.module, self._losses, self.data, self._passes.remove_centres, self._has_substitutes())
+        variant = self._has_substitutes()
+        return Padding(self.module, self._losses, self.data, self._passes.open_trial, variant, self.base)
 
     def _choose_limit(self) -> int:
         may_batch = self.losses is not None and not isinstance(self.clipper, SingleExampleClipper)
-        if not may_batch and not isinstance(self.clipper, VmapClipper):
+        if not may_batch and not isinstance(self.clipper, GraphClipper):
             return 1
         return choose_limit(self.at_once, self.data.device)
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import islice
+from typing import Any
 
 import numpy as np
 import torch
@@ -22,7 +22,9 @@ from ..training.loading import Load
 from ..training.order import StepPlan
 from ..training.schedule import Indices, planned_steps
 from .gradients.per_sample_gradients import PerSampleGradient
+from .graph.engine import Finish, GraphEngine
 from .loading.sampling import MicroBatch, split_batch
+from .passes.fixed import FixedPass
 from .paths.clipper import Clipper
 from .paths.clipping import ClipBound, ClippedSums, full_precision
 from .person_sums import PersonSums
@@ -128,32 +130,41 @@ class UnitClipper:
             with torch.no_grad(), full_precision(self._device):
                 self._sums.add_before(self._positions[member])
 
-    def add(
-        self,
-        part: MicroBatch,
-        losses: Callable[[], Tensor],
-        bound: ClipBound,
-        gradients: Mapping[str, PerSampleGradient] | None = None,
-    ) -> ClippedSums:
-        """Return the clipped sum of a pass, or an empty one if its gradients wait for ``close``.
+    def add(self, part: MicroBatch, losses: Callable[[], Tensor], bound: ClipBound) -> ClippedSums:
+        """Return the clipped sum of a pass that runs the task's code, or an empty one if it waits for ``close``."""
+        if self._sums is None and part.slots is None:
+            return self._clipper(losses, part.num_slots, bound)
+        return self.add_gradients(part, self._clipper.capture(losses, part.num_slots), bound)
 
-        ``gradients`` are those of a pass that has been replayed.
-        """
-        size, slots = part.num_slots, part.slots
-        capture: Callable[[], Mapping[str, PerSampleGradient]] = partial(self._clipper.capture, losses, size)
-        if gradients is not None:
-            capture = partial(dict, gradients)
+    def add_gradients(
+        self, part: MicroBatch, gradients: Mapping[str, PerSampleGradient], bound: ClipBound
+    ) -> ClippedSums:
+        """Like ``add``, given the gradients of the pass."""
+        slots = np.zeros(1, np.int64) if part.slots is None else part.slots
         if self._sums is None:
-            if slots is None:
-                return self._clipper(losses, size, bound)
-            return self._clip(capture(), size, slots, bound)
-        gradients = capture()
-        if slots is None:
-            slots = np.zeros(1, np.int64)
+            return self._clip(gradients, part.num_slots, slots, bound)
         if part.size:
             with torch.no_grad(), full_precision(self._device):
                 self._sums.hold(gradients, slots, np.array([self._positions[member] for member in part.members]))
         return ClippedSums({}, torch.empty(0))
+
+    def add_graph(self, engine: GraphEngine, part: FixedPass, bound: ClipBound) -> tuple[ClippedSums, Tensor]:
+        """Run a graph's pass and clip it, without waiting for the device. Also return the readings of its conditions.
+
+        An example that fails a condition adds nothing, and has an infinite norm.
+        """
+
+        def finish(gradients: Any, is_valid_B: Tensor, is_filled_B: Tensor, numbers: Tensor) -> ClippedSums:
+            own = bound if numbers.is_cpu else bound.replace_numbers(numbers.unbind())
+            return self._clipper.clip(gradients, part.num_slots, replace(own, is_filled_B=is_filled_B & is_valid_B))
+
+        inputs = [_mark_slots(part.slots, part.num_slots), torch.tensor(bound.list_numbers(), dtype=torch.float64)]
+        kind = type(self._clipper), bound.replace_numbers([1.0] * len(inputs[1]))
+        clipped, is_valid_B, readings_BK = engine.run(
+            part.route.graph, part.batch, part.seeds, Finish(finish, inputs, kind)
+        )
+        slots_B = torch.from_numpy(part.slots).to(self._device, non_blocking=True)
+        return replace(clipped, norms_B=clipped.norms_B.where(is_valid_B, torch.inf)[slots_B]), readings_BK
 
     def close(self, part: MicroBatch, bound: ClipBound) -> ClippedSums:
         """Return the clipped sum of the open group. A person whose gradient is not finite counts as zero."""
@@ -164,9 +175,7 @@ class UnitClipper:
     def _clip(
         self, gradients: Mapping[str, PerSampleGradient], size: int, slots: Indices, bound: ClipBound
     ) -> ClippedSums:
-        is_filled = np.zeros(size, bool)
-        is_filled[slots] = True
-        clipped = self._clipper.clip(gradients, size, replace(bound, is_filled_B=torch.from_numpy(is_filled)))
+        clipped = self._clipper.clip(gradients, size, replace(bound, is_filled_B=_mark_slots(slots, size)))
         if not len(clipped.norms_B):  # as for statistics
             return clipped
         slots_B = torch.from_numpy(slots).to(clipped.norms_B.device, non_blocking=True)
@@ -178,3 +187,9 @@ class UnitClipper:
             counts = [len(self._people.examples[person]) for person in group.people.tolist()]
             self._sums = PersonSums(counts, self._group_size, self._sizes)
             self._positions = {example: position for position, example in enumerate(group.examples.tolist())}
+
+
+def _mark_slots(slots: Indices, size: int) -> Tensor:
+    is_filled = np.zeros(size, bool)
+    is_filled[slots] = True
+    return torch.from_numpy(is_filled)

@@ -1,37 +1,31 @@
-"""Run the forward passes of private evaluation under ``vmap``, with the fixed sizes and slots that training has."""
+"""Run the forward passes of private evaluation through graphs, with the fixed sizes and slots that training has."""
 
 from __future__ import annotations
 
-import copy
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from ..dpsgd.batching.merging import select_rows
 from ..dpsgd.batching.physical_batch import count_bytes
-from ..dpsgd.checks.logging_watch import LoggingWatch
-from ..dpsgd.checks.path_trial import LOOP, VMAP
-from ..dpsgd.checks.synthetic import Fill, describe_shapes
-from ..dpsgd.encoder_cache.runner import EncoderCache
+from ..dpsgd.checks.synthetic import describe_shapes
 from ..dpsgd.gradients.model_state import ModelState
-from ..dpsgd.gradients.provenance import force_eager, list_tensors
+from ..dpsgd.graph.frozen_outputs import FrozenOutputs
 from ..dpsgd.loading.failures import release_frames
-from ..dpsgd.loading.sampling import MicroBatch
+from ..dpsgd.loading.sampling import GRAPH
 from ..dpsgd.loading.stacking import is_stacking
+from ..dpsgd.loading.stacks import list_stackable, stack
 from ..dpsgd.passes.fixed import FixedPass, Stack, divide_pass
-from ..dpsgd.passes.planning import Demand, TrialPlanner
-from ..dpsgd.passes.slot_check import Trial
-from ..dpsgd.passes.slots import draw_slots
-from ..dpsgd.paths.index_bounds import check_indices
-from ..dpsgd.vmap.group import ExampleGroup, open_group, unobserved
-from ..dpsgd.vmap.operations import MappedOperations
-from ..dpsgd.vmap.recurrent import RecurrentLayers
-from ..dpsgd.vmap.stacks import list_stackable, stack
-from ..training.batch_types import batch_leaves, map_batch, to_device
+from ..dpsgd.passes.planning import TrialPlanner
+from ..dpsgd.passes.slots import Demand, draw_slots
+from ..training.attention_masks import keep_attention_masks
+from ..training.batch_types import map_batch
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from .torch_pass import SEED
@@ -41,75 +35,35 @@ MAX_BYTES, MAX_LOADED = 256 << 20, 4096  # of the examples from which passes are
 
 @dataclass(frozen=True, slots=True)
 class EvaluationPasses:
-    """The passes of ``function``, which takes a batch of one and optionally a function that wraps its loss.
+    """The passes of ``function``, which takes a batch of one and returns its loss and further results.
 
     ``roots`` are the losses and metrics, which may hold state as the model does.
     """
 
-    function: Callable[..., Any]
+    function: Callable[[Any], tuple[Tensor, Any]]
     model: nn.Module
     device: torch.device
-    cache: EncoderCache | None = None
+    cache: FrozenOutputs | None = None
     roots: Sequence[object] = ()
+    open_trial: Callable[[], AbstractContextManager[None]] = nullcontext
     trains = False
 
     def save_state(self) -> ModelState:
         return ModelState(self.model, *self.roots)
 
-    def open_trial(self) -> AbstractContextManager[None]:
-        return self.cache.without_store() if self.cache else nullcontext()
+    def open_trace(self) -> AbstractContextManager[None]:
+        seed_everything(SEED, self.device)
+        return keep_attention_masks(anywhere=True)
 
-    def choose_path(self, single: Any, _fill: Fill, state: ModelState) -> str:
-        """A task that logs its examples' values needs a pass for each."""
-        return LOOP if self.find_logging(single, state) else VMAP
+    def compute(self, single: Any) -> Any:
+        return self.function(single)
 
-    def ignores_metadata(self, _single: Any, _fill: Fill) -> bool:
+    def try_batches(self, _single: Any) -> None:
+        """Only training has a batched path."""
+
+    def ignores_metadata(self, _single: Any) -> bool:
         """A prediction often needs it, as to invert a transform."""
         return False
-
-    def find_logging(self, single: Any, state: ModelState) -> str | None:
-        watch = LoggingWatch()
-        while True:
-            with suppress(Exception):
-                self.function(to_device(map_batch(copy.deepcopy, single), self.device), watch.wrap)
-            state.restore()
-            if not watch.end_pass():
-                return watch.finding
-
-    def prepare_trial(self, part: MicroBatch) -> Trial:
-        run = self.prepare(part)
-        return lambda watch: list_tensors(batch_leaves(run(watch)[1]))
-
-    def prepare(self, part: MicroBatch) -> Callable[[Callable[[ExampleGroup], None]], tuple[list[Any], Any]]:
-        """Return a function that runs a pass. It returns each example's results on the host, and the first results."""
-
-        def forward(single: Any, _size: int = 1) -> Any:
-            return self.function(single)
-
-        cached = self.cache and self.cache.prepare_part(part, forward, "private evaluation")
-
-        def compute(single: Any) -> Any:
-            return cached.run(forward, single) if cached else _run_recurrent_layers(forward, single)
-
-        def run(watch: Callable[[ExampleGroup], None]) -> tuple[list[Any], Any]:
-            if not isinstance(part, FixedPass):
-                values = compute(to_device(part.batch, self.device))
-                return [values], _find_first(values)
-            results: list[Any] = []
-
-            def collect(single: Any) -> Any:
-                with MappedOperations(group):
-                    values = compute(single)
-                part.require_checked(tuple(group.course))
-                with unobserved():
-                    results.extend(group.unbind(to_device(values, CPU)))
-                return _find_first(values)
-
-            with open_group(part.num_slots, part.slots.tolist()) as group, check_indices(self.device):
-                watch(group)
-                return results, group.map(collect, to_device(part.batch, self.device))
-
-        return run
 
 
 class MappedEvaluation:
@@ -118,7 +72,6 @@ class MappedEvaluation:
     Args:
         passes: Runs the function.
         data: The examples.
-        restore: Undoes what the function writes to the model.
         plans: Keeps the trials of each shape.
         summarise: Reduces an example's results right after its pass, so that large outputs do not accumulate.
     """
@@ -127,12 +80,11 @@ class MappedEvaluation:
         self,
         passes: EvaluationPasses,
         data: Batches,
-        restore: Callable[[], None],
         plans: dict[bytes, Any],
         summarise: Callable[[Any], Any] = lambda results: results,
     ) -> None:
-        self._passes, self._data, self._restore, self._summarise = passes, data, restore, summarise
-        self._planner = TrialPlanner(passes, plans)
+        self._data, self._summarise = data, summarise
+        self._planner = TrialPlanner(passes, plans, base=passes.cache.parts.digest if passes.cache else b"")
         count = min(len(data.examples), MAX_LOADED)
         self._demand = Demand(count, count, data.batch_size, is_stacking(data.collate))
         self._key = secrets.randbits(64)
@@ -142,7 +94,7 @@ class MappedEvaluation:
         start = 0
         while start < len(self._data.examples):
             results: dict[int, Any] = {}
-            with isolated_randomness(SEED, self._data.device), torch.no_grad(), force_eager():
+            with isolated_randomness(SEED, self._data.device), torch.no_grad():
                 singles = self._load(start)
                 for places in list_stackable(singles):
                     results |= self._run_shape([singles[place] for place in places], [start + one for one in places])
@@ -167,38 +119,32 @@ class MappedEvaluation:
         if singles[0] is None or describe_shapes(singles[0]) is None:
             return {}
         plan = self._planner.plan(singles[0], self._demand)
-        if plan.size == 1:
+        if plan.path != GRAPH:
             return {}
         examples = Stack(stack(singles), members, [SEED] * len(members), draw_slots(self._key, members))
-        return self._run_all(self._planner.fill(plan, examples))
-
-    def _run_all(self, parts: Iterator[FixedPass]) -> dict[int, Any]:
         results: dict[int, Any] = {}
-        for part in parts:
-            others = None
-            try:
-                results |= self._run_pass(part)
-            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-                release_frames(error)
-                others = divide_pass(part, error)
-            self._restore()
-            if others is not None:
-                results |= self._run_all(others)
+        for part in chain(self._planner.fill(plan, examples, _ignore), self._planner.redirect(_ignore)):
+            results |= self._run_all(part)
         return results
 
+    def _run_all(self, part: FixedPass) -> dict[int, Any]:
+        try:
+            return self._run_pass(part)
+        except Exception as error:  # noqa: BLE001  (an operator without a rule may reject an example's values)
+            release_frames(error)
+            parts = divide_pass(part, error) or ()
+        return {member: summary for one in parts for member, summary in self._run_all(one).items()}
+
     def _run_pass(self, part: FixedPass) -> dict[int, Any]:
-        summaries = {}
-        for member, values in zip(part.members, self._passes.prepare(part)(lambda _group: None)[0], strict=True):
+        values_B, is_valid_B, readings_BK = self._planner.engine.run(part.route.graph, part.batch, part.seeds)
+        values_B = map_batch(lambda leaf: leaf.cpu() if isinstance(leaf, Tensor) else leaf, values_B)
+        valid, summaries = part.keep(is_valid_B), {}
+        for member, slot in zip(valid.members, valid.slots.tolist(), strict=True):
             with suppress(Exception):  # the example's own pass logs the error
-                summaries[member] = self._summarise(values)
+                summaries[member] = self._summarise(select_rows(values_B, slot))
+        self._planner.note(part, readings_BK)
         return summaries
 
 
-def _find_first(values: Any) -> Tensor:
-    return list_tensors(batch_leaves(values))[0]
-
-
-def _run_recurrent_layers(forward: Callable[[Any], Any], single: Any) -> Any:
-    with RecurrentLayers() as layers:
-        values = forward(single)
-    return map_batch(layers.remove_padding, values)
+def _ignore(_examples: Stack, _rows: Sequence[int]) -> None:
+    """An example without a result runs alone."""

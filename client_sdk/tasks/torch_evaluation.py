@@ -23,9 +23,9 @@ from ...metrics.reported import flatten_metrics
 from ..config.cluster import Precision
 from ..config.data_rules import get_data_rules
 from ..data.people.identifiers import People
-from ..dpsgd.encoder_cache.runner import EncoderCache
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
+from ..dpsgd.graph.frozen_outputs import FrozenOutputs
 from ..dpsgd.loading.unpadded import evaluate_unpadded
 from ..dpsgd.loss.class_weights import PublicWeights
 from ..dpsgd.loss.empty_means import skip_empty_means
@@ -136,7 +136,7 @@ class Evaluator:
         self,
         module: nn.Module,
         batches: Batches,
-        cache: EncoderCache | None = None,
+        cache: FrozenOutputs | None = None,
         outage: OutageWait | None = None,
         plans: dict[bytes, Any] | None = None,
     ) -> Iterator[Mapping[str, float]]:
@@ -232,7 +232,7 @@ class SeparateEvaluation:
         module: nn.Module,
         batches: Batches,
         on_error: OnError,
-        cache: EncoderCache | None = None,
+        cache: FrozenOutputs | None = None,
         plans: dict[bytes, Any] | None = None,
     ) -> None:
         self._cache, self._plans = cache, {} if plans is None else plans
@@ -247,7 +247,7 @@ class SeparateEvaluation:
         return self._evaluate_groups(indices)
 
     def _evaluate_groups(self, indices: range) -> Iterator[Mapping[str, float]]:
-        """Use ``vmap`` if possible. A task's own metric functions return Python numbers, so they run alone."""
+        """Use a graph if possible. A task's own metric functions return Python numbers, so they run alone."""
         loss, metrics, batches = self.evaluator.loss, self.evaluator.metrics, self._batches
         pooled = metrics if type(metrics) is PooledMetrics and metrics.extra is None else None
         if loss is None or metrics is not pooled or batches.batch_size == 1:
@@ -256,12 +256,12 @@ class SeparateEvaluation:
         subset: Any = Subset(self.examples, indices)  # type: ignore[arg-type]
         data = Batches(subset, batches.batch_size, batches.collate, batches.device)
 
-        def forward(single: Any, wrap: Callable[[Loss], Loss] = lambda loss: loss) -> tuple[Tensor, Any]:
-            return self._run_pass(lambda _module: self._predict(wrap(loss), pooled, single))
+        def forward(single: Any) -> tuple[Tensor, Any]:
+            return self._run_pass(lambda _module: self._predict(loss, pooled, single))
 
         passes = EvaluationPasses(forward, self._module, batches.device, self._cache, (loss, metrics))
         summarise = partial(self._summarise, loss, pooled)
-        results = MappedEvaluation(passes, data, self._state.restore, self._plans, summarise)
+        results = MappedEvaluation(passes, data, self._plans, summarise)
         for index, measured in zip(indices, results, strict=True):
             yield measured or self.evaluate(index)
 

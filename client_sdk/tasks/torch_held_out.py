@@ -20,7 +20,7 @@ from ..config.data_rules import get_data_rules
 from ..data.people.evaluation import order_by_person, regroup
 from ..data.people.identifiers import People
 from ..dpsgd.encoder_cache.encoders import hash_base
-from ..dpsgd.encoder_cache.runner import EncoderCache, open_cache
+from ..dpsgd.graph.frozen_outputs import FrozenOutputs, open_cache
 from ..task import EvaluationOutline, Measurement
 from ..training.datasets import (
     distinct_examples,
@@ -59,10 +59,10 @@ class TaskEvaluation:
             with cache.attach("evaluation") if cache else nullcontext():
                 return self.task.measured(module, examples, self.task.checked_device, check)
 
-    def _open_cache(self, module: nn.Module, model: Model) -> EncoderCache | None:
+    def _open_cache(self, module: nn.Module, model: Model) -> FrozenOutputs | None:
         if get_data_rules().one_example_at_a_time:
             return None
-        return open_cache(module, self.task._cached.encoder_outputs, self.task.checked_device, hash_base(model))
+        return open_cache(module, self.task._cached.encoder_outputs, hash_base(model))
 
     def outline(self, *, has_held_out: bool) -> EvaluationOutline:
         outline = EvaluationOutline(

@@ -118,7 +118,7 @@ class TorchTask:
         collate: Merges a list of examples into a batch, like ``collate_fn`` of a ``DataLoader``.
         example_losses: ``example_losses(model, batch)`` returns one loss per example, [B], which DP-SGD uses instead of
             ``loss``. Passing it declares that neither the model nor this function mixes the examples of a batch, and
-            lets DP-SGD run whole batches of code that ``vmap`` does not support.
+            lets DP-SGD run whole batches of code that cannot be traced.
         examples_at_once: Largest physical batch of DP-SGD, like ``max_physical_batch_size`` in Opacus.
             Defaults to ``micro_batch_size``, or else to 512 on a CPU. The site uses less if that does not fit.
         train_function: A custom training loop. ``train_function(model, train_data(), job)`` trains in place and

@@ -14,9 +14,9 @@ from torch.utils.data import Subset
 
 from ...algorithms.private_training.selection import select_private_training
 from ...models.layout import Role
-from ..dpsgd.batching.physical_batch import stack_copies
 from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
+from ..dpsgd.checks.synthetic import stack_copies
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState

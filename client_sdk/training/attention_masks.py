@@ -1,7 +1,7 @@
 """Keep transformers from synchronising with the GPU to inspect a batch's attention mask.
 
 transformers reads the mask in every forward pass, to drop it if nothing is padded. DP-SGD takes a pass for each padded
-length, so it would wait for the device several times per step, and under ``vmap`` divide its groups.
+length, so it would wait for the device several times per step, and trace a graph for each answer.
 Keeping the mask gives the same attention.
 """
 
@@ -14,19 +14,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-import torch
-
-_KEEP_MASKS: ContextVar[bool] = ContextVar("keep_masks", default=False)
+_KEEP_MASKS: ContextVar[bool | None] = ContextVar("keep_masks", default=None)
 
 
 @contextmanager
-def keep_attention_masks() -> Iterator[None]:
-    """Make transformers use masks on a GPU or under ``vmap`` without reading them first, in this thread."""
+def keep_attention_masks(*, anywhere: bool = False) -> Iterator[None]:
+    """Make transformers use masks on a GPU, or ``anywhere``, without reading them first, in this thread."""
     functions = getattr(sys.modules.get("transformers.masking_utils"), "ALL_MASK_ATTENTION_FUNCTIONS", {})
     for name in ("sdpa", "eager"):
         if name in functions and not isinstance(functions[name], _MaskFunction):
             functions[name] = _MaskFunction(functions[name])
-    token = _KEEP_MASKS.set(True)
+    token = _KEEP_MASKS.set(anywhere)
     try:
         yield
     finally:
@@ -41,6 +39,6 @@ class _MaskFunction:
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         mask = kwargs.get("attention_mask")
-        if mask is not None and _KEEP_MASKS.get() and (not mask.is_cpu or torch._C._functorch.is_batchedtensor(mask)):
+        if mask is not None and (anywhere := _KEEP_MASKS.get()) is not None and (anywhere or not mask.is_cpu):
             kwargs |= {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
         return self.create(*args, **kwargs)

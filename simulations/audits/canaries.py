@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from ...algorithms.private_training.selection import select_private_training
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
-from ...client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from ...client_sdk.dpsgd.paths.clipper import GraphClipper
 from ...client_sdk.dpsgd.step import DpSgd
 from ...client_sdk.dpsgd.tuning.step import RoundTuning
 from ...client_sdk.task import DpSgdParameters
@@ -167,7 +167,7 @@ def score_canaries(
     losses = _make_losses(torch.from_numpy(included_M) * (_CANARY_NORM * terms.privacy.clip_norm))
     tuning = tune(terms) if tune else None
     gain = _measure_gain(tuning, table.weight) if tuning else 1.0
-    dp_sgd = DpSgd(table, data, losses, losses, terms, VmapClipper(table), None, noise, tuning=tuning)
+    dp_sgd = DpSgd(table, data, losses, losses, terms, GraphClipper(table), None, noise, tuning=tuning)
     scores_M = torch.zeros(len(included_M), dtype=torch.float64)
     for step, indices in dp_sgd.begin(Progress())[1]:
         clip_norm = dp_sgd.clip_norm()

@@ -17,7 +17,7 @@ from torch.func import functional_call, stack_module_state, vmap
 from torch.nn.functional import cross_entropy
 
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
-from ...client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from ...client_sdk.dpsgd.paths.clipper import GraphClipper
 from ...client_sdk.dpsgd.step import DpSgd
 from ...client_sdk.task import DpSgdParameters
 from ...client_sdk.training.checkpoint import Progress
@@ -158,7 +158,7 @@ def _train_private_model(known: Digits, included_N: Tensor, seed: int, noise: Ga
 
     data = Batches(members, len(members), torch.tensor, torch.device("cpu"))
     terms, optimizer = private_terms(len(members)), torch.optim.SGD(module.parameters(), lr=6.0)
-    dp_sgd = DpSgd(module, data, losses, losses, terms, VmapClipper(module), None, noise)
+    dp_sgd = DpSgd(module, data, losses, losses, terms, GraphClipper(module), None, noise)
     for step, indices in dp_sgd.begin(Progress())[1]:
         dp_sgd.differentiate(step, indices)
         optimizer.step()

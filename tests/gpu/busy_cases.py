@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
@@ -57,7 +57,7 @@ def count_step(device, name, size):
         torch.manual_seed(0)
         model, records = build().to(place), [(draw(index), index % 2) for index in range(size)]
         data = Batches(records, size, collate, torch.device(place))
-        method = DpSgd(model, data, compute_loss, None, terms, VmapClipper(model))
+        method = DpSgd(model, data, compute_loss, None, terms, GraphClipper(model))
         sums.append(torch.cat([value.flatten() for value in method.sum_first_step().values()]))
     read_counters()
     with observe_passes(collisions=False) as passes:
@@ -80,7 +80,7 @@ def read_cudnn_flags(device):
     data = Batches(torch.ones(4, 2), 4, default_collate, torch.device(device))
     torch.backends.cudnn.benchmark = True
     try:
-        DpSgd(model, data, loss, None, terms, VmapClipper(model)).sum_first_step()
+        DpSgd(model, data, loss, None, terms, GraphClipper(model)).sum_first_step()
         return [*seen, read()]
     finally:
         torch.backends.cudnn.benchmark = False

@@ -13,10 +13,10 @@ from cluster_huggingface_dpsgd import AT_ONCE, COUNT, NEGLIGIBLE, compare_all, p
 from cluster_launching import launch
 from foedus import TrainingJob
 from foedus.client_sdk.config.cluster import ParallelLayout
-from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, LOOP, VMAP
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH, LOOP
 from foedus.client_sdk.dpsgd.passes import planning
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import add_checkpoint, observe_passes
+from observed_passes import hide_from_graph, observe_passes
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +55,7 @@ def step_error(task):
 
 
 def without_vmap(task):
-    return replace(task, example_losses=add_checkpoint(task.example_losses))
+    return replace(task, example_losses=hide_from_graph(task.example_losses))
 
 
 @pytest.mark.sample("gpt2", "t5")
@@ -70,7 +70,7 @@ def test_batched(name):
 def test_vmap_with_the_model_s_own_loss(name):
     error, paths = step_error(private_task(name, declared=False))
     assert error < tolerance(name)
-    assert paths == {VMAP}
+    assert paths == {GRAPH}
 
 
 def opt(**settings):

@@ -10,7 +10,7 @@ from foedus.algorithms.scaling.measuring_round import HISTOGRAMS
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.training.algorithm.shared_noise import compute_clipped_sum
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import add_checkpoint
+from observed_passes import hide_from_graph
 from torch import nn
 from torch.nn.functional import binary_cross_entropy, cross_entropy
 
@@ -47,7 +47,7 @@ def make_task(device, fault, path):
         name="bad",
         model=build,
         loss=lambda model, batch: compute_losses(model, batch).mean(),
-        example_losses=add_checkpoint(compute_losses) if path == "batched" else None,
+        example_losses=hide_from_graph(compute_losses) if path == "batched" else None,
         train_data=lambda: records,
         test_data=lambda: records,
         person=3 if path == "people" else None,

@@ -1,45 +1,49 @@
-"""Observe the passes of DP-SGD's steps and the group passes of private evaluation, and choose their path."""
+"""Observe the passes of DP-SGD's steps and the graphs' passes of private evaluation, and choose their path."""
 
-import math
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from unittest.mock import patch
 
 import numpy as np
 import torch
 from foedus.client_sdk.dpsgd import step
 from foedus.client_sdk.dpsgd.batching import merging
-from foedus.client_sdk.dpsgd.checks.path_trial import LOOP, VMAP
-from foedus.client_sdk.dpsgd.passes.fixed import FixedPass, PassPlan
-from foedus.client_sdk.dpsgd.passes.planning import Planner, TrialPlanner
-from foedus.client_sdk.dpsgd.passes.replay import Replayer
+from foedus.client_sdk.dpsgd.checks.metadata import strip_metadata
+from foedus.client_sdk.dpsgd.checks.passes import read_templates, trial_mode
+from foedus.client_sdk.dpsgd.loading.sampling import LOOP
+from foedus.client_sdk.dpsgd.passes.fixed import FixedPass
+from foedus.client_sdk.dpsgd.passes.planning import TrialPlanner
+from foedus.client_sdk.dpsgd.passes.slots import Demand
+from foedus.client_sdk.dpsgd.passes.training import TrainingPasses
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
+from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.tasks import mapped_evaluation
-from foedus.client_sdk.tasks.mapped_evaluation import EvaluationPasses
-from torch.utils.checkpoint import checkpoint
+from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
 
 
 @dataclass
 class Pass:
-    """One attempt to run some examples. ``members`` are their indices, and ``error`` is the type that it raised."""
+    """One attempt to run some examples. ``members`` are the indices of those that met the graph's conditions.
+
+    ``error`` is the type that it raised.
+    """
 
     path: str
     members: list[int]
     num_slots: int
     trains: bool
     error: type | None = None
-    is_replayed: bool = False
 
 
 class Passes(list):
-    """The passes so far. A loss can read ``current``, which is None outside a pass and for a synthetic example."""
+    """The passes so far. ``current`` is None outside a pass, and so in every trace."""
 
     current = None
 
     @property
     def paths(self):
         """The paths of the passes that have succeeded."""
-        return {one.path for one in self if one.error is None}
+        return {one.path for one in self if one.error is None and one.members}
 
     @property
     def members(self):
@@ -47,7 +51,7 @@ class Passes(list):
         return sorted(member for one in self if one.error is None for member in one.members)
 
     def run(self, part, function, *arguments, trains):
-        path = part.plan.path if isinstance(part, FixedPass) else LOOP
+        path = part.route.plan.path if isinstance(part, FixedPass) else LOOP
         self.current = observed = Pass(path, list(map(int, part.members[: part.size])), part.num_slots, trains)
         self.append(observed)
         try:
@@ -60,14 +64,14 @@ class Passes(list):
 
 
 @contextmanager
-def observe_passes(*, collisions=True):
+def observe_passes(*, collisions=True, conditions=True):
     """Yield the ``Passes`` of this process. They omit the trials of each shape, and include a rehearsal's step.
 
     Without ``collisions``, example i draws slot i modulo the size of the pass. The number of passes is then not random.
+    Without ``conditions``, a pass also lists the examples that have failed one, and the device is not waited for.
     """
     passes = Passes()
-    accumulate, replay = step.accumulate, Replayer.replay
-    prepare, prepare_trial = EvaluationPasses.prepare, EvaluationPasses.prepare_trial
+    accumulate, note, run_pass = step.accumulate, TrialPlanner.note, MappedEvaluation._run_pass
 
     def observe_step(model, losses, outputs, parts, clip, *others, **options):
         def observe_clip(part, bound):
@@ -75,37 +79,40 @@ def observe_passes(*, collisions=True):
 
         return accumulate(model, losses, outputs, parts, observe_clip, *others, **options)
 
-    def observe_replay(self, part):
-        observed, passes.current = passes.current, None
-        gradients = replay(self, part)
-        passes.current, observed.is_replayed = observed, gradients is not None
-        return gradients
+    def observe_conditions(self, part, readings_BK):
+        with torch._C._DisableTorchDispatch():
+            routes = part.route.graph.route(readings_BK.cpu().double().numpy()[part.slots]) if conditions else {}
+        failed = {part.members[place] for places in routes.values() for place in places}
+        passes.current.members = [member for member in passes.current.members if member not in failed]
+        note(self, part, readings_BK)
 
     def observe_evaluation(self, part):
-        return partial(passes.run, part, prepare(self, part), trains=False)
-
-    def hide_trial(self, part):
-        with patch.object(EvaluationPasses, "prepare", prepare):
-            return prepare_trial(self, part)
+        return passes.run(part, run_pass, self, part, trains=False)
 
     with ExitStack() as stack:
         stack.enter_context(patch.object(step, "accumulate", observe_step))
-        stack.enter_context(patch.object(Replayer, "replay", observe_replay))
-        stack.enter_context(patch.multiple(EvaluationPasses, prepare=observe_evaluation, prepare_trial=hide_trial))
+        stack.enter_context(patch.object(TrialPlanner, "note", observe_conditions))
+        stack.enter_context(patch.object(MappedEvaluation, "_run_pass", observe_evaluation))
         for module in () if collisions else (merging, mapped_evaluation):
             stack.enter_context(patch.object(module, "draw_slots", lambda _key, members: np.array(members, np.uint64)))
         yield passes
 
 
-def skip_trials():
-    """Return a context in which every shape starts under ``vmap``, as if its trial had missed what the task does."""
+def find_plan(model, data, losses):
+    """Return the plan for the shape of the first example, with its ``path`` and ``reason``."""
+    runner, demand = Runner(model), Demand(8, 8, 8, has_one_shape=True)
+    with trial_mode(runner, data):
+        planner = TrialPlanner(TrainingPasses(runner, losses, data, GraphClipper(model)), {})
+        single = next(read_templates(data)).single
+        return planner.plan(strip_metadata(single) if planner.may_strip(single, demand) else single, demand)
 
-    def plan(_self, _single, demand):
-        return PassPlan(VMAP, demand.fit(math.inf))
 
-    return patch.multiple(TrialPlanner, plan=plan, fill=Planner.fill)
+def hide_from_graph(loss):
+    """Return an equal loss that cannot be traced. As ``example_losses``, it takes the batched path if the model can."""
 
+    def compute(model, batch):
+        values = loss(model, batch)
+        values.detach().cpu().float().numpy()
+        return values
 
-def add_checkpoint(loss):
-    """Return an equal loss that ``vmap`` refuses. As ``example_losses``, it takes the batched path if the model can."""
-    return lambda model, batch: checkpoint(torch.mul, loss(model, batch), 1.0, use_reentrant=False)
+    return compute

@@ -20,17 +20,14 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from ...dpsgd.gradients.layer_rules import WeightRule
-from ...dpsgd.gradients.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient
+from ...dpsgd.gradients.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient, upcast_half
 from ...dpsgd.loss.class_weights import WEIGHTING
 from ...dpsgd.paths.clipper import trainable_parameters
 from ...dpsgd.paths.clipping import ClipBound, ClippedSums, clip_and_sum
-from ...dpsgd.paths.hooks import LocalView, capture_gradients, upcast_half
-from ...dpsgd.paths.vmap_clipper import StackedView, VmapClipper
-from ...dpsgd.vmap.group import get_group
+from ...dpsgd.paths.hooks import LocalView, capture_gradients
 from ..mesh import Mesh
 from .gradient_norm import to_local
 from .lockstep import Lockstep
-from .single_stage import SingleStageEngine
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,29 +71,6 @@ class ShardedClipper:
         if self.mesh.layout.tp > 1:
             dist.all_reduce(squared, group=self.mesh.group("tp"))
         return squared
-
-
-class ShardedVmapClipper(VmapClipper):
-    """A ``ShardedClipper`` for passes under ``vmap``."""
-
-    def __init__(self, model: nn.Module, engine: SingleStageEngine) -> None:
-        super().__init__(model, TensorParallelView(engine.mesh, StackedView()))
-        self._engine = engine
-        self._sharded = ShardedClipper(model, engine.mesh)
-
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        return self.clip(self.capture(losses, size), size, bound)
-
-    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        self._engine.randomness.begin(None)  # each example draws from its own seed, whatever the layout
-        if get_group() is None:
-            return self._sharded.capture(losses, size)
-        with _keep_in_step(self._sharded.model, self._engine.mesh):
-            # FSDP gathers the root's weights in this call, which therefore encloses vmap. It warns about views.
-            return super().capture(lambda: self._engine.call(lambda _model: losses().clone()), size)
-
-    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
-        return self._sharded.clip(gradients, size, bound)
 
 
 def _keep_in_step(model: nn.Module, mesh: Mesh) -> AbstractContextManager[None]:

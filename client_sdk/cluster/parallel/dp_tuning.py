@@ -18,7 +18,6 @@ from ...dpsgd.gradients.per_sample_gradients import PerSampleGradient
 from ...dpsgd.paths.clipper import Clipper
 from ...dpsgd.paths.clipping import ClipBound, ClippedSums
 from ...dpsgd.tuning.centring import CentredLayer
-from ...dpsgd.vmap.group import get_mapping_group
 from ..mesh import Mesh
 from .dp_clipping import tp_indices, tp_shard_dim
 
@@ -35,10 +34,6 @@ class ShardedCentredLayer(CentredLayer):
         return values.full_tensor() if isinstance(values, DTensor) else values
 
     def _match(self, values: Tensor, other: Tensor) -> Tensor:
-        group = get_mapping_group()
-        if group is not None:
-            with group.suspend():
-                return self._match(values, group.unwrap(other))
         values = values.to(other.dtype)
         if not isinstance(other, DTensor):
             return values

@@ -18,7 +18,6 @@ from ...training.standardize import list_layers
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
 from .compression import CastingReduceScatter
-from .vmap_hooks import hooks_outside_vmap
 
 
 def apply_fsdp(
@@ -54,9 +53,8 @@ def apply_fsdp(
         if not may_get_raw_inputs:
             casting.update(unit.modules())
         policy = MixedPrecisionPolicy(half, reduce, cast_forward_inputs=not may_get_raw_inputs)
-        with hooks_outside_vmap(unit):
-            unit.register_forward_hook(_clone_outputs)
-            fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
+        unit.register_forward_hook(_clone_outputs)
+        fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
 
     for unit in units:
         parameters = list(unit.parameters())
@@ -66,8 +64,7 @@ def apply_fsdp(
         shard(part)
     # Return float32 to the loss or the next stage, to match training with autocast alone.
     policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32, cast_forward_inputs=False)
-    with hooks_outside_vmap(module):
-        fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
+    fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
     for layer in module.modules() if half else ():
         if layer not in casting and not list(layer.children()) and list(layer.parameters()):
             layer.register_forward_pre_hook(partial(_cast_inputs, half), with_kwargs=True)

@@ -1,7 +1,7 @@
 """Apply a tensor-parallel plan with DTensor.
 
 The layers follow torch's ``ColwiseParallel`` and ``RowwiseParallel``. Those classes reject GPT-2's ``Conv1D``, untie
-shared weights and fix the placements of the activations, which evaluation and ``vmap`` have to change.
+shared weights and fix the placements of the activations, which evaluation has to change.
 """
 
 from __future__ import annotations
@@ -19,10 +19,8 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
 from torch.distributed.tensor.parallel import SequenceParallel, parallelize_module
 
 from ....errors import ConfigError
-from ...dpsgd.vmap.group import get_mapping_group
 from ..model.meta_init import is_placeholder
 from .tensor_plan import COLWISE, Style, TensorPlan, output_dim, unwrap_adapter
-from .vmap_hooks import call_outside_vmap
 
 SEQUENCE_DIM = 1
 
@@ -58,17 +56,12 @@ class _LayerSharding:
     spread: bool = False
 
     def prepare_input(self, _layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        group = get_mapping_group()
-        if group is not None and Shard(SEQUENCE_DIM) in (self.given, self.output):
-            group.refuse("tensor_parallel divides the sequence among the ranks")
-        return (call_outside_vmap(self._distribute_input, args[0]), *args[1:])
+        return (self._distribute_input(args[0]), *args[1:])
 
     def prepare_output(self, layer: nn.Module, _args: Any, output: DTensor) -> Tensor:
-        # loss_parallel does not know the operations to which vmap reduces the cross-entropy.
-        if self.spread and layer.training and not is_gathering.get() and get_mapping_group() is None:
+        if self.spread and layer.training and not is_gathering.get():
             return output.redistribute(placements=[Shard(-1)])
-        local: Tensor = call_outside_vmap(self._localise_output, output)
-        return local
+        return self._localise_output(output)
 
     def _distribute_input(self, x: Tensor) -> Tensor:
         given = Replicate() if is_gathering.get() else self.given

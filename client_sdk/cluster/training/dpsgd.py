@@ -30,7 +30,6 @@ from ...dpsgd.ranks import Ranks
 from ...dpsgd.runner import Runner
 from ...dpsgd.step import DpSgd
 from ...dpsgd.tuning.step import RoundTuning
-from ...dpsgd.vmap.group import get_mapping_group
 from ...task import DpSgdParameters
 from ...tasks.huggingface.independence import clamps_in_float16
 from ...tasks.torch_task import TorchTask
@@ -39,7 +38,7 @@ from ..collective_errors import run_on_rank_0
 from ..mesh import Mesh
 from ..model.meta_init import build_on_meta
 from ..model.randomness import seed_process
-from ..parallel.dp_clipping import ShardedClipper, ShardedVmapClipper, tp_shard_dim
+from ..parallel.dp_clipping import ShardedClipper, tp_shard_dim
 from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
@@ -160,9 +159,6 @@ class RankRunner(Runner):
     def build_clipper(self, model: nn.Module) -> Clipper:
         return ShardedClipper(model, self._mesh) if self.is_sharded else super().build_clipper(model)
 
-    def build_vmap_clipper(self, model: nn.Module) -> Clipper:
-        return ShardedVmapClipper(model, self._engine) if self.is_sharded else super().build_vmap_clipper(model)
-
     @contextmanager
     def context(self, seed: int, device: torch.device) -> Iterator[None]:
         seed_process(seed, device)
@@ -186,8 +182,7 @@ class RankRunner(Runner):
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
         with self._engine.forward_context(), check_indices(self._engine.device):
-            # Under vmap, the clipper has called the engine. DDP would wait for replicas that run other passes.
-            if get_mapping_group() is not None or not self.is_sharded:
+            if not self.is_sharded:  # DDP would wait for replicas that run other passes
                 return losses(self.model, batch, size)
             values = self._engine.call(lambda model: losses(model, batch, size))
         return values.full_tensor() if isinstance(values, DTensor) else values

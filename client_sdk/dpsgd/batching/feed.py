@@ -16,16 +16,16 @@ from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import Batches, Load, Prefetcher
 from ...training.schedule import Indices, step_seed
 from ..checks.metadata import strip_metadata
-from ..checks.path_trial import BATCHED
 from ..checks.synthetic import describe_shapes
 from ..loading.failures import FailureLog
 from ..loading.outline import Outline
-from ..loading.sampling import MicroBatch, PoissonSampler, list_loads
-from ..passes.fixed import FixedPass, ReplayError, Stack, divide_pass
-from ..passes.planning import Demand, Planner
+from ..loading.sampling import BATCHED, LOOP, MicroBatch, PoissonSampler, list_loads
+from ..loading.stacks import is_dense
+from ..passes.fixed import FixedPass, Stack, divide_pass
+from ..passes.planning import Planner
+from ..passes.slots import Demand
 from ..ranks import Ranks
 from ..units import EMPTY_GROUP, UnitClipper
-from ..vmap.group import DivergenceError, is_dense
 from .merging import can_stack, select_rows, stack_parts
 from .padding import Padding
 from .physical_batch import count_bytes
@@ -70,8 +70,8 @@ class Share:
 
     def list_loads(self, step: int, examples: Indices, pieces: int = 1) -> list[Load[list[MicroBatch]]]:
         """Return the loads of some examples, ``pieces`` for each physical batch."""
-        vmap = self.planner is not None
-        options = {"secret_seeds": self.secret_seeds, "vmap": vmap, "outlines": self.padding is not None}
+        stacked = self.planner is not None
+        options = {"secret_seeds": self.secret_seeds, "stacked": stacked, "outlines": self.padding is not None}
         return list_loads(examples, self.units.limit, self.secret, step_seed(self.seed, step), pieces, **options)
 
 
@@ -82,13 +82,16 @@ class Feed:
 
     Attributes:
         units: Clips the micro-batches.
+        planner: Fills them.
+        failures: The examples that have raised.
         data_seconds: The time that the latest sample took to load.
     """
 
     def __init__(self, data: Batches, share: Share) -> None:
         self._data, self._share, self._ranks, self.units = data, share, share.ranks, share.units
+        self.planner = share.planner
         self._prefetcher = Prefetcher(data, share.list_own_loads)
-        self._failures = FailureLog()
+        self.failures = FailureLog()
         self._shared_errors: list[Exception] | None = None  # of the pass that all replicas run on one example
         self._alone: dict[int, Callable[[], MicroBatch]] = {}  # the examples that wait for a pass of their own
         self._stripped: set[int] = set()  # the examples that have given up their metadata to share a pass
@@ -120,15 +123,15 @@ class Feed:
         if self._ranks.in_lockstep:
             yield from self._retry_together(step, part, error)
         elif not isinstance(part, FixedPass):
-            self._failures.add(part, error)
+            self.failures.add(part, error)
         elif (parts := divide_pass(part, error)) is not None:
             yield from parts
         else:
-            self._set_aside(step, part.stack, part.rows.tolist())
+            self._set_aside(step, part.route.stack, part.rows.tolist())
 
     def _join_pieces(self, results: Iterator[list[MicroBatch]]) -> Iterator[list[MicroBatch]]:
         """Yield the micro-batches of each physical batch, without the examples that could not be loaded."""
-        loaded = self._failures.drop_unloaded(results)
+        loaded = self.failures.drop_unloaded(results)
         while True:
             began = time.perf_counter()
             pieces = list(islice(loaded, self._share.pieces))
@@ -166,18 +169,21 @@ class Feed:
 
     def _fill(self, step: int, parts: Sequence[MicroBatch]) -> Iterator[MicroBatch]:
         """Yield the passes for loaded micro-batches, and set aside the examples that run alone."""
-        share, stackable = self._share, []
+        share, stackable, set_aside = self._share, [], partial(self._set_aside, step)
         for part in parts if share.planner is None else map(partial(self._strip, share.planner), parts):
             if (share.planner or share.padding) and can_stack(part):
                 stackable.append(part)
             else:
                 self._alone[part.members[0]] = partial(replace, part, seeds=())
+                if share.planner:
+                    share.planner.plan(part.batch, share.demand)  # it logs the reason
         for stack in self._stack(step, stackable) if stackable else ():
             plan = share.planner and share.planner.plan(select_rows(stack.batch, 0), share.demand)
-            if share.planner and plan and plan.size > 1:
-                yield from share.planner.fill(plan, stack)
+            if share.planner and plan and plan.path != LOOP:
+                yield from share.planner.fill(plan, stack, set_aside)
             else:
-                self._set_aside(step, stack, range(len(stack.members)))
+                set_aside(stack, range(len(stack.members)))
+        yield from share.planner.redirect(set_aside) if share.planner else ()
 
     def _strip(self, planner: Planner, part: MicroBatch) -> MicroBatch:
         single = part.batch if part.size == 1 else select_rows(part.batch, 0)
@@ -199,7 +205,7 @@ class Feed:
         return stacked if share.planner.plan(select_rows(padded, 0), share.demand).path == BATCHED else padded
 
     def _set_aside(self, step: int, stack: Stack, rows: Iterable[int]) -> None:
-        # A stack keeps only the strings of its first example, which vmap hides.
+        # A stack keeps only the strings of its first example, which a trace hides.
         has_text = len(stack.members) > 1 and any(isinstance(leaf, str) for leaf in batch_leaves(stack.batch))
         for row in rows:
             member = stack.members[row]
@@ -219,15 +225,6 @@ class Feed:
         """Repeat a pass that the replicas have abandoned."""
         if self._shared_errors is not None:
             self._shared_errors.append(error)
-        elif self._ranks.max_in_lockstep(int(isinstance(error, DivergenceError))):
-            # The groups whose examples take different courses are divided. The other replicas repeat theirs.
-            parts: Iterator[MicroBatch] | None = None
-            if not part.size:
-                parts = iter(())
-            elif isinstance(part, FixedPass):
-                parts = divide_pass(part, error if isinstance(error, DivergenceError) else ReplayError())
-            parts = parts or iter([self._load_alone(step, part.members[0])])
-            yield from self._pad(parts, lambda: replace(self._list_attempts(step, part.members[0])[0], size=0))
         else:
             for replica, members in enumerate(self._ranks.gather_indices(part.members[: part.size])):
                 for index in members:
@@ -242,7 +239,7 @@ class Feed:
             if not errors:
                 return
         if is_own:
-            self._failures.add(attempt, errors[0])
+            self.failures.add(attempt, errors[0])
 
     def _list_attempts(self, step: int, index: int) -> list[MicroBatch]:
         """Return the pass in which an example is rounded as in any group, if it has one, and a pass of its own."""
@@ -250,7 +247,8 @@ class Feed:
         if planner is None or single.error or not can_stack(single):
             return [single]
         plan = planner.plan(single.batch, self._share.demand)
-        return [*planner.fill(plan, next(self._stack(step, [single]))), single] if plan.size > 1 else [single]
+        parts = planner.fill(plan, next(self._stack(step, [single])), lambda *_: None) if plan.path != LOOP else ()
+        return [*parts, single]
 
     def _pad(self, parts: Iterator[MicroBatch], load_padding: Callable[[], MicroBatch]) -> Iterator[MicroBatch]:
         while True:

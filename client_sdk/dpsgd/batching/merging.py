@@ -11,10 +11,9 @@ from torch import Tensor
 from ...training.batch_types import batch_leaves, map_batch
 from ..loading.outline import Outline
 from ..loading.sampling import MicroBatch
+from ..loading.stacks import is_dense, list_stackable
 from ..passes.fixed import Stack
 from ..passes.slots import draw_slots
-from ..vmap.group import is_dense
-from ..vmap.stacks import list_stackable
 
 
 def can_stack(part: MicroBatch) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,23 +19,20 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from ...task import no_check
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import CPU, Batches
 from ...training.rng import seed_everything
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
-from ..checks.probe import Noiseless, randomize
+from ..checks.passes import open_passes
+from ..checks.probe import randomize
 from ..gradients.model_state import ModelState
 from ..loading.failures import release_frames
 from ..loading.outline import Outline
+from ..loading.stacks import list_stackable
 from ..loss.losses import Losses
 from ..paths.clipper import trainable_parameters
-from ..paths.clipping import ClipBound
-from ..paths.index_bounds import check_indices
-from ..paths.vmap_clipper import VmapClipper
-from ..paths.vmap_forward import forward_apart
 from ..runner import Runner
-from ..vmap.group import open_group
-from ..vmap.stacks import list_stackable, stack
 
 # Above 16, padding adds at most half of a sequence's length. Longer sequences have enough work for a pass of their own.
 LENGTHS = (8, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512)
@@ -44,9 +42,8 @@ _LONGEST = {-length: length - 1 for length in LENGTHS}
 _FULL = {-length: length for length in LENGTHS}
 # A sequence that repeats one step, or its negative, shows whether a maximum or a minimum ignores the padding.
 _TRIALS = ((_SHORTEST, 0), (_LONGEST, 1), (_SHORTEST, -1))
-_MOST_VALUES = 1 << 16  # of an example; a trial runs three at once, whatever the physical batch size
+_MOST_VALUES = 1 << 16  # of an example
 _TOLERANCE = 1e-4  # of the gradient's norm
-_UNCLIPPED = ClipBound(1e30)
 
 
 class _Pad(NamedTuple):
@@ -66,6 +63,7 @@ class Padding:
         data: Gives the collate function and the device. Its examples are not read.
         remove_centres: Suspends the centres that the server has chosen for this round.
         variant: Tells rounds apart whose hooks differ otherwise.
+        base: A digest of the frozen weights. Without it, they are hashed.
     """
 
     def __init__(
@@ -75,6 +73,7 @@ class Padding:
         data: Batches,
         remove_centres: Callable[[], AbstractContextManager[None]],
         variant: bool,
+        base: bytes = b"",
     ) -> None:
         self._model, self._losses, self._data, self._remove_centres = model, losses, data, remove_centres
         tables = (one for one in model.modules() if isinstance(one, nn.Embedding | nn.EmbeddingBag))
@@ -85,10 +84,12 @@ class Padding:
         }
         results: Any = {}, {}, {}
         with suppress(UncacheableError):
-            kept = [*self._padding_rows.values(), *(one for one in model.parameters() if not one.requires_grad)]
+            frozen = [] if base else [one for one in model.parameters() if not one.requires_grad]
+            kept = [*self._padding_rows.values(), *frozen]
             settings = (
                 describe_settings(),
                 variant,
+                base,
                 losses.weights.clips_by_class,
                 getattr(data.collate, "__name__", ""),
             )
@@ -117,8 +118,8 @@ class Padding:
         pads = self._observe(outline) if sizes else None
         if pads is not None and outline not in self._verdicts:
             self._verdicts[outline] = False
-            with _ignore_errors(), self._randomize() as state:
-                self._verdicts[outline] = self._keeps_gradients(outline, pads, state)
+            with _ignore_errors(), self._randomize():
+                self._verdicts[outline] = self._keeps_gradients(outline, pads)
         return pads if self._verdicts.get(outline) else None
 
     def _observe(self, outline: Outline) -> list[_Pad] | None:
@@ -143,58 +144,33 @@ class Padding:
                 return pads
         return None
 
-    def _keeps_gradients(self, outline: Outline, pads: list[_Pad], state: ModelState) -> bool:
-        """Return whether padded examples of different lengths share a pass, and have the gradients that they had."""
-        singles, expected = [], torch.zeros(())
+    def _keeps_gradients(self, outline: Outline, pads: list[_Pad]) -> bool:
+        """Return whether padded examples of different lengths have one shape, and the gradients that they had."""
+        passes, singles = open_passes(Runner(self._model), self._losses, replace(self._data, check=no_check)), []
         for lengths, sign in _TRIALS:
-            gradient = None
             for is_wide in (True, False):
-                make = partial(_synthesize, outline, lengths, sign, is_wide=is_wide)
-                with _ignore_errors():
-                    gradient = self._differentiate(self._collate(make), 1, state)
+                load = partial(self._collate, partial(_synthesize, outline, lengths, sign, is_wide=is_wide))
+                if (expected := passes.run(load, exact=True).sketch) is not None:
                     break
-            if gradient is None:
+            singles.append(_pad(load(), pads))
+            found = passes.run(lambda: _pad(load(), pads), exact=True).sketch  # noqa: B023
+            if expected is None or found is None or (found - expected).norm() > _TOLERANCE * expected.norm():
                 return False
-            singles.append(_pad(self._collate(make), pads))
-            expected = expected + gradient
-        if len(list_stackable(singles)) > 1:
-            return False
-        with open_group(len(singles)), check_indices(self._data.device):
-            found = self._differentiate(stack(singles), len(singles), state)
-        return bool((found - expected).norm() < _TOLERANCE * expected.norm())
-
-    def _differentiate(self, batch: Any, size: int, state: ModelState) -> Tensor:
-        """Return the sum of the gradients, without dropout or autocast. Raise unless they are finite."""
-
-        def compute(model: nn.Module, single: Any, _size: int) -> Tensor:
-            with Noiseless():
-                return self._losses(model, single, 1)
-
-        losses: Any = compute
-        forward = partial(forward_apart, Runner(self._model), losses, batch, [0] * size, self._data.device)
-        try:
-            seed_everything(0, self._data.device)
-            clipped = VmapClipper(self._model)(forward, size, _UNCLIPPED)
-        finally:
-            state.restore()
-        if not clipped.norms_B.isfinite().all():
-            raise FloatingPointError
-        return torch.cat([values.flatten() for values in clipped.sums.values()])
+        return len(list_stackable(singles)) == 1
 
     def _collate(self, *makers: Callable[[], Any]) -> Any:
         seed_everything(0, CPU)
         return self._data.collate([make() for make in makers])
 
     @contextmanager
-    def _randomize(self) -> Iterator[ModelState]:
-        save_state = partial(ModelState, self._model, self._losses.loss, self._losses.example_losses)
+    def _randomize(self) -> Iterator[None]:
         with self._remove_centres():
-            saved = save_state()
+            saved = ModelState(self._model, self._losses.loss, self._losses.example_losses)
             try:
                 randomize(trainable_parameters(self._model), self._data.device)
                 for table, row in self._padding_rows.items():
                     table.weight.data[table.padding_idx] = row
-                yield save_state()
+                yield
             finally:
                 saved.restore()
 

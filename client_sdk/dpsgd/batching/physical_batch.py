@@ -10,7 +10,6 @@ import logging
 import math
 import sys
 from bisect import bisect_left
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
@@ -27,34 +26,26 @@ from ....errors import CannotLearn, ConfigError
 from ...config.data_rules import get_data_rules
 from ...config.devices.memory import free_bytes
 from ...task import TrainingJob
-from ...training.batch_types import batch_leaves, copy_leaf, map_batch, to_device
+from ...training.batch_types import batch_leaves, to_device
 from ...training.loading import CPU, Batches
 from ...training.rng import seed_everything
 from ..checks.faults import explain_machine_fault, find_working_example
-from ..checks.logging_watch import find_logging
-from ..checks.metadata import strip_metadata
 from ..checks.passes import open_passes
 from ..checks.probe import spread_indices
-from ..checks.synthetic import describe_shapes, stack_singles
-from ..encoder_cache.encoders import can_cache
+from ..checks.synthetic import stack_copies
 from ..gradients.model_state import ModelState, local_values
 from ..loading.sampling import micro_batches
 from ..loss.losses import Losses
 from ..passes.meter import MemoryMeter
 from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..paths.clipping import ClipBound
-from ..paths.vmap_clipper import VmapClipper
-from ..paths.vmap_forward import forward_apart
 from ..runner import Runner
-from ..vmap.group import open_group
-from ..vmap.stacks import stack
 
 log = logging.getLogger(__name__)
 
 CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 _GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement
 _HOST_SHARE = 0.25  # a fragmented heap can be more than twice as large as its tensors
-_SMALL_TRIAL = 4  # enough to show whether the clipper supports a batch
 _NUM_READ = 16  # the examples that the clipping probe runs in a round
 
 
@@ -63,11 +54,6 @@ def choose_limit(at_once: int | None, device: torch.device) -> int:
     if at_once:
         return at_once
     return CPU_BATCH_SIZE if device.type == "cpu" else sys.maxsize
-
-
-def stack_copies(singles: list[Any]) -> Any:
-    """Concatenate batches of one into a new batch, which a pass may change."""
-    return map_batch(copy_leaf, stack_singles(singles))
 
 
 @dataclass(slots=True)
@@ -113,82 +99,53 @@ class BatchSearch:
 
     def _fit(self, single: Any) -> None:
         self.size = None
-        limit = choose_limit(self.at_once, self.data.device)
-        for clipper, largest in self._list_clippers(single, limit):
-            self._clipper = clipper
-            if self._search(single, largest):
-                return
+        runner, limit = self.runner, choose_limit(self.at_once, self.data.device)
+        limit = 1 if get_data_rules().one_example_at_a_time else limit
+        self._clipper = runner.build_clipper(runner.model) if runner.is_sharded else SingleExampleClipper(runner.model)
+        self._search(single, limit)
 
-    def _list_clippers(self, single: Any, limit: int) -> Iterator[tuple[Clipper, int]]:
-        """Yield the clippers with their largest sizes, in the order in which training prefers them."""
-        runner, model = self.runner, self.runner.model
-        may_group = not get_data_rules().one_example_at_a_time
-        if may_group and self.losses.example_losses is not None:
-            yield runner.build_clipper(model), limit
-        if may_group and limit > 1 and not self._is_logging(single):
-            yield runner.build_vmap_clipper(model), limit
-        if runner.is_sharded:
-            yield runner.build_clipper(model), 1
-        else:
-            yield SingleExampleClipper(model), 1
-
-    def _is_logging(self, single: Any) -> bool:
-        state = ModelState(self.runner.model, self.losses.loss, self.losses.example_losses)
-        return find_logging(self.runner, self.losses, single, self.data.device, state) is not None
-
-    def _search(self, single: Any, limit: int) -> bool:
-        """Set ``size`` for the current clipper, and return whether that clipper supports the task."""
+    def _search(self, single: Any, limit: int) -> None:
         free = self._find_free_bytes()
         first = self._measure(single, 1)
         if first is None:
-            return False
+            return
         spare = free - self._count_state_bytes() - first
         if self.runner.any(spare < 0 and spare + self._find_swap_bytes() < 0):
-            if isinstance(self._clipper, VmapClipper):  # plain autograd may need less
-                self.size = 1
-                return False
             self._may_be_killed = self.data.device.type == "cpu" and first < math.inf  # no allocation has failed
             raise explain_machine_fault(MemoryError(f"{free / 1e6:.0f} MB are free"))
         spare -= min(self._count_optional_bytes(), spare / 2)
         share = _GPU_SHARE if self.data.device.type == "cuda" else _HOST_SHARE
-        size, is_supported = self._grow(single, limit, first, first + share * max(0, spare), free)
-        if limit > 1:
-            self.size = size if size < limit else None
-        return is_supported
+        if self.runner.is_sharded and self.losses.example_losses is not None:
+            size = self._grow(single, limit, first, first + share * max(0, spare), free)
+        else:  # the planner measures each shape's passes, so this only limits the examples that are loaded together
+            size = self._agree(1 + share * max(0, spare) / max(first - self._count_gradient_bytes(), first / 8), limit)
+        self.size = size if 1 < limit > size else None
 
-    def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> tuple[int, bool]:
-        """Return the largest size found whose pass stays within ``budget``, and False if a batch raised.
-
-        One example takes ``peak`` bytes.
-        """
+    def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> int:
+        """Return the largest size found whose pass stays within ``budget``. One example takes ``peak`` bytes."""
         size = 1
         per_example = 0.0
         largest_sample = self._estimate_largest_sample()
         while True:
             predicted = self._agree(size * budget / peak, limit)
             goal = min(limit, largest_sample)
-            if predicted >= goal and self._has_cached_encoder_on_host():
-                goal = min(goal, _SMALL_TRIAL)  # a full trial would take as long as the study's one pass of the encoder
             if size >= goal:
-                return max(size, predicted), True
+                return max(size, predicted)
             # The prediction is too low if much of the memory does not grow with the batch, as the gradient's does not.
             larger = min(max(predicted, math.ceil(1.5 * size)), goal)
             if self.runner.any(peak + per_example * (larger - size) > budget or peak * larger / size > free):
-                return max(size, predicted), True
+                return max(size, predicted)
             measured = self._measure(single, larger)
             if measured is None:
-                return max(size, predicted), False
+                return max(size, predicted)
             if measured == math.inf:
                 limit = larger // 2
             elif self.runner.any(measured > budget):
-                return size, True
+                return size
             else:
                 per_example = (measured - peak) / (larger - size)
                 size = larger
                 peak = measured
-
-    def _has_cached_encoder_on_host(self) -> bool:
-        return self.data.device.type == "cpu" and self.cache_bytes > 0 and can_cache(self.runner.model)
 
     def _measure(self, single: Any, size: int) -> float | None:
         """Return the peak bytes of a pass, infinity if it runs out of memory, or None if it fails otherwise."""
@@ -213,14 +170,8 @@ class BatchSearch:
 
     def _clip(self, single: Any, size: int) -> None:
         runner, losses, device = self.runner, self.losses, self.data.device
-        if isinstance(self._clipper, VmapClipper):
-            single = strip_metadata(single) if describe_shapes(single) is None else single
-            batch = stack([single] * size) if size > 1 else single
-            with open_group(size):
-                self._clipper(lambda: forward_apart(runner, losses, batch, [0] * size, device), size, ClipBound(1.0))
-        else:
-            batch = to_device(stack_copies([single] * size), device)
-            self._clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
+        batch = to_device(stack_copies([single] * size), device)
+        self._clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
 
     def _list_larger(self, single: Any) -> list[int]:
         """Return the indices of those of a few examples that are larger than ``single``, the largest first."""

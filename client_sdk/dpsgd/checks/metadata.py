@@ -11,15 +11,14 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from ...training.batch_types import has_subclass, map_batch, remove_subclass
-from ..vmap.group import UnreadText
 from .passes import Passes
-from .synthetic import Fill, synthesize
+from .synthetic import FILLS, UnreadText, synthesize
 
 _TOLERANCE = 1e-4  # relative; both passes run the same kernels
 
 
 def strip_metadata(single: Any) -> Any:
-    """Return a batch with plain tensors, and with strings, which ``vmap`` hides, in place of other values."""
+    """Return a batch with plain tensors, and with strings, which a trace hides, in place of other values."""
 
     def strip(leaf: Any) -> Any:
         return remove_subclass(leaf) if leaf is None or isinstance(leaf, Tensor | str | bool) else ""
@@ -27,15 +26,15 @@ def strip_metadata(single: Any) -> Any:
     return map_batch(strip, single)
 
 
-def ignores_metadata(passes: Passes, single: Any, fill: Fill) -> bool:
+def ignores_metadata(passes: Passes, single: Any) -> bool:
     """Return whether an example like ``single`` keeps its gradient without metadata, and no attribute is read."""
     reads: list[str] = []
-    load = partial(synthesize, single, fill, 0)
-    full = passes.run(lambda: watch_subclasses(single, load(), reads), exact=True).sketch
-    plain = passes.run(lambda: strip_metadata(load()), exact=True).sketch
-    if reads or full is None or plain is None:
-        return False
-    return bool((full - plain).norm() <= _TOLERANCE * full.norm())
+    for load in (partial(synthesize, single, fill, 0) for fill in FILLS):
+        plain = passes.run(lambda: strip_metadata(load()), exact=True).sketch  # noqa: B023
+        if plain is not None:
+            full = passes.run(lambda: watch_subclasses(single, load(), reads), exact=True).sketch  # noqa: B023
+            return not reads and full is not None and bool((full - plain).norm() <= _TOLERANCE * full.norm())
+    return False
 
 
 def watch_subclasses(single: Any, synthetic: Any, reads: list[str]) -> Any:

@@ -72,7 +72,7 @@ def open_probe(runner: Runner, data: Batches, losses: Losses, limit: int | None)
             restore()
 
 
-def randomize(parameters: Mapping[str, Tensor], device: torch.device) -> None:
+def randomize(parameters: Mapping[str, Tensor], device: torch.device, *, is_positive: bool = False) -> None:
     """Give the parameters seeded random values of a usual size."""
     for number, (name, parameter) in enumerate(parameters.items()):
         seed_torch(number, device)  # shards differ in size, but replicas must get equal values
@@ -80,6 +80,8 @@ def randomize(parameters: Mapping[str, Tensor], device: torch.device) -> None:
             local_values(parameter).normal_(0, 0.5 / math.sqrt(max(1, parameter.shape[1:].numel())))
         else:
             local_values(parameter).normal_(0 if "bias" in name.rpartition(".")[2] else 1, 0.1)
+        if is_positive:
+            local_values(parameter).abs_()
 
 
 class Probe:
@@ -89,6 +91,7 @@ class Probe:
         state: the snapshot to which the model returns after each pass.
         writes_frozen: whether the forward pass may write frozen parameters, as far as ``find_written_state`` saw.
         is_usable: whether an example has a finite loss. The checks need one.
+        example: the first such example.
     """
 
     def __init__(self, runner: Runner, data: Batches, losses: Losses, limit: int | None) -> None:
@@ -100,6 +103,7 @@ class Probe:
         examples = [found[0] for found in loaded if not runner.any(not found)]
         self._examples = list(dropwhile(lambda one: runner.any(not math.isfinite(self._evaluate([one]))), examples))
         self.is_usable = bool(self._examples)
+        self.example = self._examples[0] if self._examples else None
         self.writes_frozen = False
 
     def find_written_state(self) -> list[str]:

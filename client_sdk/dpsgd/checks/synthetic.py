@@ -7,17 +7,17 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import PurePath
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ...training.batch_types import batch_leaves, batch_structure, describe_batch, has_subclass, map_batch
+from ...training.batch_types import batch_leaves, batch_structure, copy_leaf, describe_batch, has_subclass, map_batch
 from ...training.loading import Collate, collate_copies
 from ..loading.sampling import concatenate, group_by_shape
-from ..vmap.group import is_dense
+from ..loading.stacks import is_dense
 
 # No single distribution suits probabilities, flags, lengths, class indices and tokens, so the checks try each of these.
 Fill = Literal["unit", "binary", "ones", "wide"]
@@ -75,6 +75,29 @@ def stack_singles(singles: list[Any]) -> Any:
     """Concatenate batches of one. Several of them must hold only tensors with one row."""
     (group,) = group_by_shape(singles)
     return concatenate(group)
+
+
+def stack_copies(singles: list[Any]) -> Any:
+    """Concatenate batches of one into a new batch, which a pass may change."""
+    return map_batch(copy_leaf, stack_singles(singles))
+
+
+class UnreadText:
+    """Replaces a string of the batch, such as a file name. It calls ``refuse`` if the task reads it."""
+
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+        self._end_pass = refuse
+
+    def _refuse(self, *_arguments: Any) -> NoReturn:
+        self._end_pass("the model or the loss reads a string of the batch")
+
+    def __getattr__(self, name: str) -> Any:
+        getattr("", name)  # hasattr() must answer as for a string
+        self._refuse()
+
+    __class__ = str  # type: ignore[assignment]
+    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = __repr__ = __format__ = _refuse
+    __len__ = __iter__ = __getitem__ = __add__ = __radd__ = __int__ = __float__ = _refuse
 
 
 def can_synthesize(template: Any) -> bool:

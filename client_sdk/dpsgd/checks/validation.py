@@ -8,22 +8,27 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from torch import nn
 
 from ....core.memory import trim_heap
+from ....errors import CannotLearn
 from ...config.data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
 from ..gradients.model_state import has_statistics
-from ..loading.failures import log_locally
+from ..loading.failures import log_locally, log_path
+from ..loading.sampling import BATCHED, GRAPH, LOOP
 from ..loading.stacking import is_stacking
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper
 from ..runner import Runner
-from .path_trial import BATCHED, LOOP, VMAP, try_examples
+from .batch_trial import find_batchable
+from .passes import read_templates
 from .probe import Probe, hash_task, open_probe
+from .synthetic import describe_shapes
 
 log = logging.getLogger(__name__)
 
@@ -43,8 +48,8 @@ class ClippingPath:
         build: makes the clipper for a model.
         at_once: the largest number of examples in one forward pass; None for the default of ``DpSgd``.
         writes_frozen: whether the forward pass writes frozen parameters.
-        name: ``BATCHED``, ``VMAP`` or ``LOOP``, for the shape of the first examples.
-        reason: why the task takes this path.
+        name: ``GRAPH`` if each shape is tried, and else ``BATCHED`` or ``LOOP``.
+        reason: why a sharded model runs one example at a time.
     """
 
     build: Callable[[nn.Module], Clipper]
@@ -95,7 +100,7 @@ def choose_path(
 
 def _find_fastest_path(runner: Runner, data: Batches, losses: Losses, at_once: int | None, base: bytes) -> ClippingPath:
     model, digest = runner.model, None
-    if base:
+    if base or all(parameter.requires_grad for parameter in model.parameters()):
         digest = hash_task(model, data, (base, at_once, losses.example_losses is None, losses.weights.clips_by_class))
     if not runner.any(digest not in losses.verdicts):
         return _recall(runner, losses.verdicts[digest], at_once)
@@ -104,10 +109,8 @@ def _find_fastest_path(runner: Runner, data: Batches, losses: Losses, at_once: i
         path = _recall_or_choose(runner, probe, data, losses, at_once)
     if digest is not None:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
-    _log("dp_sgd_path_chosen", logging.INFO, path=path.name, reason=path.reason)
-    if path.name == LOOP and at_once != 1:
-        reason = f"DP-SGD runs one example at a time, which is slow, because {path.reason}"
-        _log("dp_sgd_slow_path", reason=reason, hint='see "Making DP-SGD faster" in the differential privacy guide')
+    if path.name != GRAPH:
+        log_path(path.name, path.reason)
     del probe
     trim_heap()  # the probe's copies would add to the peak of the first step
     return path
@@ -156,21 +159,30 @@ def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losse
 def _recall(runner: Runner, verdict: tuple[bool, str, str], at_once: int | None) -> ClippingPath:
     writes_frozen, name, reason = verdict
     if not runner.is_sharded:
-        return ClippingPath(runner.build_vmap_clipper, at_once, writes_frozen, name, reason)
-    build = runner.build_vmap_clipper if name == VMAP else runner.build_clipper
-    return ClippingPath(build, 1 if name == LOOP else at_once, writes_frozen, name, reason)
+        return ClippingPath(runner.build_graph_clipper, at_once, writes_frozen, name, reason)
+    return ClippingPath(runner.build_clipper, 1 if name == LOOP else at_once, writes_frozen, name, reason)
 
 
 def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
-    if probe.is_usable and runner.is_sharded:
-        probe.require_clippable()
-    if at_once == 1:
-        name, reason = LOOP, "examples_at_once or the free memory allows no more"
-    elif runner.is_sharded and not is_stacking(data.collate):
-        name, reason = LOOP, "the model is sharded, and the collate function may give examples different shapes"
-    else:
-        name, reason = try_examples(runner, losses, data, probe.state)
+    name, reason = GRAPH, ""
+    if runner.is_sharded:
+        if probe.is_usable:
+            probe.require_clippable()
+        reason = "" if at_once == 1 else _find_sharded_obstacle(runner, data, losses)
+        name = LOOP if reason or at_once == 1 else BATCHED
     return _recall(runner, (probe.writes_frozen, name, reason), at_once)
+
+
+def _find_sharded_obstacle(runner: Runner, data: Batches, losses: Losses) -> str:
+    if not is_stacking(data.collate):
+        return "the model is sharded, and the collate function may give examples different shapes"
+    if losses.example_losses is None:
+        return "the model is sharded, and the task has no example_losses"
+    with suppress(CannotLearn):
+        single = next(read_templates(data, runner.any)).single
+        if not runner.any(describe_shapes(single) is None):
+            return find_batchable(runner, losses, data, single)[1]
+    return "the batch holds values other than plain, dense tensors, strings and sizes"
 
 
 def _is_independent(model: nn.Module, loss: PerExampleLoss) -> bool:

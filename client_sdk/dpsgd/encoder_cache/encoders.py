@@ -6,7 +6,7 @@ import weakref
 from functools import partial
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from ....models.frozen_base import hash_tensors
 from ....models.modelfile import Model
@@ -24,9 +24,7 @@ class FrozenParts:
         base: The result of ``hash_base`` for these weights. Without it, they are hashed.
 
     Attributes:
-        tensors: The names of the frozen parameters and of the frozen modules' buffers, by ID.
-        buffers: The IDs of all buffers.
-        encoders: The modules that can be skipped in one piece, by name.
+        tensors: The IDs of the frozen parameters and of the frozen modules' other tensors.
         min_weights: A pass is cached only if it skips this many.
         digest: Identifies the frozen layers' weights and attributes, and the settings that the task's code can read.
 
@@ -38,34 +36,11 @@ class FrozenParts:
         self.model = model
         parts = find_frozen_parts(model)
         weights = {name: one for name, one in model.named_parameters() if not one.requires_grad}
-        own = {id(buffer) for part in parts for buffer in part.buffers()}
-        self._buffers = dict(model.named_buffers())  # keeps their IDs in use
-        self._frozen = weights | {name: buffer for name, buffer in self._buffers.items() if id(buffer) in own}
-        self._versions, self._buffers_digest = self.read_versions(), self._hash_buffers()
-        self.tensors = {id(tensor): name for name, tensor in self._frozen.items()}
-        self.buffers = set(map(id, self._buffers.values()))
-        encoders = _list_encoders(model)
-        self.encoders = {name: module for name, module in model.named_modules() if module in encoders}
+        self.tensors = set(map(id, [*weights.values(), *(one for part in parts for one in list_state(part))]))
         self.min_weights = max(MIN_WEIGHTS, _MIN_SHARE * count_weights(model))
         digests = [base] if base else [hash_batch(weight.cpu()) for weight in weights.values()]
         digests += [hash_module(part, parameters=False) for part in parts]
         self.digest = hash_batch([digests, describe_settings()])
-
-    def has_changed(self, *, is_restored: bool) -> bool:
-        """Return whether a frozen tensor has been written to.
-
-        ``is_restored`` says that the caller undoes each pass's writes, or fails. Only a buffer's new values then count.
-        """
-        if self.read_versions() == self._versions:
-            return False
-        return not is_restored or self._hash_buffers() != self._buffers_digest
-
-    def _hash_buffers(self) -> bytes:
-        return hash_batch([self._frozen[name].cpu() for name in self._buffers if name in self._frozen])
-
-    def read_versions(self) -> list[int]:
-        """Return numbers that change with each write to a frozen tensor."""
-        return [tensor._version for tensor in self._frozen.values() if not tensor.is_inference()]
 
 
 def can_cache(model: nn.Module) -> bool:
@@ -90,17 +65,10 @@ def _is_compiled(module: nn.Module) -> bool:
     return is_wrapper or module._compiled_call_impl is not None
 
 
-def _list_encoders(parent: nn.Module) -> list[nn.Module]:
-    """Return the outermost frozen modules that have several layers, none of which has a forward hook."""
-    encoders = []
-    for part in find_frozen_parts(parent):
-        layers = list(part.modules())[1:]
-        has_hooks = any(layer._forward_hooks or layer._forward_pre_hooks for layer in layers)
-        if has_hooks or "forward" in vars(part) or isinstance(part, nn.ModuleList | nn.ModuleDict):
-            encoders += _list_encoders(part)
-        elif layers:
-            encoders.append(part)
-    return encoders
+def list_state(model: nn.Module) -> list[Tensor]:
+    """Return the buffers of a model, and its layers' other tensors that are not parameters."""
+    attributes = (value for layer in model.modules() for value in vars(layer).values())
+    return [*model.buffers(), *(value for value in attributes if type(value) is Tensor)]
 
 
 def find_frozen_parts(module: nn.Module) -> list[nn.Module]:

@@ -24,6 +24,14 @@ _KERNEL_KEYS = torch._C._dispatch_keyset_full_after(torch._C.DispatchKey.Python)
 _ALONG_DIMENSION = frozenset(
     {"gather", "scatter", "scatter_add", "scatter_reduce", "index_select", "index_add", "index_copy", "index_reduce"}
 )
+RESTRICTED = _ALONG_DIMENSION | frozenset(
+    """
+    embedding embedding_renorm embedding_bag embedding_bag_forward_only nll_loss_forward nll_loss2d_forward
+    nll_loss_backward nll_loss2d_backward multi_margin_loss multilabel_margin_loss_forward index_fill index index_put
+    index_put_impl take put max_unpool2d max_unpool3d masked_scatter binary_cross_entropy bernoulli multinomial
+    assert_async div floor_divide remainder fmod
+    """.split()  # noqa: SIM905
+)
 
 
 class OutOfRange(IndexError):
@@ -56,7 +64,7 @@ class BoundsCheck(TorchDispatchMode):
             return valid
 
         given, args = args, list(args)
-        for place, valid in _list_valid_arguments(name, given):
+        for place, valid in list_valid_arguments(name, given, kwargs or {}):
             if isinstance(valid, list):
                 args[place] = list(map(substitute, given[place], valid))
             else:
@@ -86,16 +94,17 @@ def _find_composite_kernel(func: Any, tensors: Sequence[Tensor]) -> Callable[...
     return partial(func.redispatch, reduce(operator.or_, map(torch._C._dispatch_keys, tensors)) & _KERNEL_KEYS)
 
 
-def _list_valid_arguments(name: str, args: Sequence[Any]) -> Iterator[tuple[int, Any]]:
+def list_valid_arguments(name: str, args: Sequence[Any], kwargs: Any) -> Iterator[tuple[int, Any]]:
     """Yield the places of an operation's restricted arguments, each with a copy that is equal if they are valid."""
     if name in ("embedding", "embedding_renorm"):
         yield 1, _clamp(args[1], len(args[0]))
     elif name in ("embedding_bag", "embedding_bag_forward_only"):
         yield 1, _clamp(args[1], len(args[0]))
         yield 2, _clamp(args[2], len(args[1]) + 1).cummax(0).values
-    elif name in ("nll_loss_forward", "nll_loss2d_forward"):
-        scores, targets, _, _, ignored = args
-        yield 1, targets.where(targets == ignored, _clamp(targets, scores.shape[min(1, scores.dim() - 1)]))
+    elif name.startswith("nll_loss") and name in RESTRICTED:
+        first = int("backward" in name)
+        scores, targets, _, _, ignored = args[first : first + 5]
+        yield first + 1, targets.where(targets == ignored, _clamp(targets, scores.shape[min(1, scores.dim() - 1)]))
     elif name in ("multi_margin_loss", "multilabel_margin_loss_forward"):
         yield 1, _clamp(args[1], math.prod(args[0].shape[-1:]), 0 if name == "multi_margin_loss" else -1)
     elif name in _ALONG_DIMENSION or name == "index_fill":
@@ -116,8 +125,17 @@ def _list_valid_arguments(name: str, args: Sequence[Any]) -> Iterator[tuple[int,
     elif name == "multinomial":
         weights = args[0].nan_to_num(1.0, 1.0).clamp(min=0)
         yield 0, weights.where(weights.sum(-1, keepdim=True) > 0, 1)
+    elif name in ("div", "floor_divide", "remainder", "fmod") and _divides_integers(name, args, kwargs):
+        yield 1, args[1].masked_fill(args[1] == 0, 1)
     elif name == "assert_async":
         yield 0, args[0].masked_fill(args[0] == 0, 1)
+
+
+def _divides_integers(name: str, args: Sequence[Any], kwargs: Any) -> bool:
+    if not isinstance(args[1], Tensor) or (name == "div" and not kwargs.get("rounding_mode")):
+        return False
+    dtype = torch.result_type(args[0], args[1])
+    return not (dtype.is_floating_point or dtype.is_complex)
 
 
 def _clamp_indices(indices: Sequence[Tensor | None], sizes: list[int]) -> Iterator[Tensor | None]:

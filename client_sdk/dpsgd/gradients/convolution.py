@@ -17,11 +17,14 @@ from torch.nn import functional
 from .per_sample_gradients import (
     NORM_FLOOR,
     DenseGradient,
+    LinearGradient,
     PerSampleGradient,
     compute_gram_norms,
+    factor_linear,
     keep_rows,
     multiply_batched,
     squared_norm_bound,
+    upcast_half,
 )
 
 # Patch values in memory at a time: few enough for a CPU's cache, and enough to occupy a GPU.
@@ -100,6 +103,34 @@ def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerS
     gradient = ConvGradient(layer, input_B, grad_B)
     small = layer.shape.numel() <= input_B[0].numel() + grad_B[0].numel()
     return DenseGradient(gradient.materialise()) if small else gradient
+
+
+def factor_kernel(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerSampleGradient:
+    """Return per-sample kernel gradients as factors. A GPU unfolds the patches only once."""
+    if input_B.is_cpu or layer.groups > 1:
+        return ConvGradient(layer, upcast_half(input_B), upcast_half(grad_B))
+    gradient = factor_linear(_unfold(layer, _pad(layer, input_B))[:, 0].mT, grad_B.flatten(2).mT)
+    return _PatchGradient(gradient, layer.shape)
+
+
+@dataclass(frozen=True, slots=True)
+class _PatchGradient:
+    """A kernel's gradients as those of a linear layer on its patches."""
+
+    patches: LinearGradient
+    shape: torch.Size
+
+    def materialise(self) -> Tensor:
+        return self.patches.materialise().view(-1, *self.shape)
+
+    def squared_norms(self) -> Tensor:
+        return self.patches.squared_norms()
+
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
+        return self.patches.weighted_sum(factors_B).reshape(self.shape)
+
+    def select(self, kept_B: Tensor) -> _PatchGradient:
+        return replace(self, patches=self.patches.select(kept_B))
 
 
 def _squared_norms(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:

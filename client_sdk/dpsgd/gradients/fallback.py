@@ -2,7 +2,7 @@
 
 Autograd then returns one gradient per view. A broadcasting operation takes the views as rows of an expanded tensor and
 still runs once. Any other operation runs once per example, while the rest of the model stays batched. That is
-slower than ``vmap``, and serves the tasks with ``example_losses`` that cannot use it.
+slower than a graph, and serves the tasks with ``example_losses`` that cannot be traced.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
-from functools import cache
+from functools import cache, partial
 from typing import Any, Protocol
 
 import torch
@@ -20,6 +20,10 @@ from torch import Tensor
 # their upper bound, or at the square root of this fraction if they are computed from Gram matrices.
 NORM_FLOOR = 2.0**-12
 
+LOSS = "a record's loss"  # an entry among the gradients; the spaces set it apart from parameter names
+
+_HALF = (torch.float16, torch.bfloat16)
+_TRUNCATION = 2.0**-27  # the most that a tensor core's float32 sum loses per term, relative to the sum of magnitudes
 _NEGLIGIBLE = 1e-20  # a squared norm far below that of the smallest clip norm
 _NARROW = 16  # a product with fewer columns, as for LoRA's B, is faster to compute transposed
 
@@ -84,20 +88,23 @@ class ZeroGradient:
 
 @dataclass(frozen=True, slots=True)
 class LinearGradient:
-    """Per-sample gradients of a linear weight: outer products of backprops and activations, summed over positions."""
+    """Per-sample gradients of a linear weight: outer products of backprops and activations, summed over positions.
+
+    The factors may be in bfloat16. Their products are exact in float32, in which tensor cores add them up.
+    """
 
     input_BTI: Tensor
     grad_BTO: Tensor
 
     def materialise(self) -> Tensor:
         if self.input_BTI.shape[2] < min(_NARROW, self.grad_BTO.shape[2]):
-            return multiply_batched(self.input_BTI.mT, self.grad_BTO).mT.contiguous()
-        return multiply_batched(self.grad_BTO.mT, self.input_BTI)
+            return multiply_wide(self.input_BTI.mT, self.grad_BTO).mT.contiguous()
+        return multiply_wide(self.grad_BTO.mT, self.input_BTI)
 
     def squared_norms(self) -> Tensor:
         positions, inputs, outputs = *self.input_BTI.shape[1:], self.grad_BTO.shape[2]
         if positions == 1:
-            grads_B, inputs_B = self.grad_BTO.square().sum((1, 2)), self.input_BTI.square().sum((1, 2))
+            grads_B, inputs_B = (upcast_half(one).square().sum((1, 2)) for one in (self.grad_BTO, self.input_BTI))
             return grads_B * inputs_B + bound_underflow(grads_B, inputs_B, inputs + outputs)
         if positions * positions < inputs * outputs:
             return compute_gram_norms(self.grad_BTO[:, None], self.input_BTI[:, None])
@@ -108,8 +115,17 @@ class LinearGradient:
         return squared_norm_bound(self.grad_BTO, self.input_BTI)
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
-        grad = (self.grad_BTO * factors_B[:, None, None]).flatten(0, 1)
-        return grad.T @ self.input_BTI.flatten(0, 1)
+        grad_BTO, input_BTI, factors_B11 = self.grad_BTO, self.input_BTI, factors_B[:, None, None]
+        if grad_BTO.dtype not in _HALF:
+            return (grad_BTO * factors_B11).flatten(0, 1).T @ input_BTI.flatten(0, 1)
+        if input_BTI.shape[2] < grad_BTO.shape[2]:
+            return LinearGradient(grad_BTO, input_BTI).weighted_sum(factors_B).T
+        # Rounding a scaled factor would undo a cancellation that the norm has counted on, so its error is summed too.
+        rounded = torch.mul(grad_BTO, factors_B11, out=grad_BTO.new_empty(grad_BTO.shape))
+        error = torch.addcmul(rounded, grad_BTO, factors_B11, value=-1, out=torch.empty_like(rounded))
+        rows_NI = input_BTI.flatten(0, 1)
+        first, second = (multiply_wide(one.flatten(0, 1).T, rows_NI) for one in (rounded, error))
+        return first.sub_(second)
 
     def select(self, kept_B: Tensor) -> LinearGradient:
         return LinearGradient(keep_rows(self.input_BTI, kept_B), keep_rows(self.grad_BTO, kept_B))
@@ -174,11 +190,13 @@ class TiedGradient:
 
     def squared_norms(self) -> Tensor:
         ids_BT = self.rows.ids_BT
-        products_BTS = multiply_batched(self.rows.grad_BTO, self.outer.input_BTI.mT)
+        products_BTS = multiply_batched(self.rows.grad_BTO, upcast_half(self.outer.input_BTI).mT)
         looked_up_BTS = self.outer.grad_BTO.mT.gather(
             1, ids_BT.clamp_min(0)[..., None].expand(-1, -1, self.outer.grad_BTO.shape[1])
         ).masked_fill((ids_BT < 0)[..., None], 0)
-        both_B = self.rows.squared_norms() + self.outer.squared_norms() + 2 * inner(products_BTS, looked_up_BTS)
+        both_B = (
+            self.rows.squared_norms() + self.outer.squared_norms() + 2 * inner(products_BTS, upcast_half(looked_up_BTS))
+        )
         return both_B.maximum(NORM_FLOOR * (self.rows.squared_norm_bound() + self.outer.squared_norm_bound()))
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
@@ -197,6 +215,35 @@ def linear_gradient(input_BTI: Tensor, grad_BTO: Tensor) -> PerSampleGradient:
     gradient = LinearGradient(input_BTI.to(dtype), grad_BTO.to(dtype))
     positions, inputs, outputs = *input_BTI.shape[1:], grad_BTO.shape[2]
     return DenseGradient(gradient.materialise()) if inputs * outputs <= positions * (inputs + outputs) else gradient
+
+
+def factor_linear(input_BTI: Tensor, grad_BTO: Tensor) -> LinearGradient:
+    """Return the factors of a linear weight's gradients, which keep their dtype if tensor cores can multiply them."""
+    if input_BTI.dtype == grad_BTO.dtype == torch.bfloat16 and has_wide_products(input_BTI.device):
+        return LinearGradient(input_BTI, grad_BTO)
+    return LinearGradient(upcast_half(input_BTI), upcast_half(grad_BTO))
+
+
+def upcast_half(values: Tensor) -> Tensor:
+    """Convert float16 and bfloat16 to float32, and leave other dtypes unchanged."""
+    return values.float() if values.dtype in _HALF else values
+
+
+@cache
+def has_wide_products(device: torch.device) -> bool:
+    """Return whether the device multiplies bfloat16 matrices into a float32 result. That needs PyTorch 2.8."""
+    has_operator = "dtype" in torch.ops.aten.bmm.overloads() and device.type == "cuda" and bool(torch.version.cuda)
+    return has_operator and torch.cuda.get_device_capability(device)[0] >= 8
+
+
+def multiply_wide(left: Tensor, right: Tensor) -> Tensor:
+    """Return ``left @ right`` in at least float32. The operands have the same leading dimensions."""
+    if left.dtype not in _HALF or left.shape[-1] == 1 or not has_wide_products(left.device):
+        return multiply_batched(upcast_half(left), upcast_half(right))
+    if left.dim() == 2:
+        return torch.mm(left, right, torch.float32)
+    products = torch.bmm(left.flatten(0, -3), right.flatten(0, -3), torch.float32)
+    return products.view(*left.shape[:-1], -1)
 
 
 def list_factors(gradient: Any) -> list[Tensor]:
@@ -244,12 +291,15 @@ def sum_gradients(uses: Sequence[PerSampleGradient]) -> PerSampleGradient:
 
 
 def _concatenate(uses: Sequence[LinearGradient]) -> LinearGradient:
+    if len(uses) == 1:
+        return uses[0]
     return LinearGradient(torch.cat([use.input_BTI for use in uses], 1), torch.cat([use.grad_BTO for use in uses], 1))
 
 
 def squared_norm_bound(grads: Tensor, inputs: Tensor) -> Tensor:
     """Return the Cauchy-Schwarz bound Σ|g|² Σ|x|² for backprops [..., T, O] and activations [..., T, I]."""
-    norms: Tensor = torch.linalg.vector_norm(grads, dim=(-2, -1)) * torch.linalg.vector_norm(inputs, dim=(-2, -1))
+    norm = partial(torch.linalg.vector_norm, dim=(-2, -1), dtype=torch.promote_types(grads.dtype, torch.float32))
+    norms: Tensor = norm(grads) * norm(inputs)
     return norms.square()
 
 
@@ -262,10 +312,13 @@ def multiply_batched(left: Tensor, right: Tensor) -> Tensor:
 
 def compute_gram_norms(grad_BGTO: Tensor, input_BGTI: Tensor) -> Tensor:
     """Return the squared norms of a weight with G groups from Gram matrices, with margins for rounding, [B]."""
-    grams = multiply_batched(grad_BGTO, grad_BGTO.mT), multiply_batched(input_BGTI, input_BGTI.mT)
+    grams = multiply_wide(grad_BGTO, grad_BGTO.mT), multiply_wide(input_BGTI, input_BGTI.mT)
     grads_BG, inputs_BG = (gram.diagonal(dim1=2, dim2=3).sum(2) for gram in grams)
     lost_BG = bound_underflow(grads_BG, inputs_BG, grad_BGTO.shape[2:].numel() + input_BGTI.shape[2:].numel())
-    return inner(*grams).maximum(NORM_FLOOR * (grads_BG * inputs_BG).sum(1)) + lost_BG.sum(1)
+    bound_BG = grads_BG * inputs_BG
+    if grad_BGTO.dtype in _HALF:
+        lost_BG.add_(bound_BG, alpha=_TRUNCATION * (grad_BGTO.shape[3] + input_BGTI.shape[3]))
+    return inner(*grams).maximum(NORM_FLOOR * bound_BG.sum(1)) + lost_BG.sum(1)
 
 
 def bound_underflow(squared_grads: Tensor, squared_inputs: Tensor, num_values: int) -> Tensor:

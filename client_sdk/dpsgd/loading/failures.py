@@ -10,10 +10,11 @@ from contextvars import ContextVar
 from functools import cache
 
 from ....core.logs import log_event
-from .sampling import MicroBatch
+from .sampling import LOOP, MicroBatch
 
 log = logging.getLogger(__name__)
 
+SLOW_HINT = 'see "Making DP-SGD faster" in docs/guides/models.md'
 MAX_LOGGED = 10  # examples per round
 
 _collected: ContextVar[dict[int, Exception] | None] = ContextVar("foedus_dp_sgd_failures", default=None)
@@ -56,6 +57,14 @@ def log_locally(
         _log_once(logger, level, "DP-SGD: " + "; ".join(fields.values()))
 
 
+def log_path(path: str, reason: str) -> None:
+    """Tell the site which path some examples take. The server learns nothing of it."""
+    log_locally(log, "dp_sgd_path_chosen", logging.INFO, path=path, reason=reason)
+    if path == LOOP and reason:
+        reason = f"DP-SGD runs one example at a time, which is slow, because {reason}"
+        log_locally(log, "dp_sgd_slow_path", reason=reason, hint=SLOW_HINT)
+
+
 @cache
 def _log_once(logger: logging.Logger, level: int, message: str) -> None:
     logger.log(level, message)
@@ -65,20 +74,21 @@ class FailureLog:
     """Logs the first few examples that raise in a round. Nothing about them leaves the site."""
 
     def __init__(self) -> None:
-        self._logged: set[int] = set()
+        self.skipped: set[int] = set()
 
     def add(self, part: MicroBatch, error: Exception | None = None) -> None:
         """Log the single example of ``part``, which raised ``error`` or could not be loaded."""
         (index,), collected = part.members, _collected.get()
         if collected is not None:
             collected[index] = error or LoadError(part.error)
-        if index not in self._logged and len(self._logged) < MAX_LOGGED:
-            self._logged.add(index)
+        is_new = index not in self.skipped
+        self.skipped.add(index)
+        if is_new and len(self.skipped) <= MAX_LOGGED:
             cause = part.error or f"{type(error).__name__}: {error}"
             log_locally(
                 log,
                 "dp_sgd_example_skipped",
-                error=error if len(self._logged) == 1 else None,  # one traceback is enough
+                error=error if len(self.skipped) == 1 else None,  # one traceback is enough
                 detail=f"the training example at index {index} counts as zero, because it raised {cause}",
                 hint="'foedus site doctor' and 'foedus task check' count such examples",
             )

@@ -30,10 +30,12 @@ from ...training.loading import CPU, Load
 from ...training.rng import read_python_generators, seed_everything, seed_torch
 from ...training.schedule import Indices
 from ...training.trainer import Batches
-from ..vmap.group import is_dense
-from ..vmap.stacks import list_stackable, stack
 from .outline import Outline, read_outline
 from .stacking import gather_batch, gather_examples, is_stacking, stack_examples
+from .stacks import is_dense, list_stackable, stack
+
+GRAPH, BATCHED, LOOP = "graph", "batched", "one example at a time"  # the paths that a micro-batch can take
+_MOST_HASHED = 2048  # values of a tensor, roughly
 
 
 def split_batch(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
@@ -49,7 +51,7 @@ class MicroBatch:
 
     If ``error`` is set, it describes what a single example raised when it was loaded, and there is no batch.
 
-    A micro-batch for ``vmap`` has the ``seeds`` of all its examples. If there are several, it stacks their batches.
+    A *stacked* micro-batch has the ``seeds`` of all its examples. If there are several, it stacks their batches.
     If they have an ``outline``, they all had it before they were collated.
 
     With ``slots``, the batch has ``num_slots`` rows, and only these hold the examples.
@@ -74,7 +76,7 @@ def micro_batches(
     seed: int,
     *,
     secret_seeds: bool = False,
-    vmap: bool = False,
+    stacked: bool = False,
     outlines: bool = False,
 ) -> Iterator[MicroBatch]:
     """Yield the examples in batches of equal shape, on the host. This reseeds the process's generators.
@@ -89,11 +91,11 @@ def micro_batches(
         seed: a public number that differs from step to step.
         secret_seeds: use secret seeds for single examples too. A task that may be batched needs this: whether it is
             batched can depend on the data, and must not change the distribution of its dropout masks.
-        vmap: yield micro-batches for ``vmap``.
+        stacked: yield stacked micro-batches.
         outlines: keep examples of different outlines apart, so that they can be padded.
     """
     host = replace(data, device=CPU, batched_reads="never")  # __getitems__ may mix examples
-    loader = _Loader(host, data.device, secret, seed, secret_seeds or (limit > 1 and not vmap), vmap, outlines)
+    loader = _Loader(host, data.device, secret, seed, secret_seeds or (limit > 1 and not stacked), stacked, outlines)
     for part in split_batch(indices, limit):
         yield from loader.load(part)
 
@@ -107,7 +109,7 @@ class _Loader:
     secret: bytes
     seed: int
     secret_seeds: bool
-    vmap: bool
+    stacked: bool
     outlines: bool
 
     def load(self, part: Indices) -> Iterator[MicroBatch]:
@@ -123,10 +125,10 @@ class _Loader:
             if examples is None:
                 examples = self._call_seeded(partial(read_example, host.examples), members)
             batch = stack_examples(host, examples)
-            if batch is None or (self.vmap and not all(map(is_dense, batch_leaves(batch)))):
+            if batch is None or (self.stacked and not all(map(is_dense, batch_leaves(batch)))):
                 singles = [one if isinstance(one, Exception) else _attempt(host.collate, [one]) for one in examples]
                 return self._group(members, singles)
-        if self.vmap:
+        if self.stacked:
             batch = map_batch(lambda leaf: leaf[:, None], batch)
         return iter([self._describe(batch, members)])
 
@@ -152,8 +154,8 @@ class _Loader:
             else:
                 singles.append(single)
                 indices.append(index)
-        for places in list_stackable(singles, None if self.vmap else describe_row):
-            join = stack if self.vmap and len(places) > 1 else concatenate
+        for places in list_stackable(singles, None if self.stacked else describe_row):
+            join = stack if self.stacked and len(places) > 1 else concatenate
             group = [singles[place] for place in places]
             yield self._describe(to_device(join(group), CPU), [indices[place] for place in places], group)
 
@@ -180,12 +182,12 @@ class _Loader:
 
     def _describe(self, batch: Any, members: list[int], singles: Sequence[Any] = ()) -> MicroBatch:
         if self.secret_seeds:
-            seeds = [self._derive("model", index) for index in (members if self.vmap else members[:1])]
+            seeds = [self._derive("model", index) for index in (members if self.stacked else members[:1])]
         elif all(map(is_dense, batch_leaves(batch))):
             seeds = _hash_contents(batch, len(members), self.seed)
         else:
             seeds = [_hash_contents(single, 1, self.seed)[0] for single in singles]
-        return MicroBatch(batch, len(members), seeds[0], members, seeds=seeds if self.vmap else ())
+        return MicroBatch(batch, len(members), seeds[0], members, seeds=seeds if self.stacked else ())
 
     def _derive(self, purpose: str, index: int, size: int = 32) -> int:
         label = f"foedus/dp-sgd/{purpose}/{self.seed}/{index}".encode()
@@ -239,6 +241,8 @@ def _hash_contents(batch: Any, size: int, seed: int) -> list[int]:
     columns = [np.zeros((size, 8), np.uint8)]
     for leaf in batch_leaves(batch if batch_structure(batch) else [batch, getattr(batch, "__dict__", None)]):
         with suppress(TypeError, RuntimeError):  # numpy lacks some dtypes
+            if isinstance(leaf, Tensor) and leaf.numel() > size * _MOST_HASHED:
+                leaf = leaf.reshape(size, -1)[:, :: leaf.numel() // (size * _MOST_HASHED) | 1]
             columns.append(np.frombuffer(_to_bytes(leaf), np.uint8).reshape(size, -1))
     octets = np.hstack(columns)
     words = np.ascontiguousarray(octets[:, octets.shape[1] % 8 :]).view(np.uint64)

@@ -24,7 +24,6 @@ from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.fallback import is_checkpointed
 from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient
 from ..loading.failures import log_locally
-from ..vmap.group import ExampleGroup, get_group
 from .losses import UnsupportedLoss
 from .weight_rules import WeightRules, get_weight_rules
 
@@ -90,12 +89,6 @@ class _Targets:
     def note_use(self, grad: Tensor) -> None:
         grad = _to_plain(grad).detach().to(self.weights.dtype)
         self.coefficients = grad[(..., *[None] * (self.weights.dim() - grad.dim()))] / self.num_averaged
-
-    def unwrap(self, group: ExampleGroup) -> _Targets:
-        """Return the targets of a call under ``vmap``, with one row per example."""
-        values = (self.weights, self.lightest, self.heaviest, self.counted, self.divisor, self.num_averaged)
-        tensors = (value.expand(self.weights.shape) for value in values if isinstance(value, Tensor))
-        return _Targets(*map(group.unwrap, tensors))
 
     def summarise(self, size: int) -> Tensor:
         """Return the squared norms of each example's weights, of a reference and of weights of 1, [3, B].
@@ -173,11 +166,6 @@ class ClassWeights(TorchFunctionMode):
         return loss
 
     def _watch(self, loss: Tensor, targets: _Targets) -> Tensor:
-        group = get_group()
-        if group is not None and group.is_mapping:
-            targets = targets.unwrap(group)
-            with group.suspend():
-                return group.wrap(self._watch(group.unwrap(loss).clone(), targets))
         loss.register_hook(targets.note_use)  # type: ignore[no-untyped-call]
         self._calls.append(targets)
         return loss

@@ -17,7 +17,7 @@ from torch.overrides import TorchFunctionMode
 from ...training.batch_types import has_subclass
 from ...training.trainer import Loss
 from ..gradients.provenance import force_eager
-from ..vmap.group import get_group, is_batched
+from ..tracing.recording import get_recorder
 
 _DIVISIONS = {"div", "div_", "divide", "true_divide", "__truediv__"}
 _SUMS = {"add", "add_", "sub", "sub_", "__rsub__", "neg", "sum", "mean", "stack", "cat"}
@@ -42,7 +42,6 @@ class _EmptyMeans(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._group = get_group()
         self._remainders: dict[int, tuple[Tensor, Tensor]] = {}  # the first tensor keeps its ID in use
 
     def find_remainder(self, value: Any) -> Any:
@@ -55,15 +54,13 @@ class _EmptyMeans(TorchFunctionMode):
         name = getattr(func, "__name__", "")
         if not args or "out" in kwargs or (name not in _LINEAR and "reduction" not in kwargs):
             return func(*args, **kwargs)
-        if self._group is not None and not self._group.is_mapping:
-            return func(*args, **kwargs)
         operands = args
         if name == "div_" and _is_term(args[0]):
             operands = (args[0].clone(), *args[1:])
         remainder = None
         if name in _LINEAR and self._remainders:
             remainder = self._follow(func, args, kwargs)
-        if name in _DIVISIONS and (self._group is not None or has_subclass(args[0])):
+        if name in _DIVISIONS and (get_recorder() is not None or has_subclass(args[0])):
             args = _mask_numerator(name, args, kwargs)
         result = func(*args, **kwargs)
         with torch._C.DisableTorchFunction():
@@ -73,7 +70,7 @@ class _EmptyMeans(TorchFunctionMode):
         if is_empty is not None:
             with torch.no_grad():
                 remainder = (result if remainder is None else remainder).masked_fill(is_empty, 0)
-            if name in _DIVISIONS and result.grad_fn is not None and result._base is None:
+            if name in _DIVISIONS and result.grad_fn is not None and result._base is None and not get_recorder():
                 result.grad_fn.register_hook(lambda grads, _: _mask_gradient(grads, is_empty))
         if remainder is not None:
             self._remainders[id(result)] = result, remainder
@@ -112,7 +109,7 @@ def _find_empty(name: str, args: Any, kwargs: Mapping[str, Any]) -> Tensor | Non
 
 
 def _mask_numerator(name: str, args: Any, kwargs: Mapping[str, Any]) -> Any:
-    """Keep the gradient of 0 / 0 from its numerator where a hook cannot: under ``vmap``, and for a subclass."""
+    """Keep the gradient of 0 / 0 from its numerator without a hook: in a trace, and for a subclass."""
     is_empty = _find_empty(name, args, kwargs)
     if is_empty is None or not args[0].requires_grad:
         return args
@@ -129,7 +126,7 @@ def _is_term(value: Any) -> bool:
 
 
 def _may_be_nan(term: Tensor) -> bool:
-    if not term.is_cpu or term.numel() != 1 or (get_group() is not None and is_batched(term)):
+    if not term.is_cpu or term.numel() != 1 or get_recorder() is not None:
         return True
     try:
         return math.isnan(term.reshape(1).tolist()[0])  # unlike item(), trace_value_reads does not see this

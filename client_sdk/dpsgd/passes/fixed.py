@@ -1,11 +1,11 @@
 """Fill passes of a fixed size from a stack of examples, and divide those that fail.
 
-An empty slot holds a copy of an example of its pass, which takes the same branches and does not count.
+An empty slot holds a copy of an example of its pass, which does not count.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,52 +16,26 @@ from torch import Tensor
 from ....core.memory import is_out_of_memory
 from ...training.batch_types import map_batch
 from ...training.schedule import Indices
-from ..checks.path_trial import LOOP, VMAP
-from ..checks.synthetic import FILLS, Fill
-from ..loading.sampling import MicroBatch
-from ..vmap.group import DivergenceError, UnbatchableError
+from ..graph.example_graph import Courses, ExampleGraph
+from ..loading.sampling import LOOP, MicroBatch
 from .slots import Draws, assign_slots
 
 
-class ReplayError(Exception):
-    """A recorded pass does not suit these examples, or the task's code has changed."""
-
-
-class UncheckedCourseError(Exception):
-    """Examples outside their own slots have taken a course that the check of the slots has not covered."""
-
-
 @dataclass(frozen=True, slots=True)
-class SlotClasses:
-    """The class of each slot, and the courses through the task's code for which the classes hold."""
-
-    classes: Indices
-    courses: Collection[Hashable] = ()
-
-
-@dataclass(slots=True)
 class PassPlan:
-    """How the examples of one shape run. The first two attributes decide their rounding; the others only save time.
+    """How the examples of one shape run, which decides their rounding.
 
     Attributes:
-        path: ``VMAP``, ``BATCHED`` or ``LOOP``.
+        path: ``GRAPH``, ``BATCHED`` or ``LOOP``.
         size: The number of slots in each pass.
-        single: A synthetic batch of one with this shape.
-        fill: Its kind of values.
-        may_replay: Whether the calls cost enough for a recorded pass to be faster.
-        checked: The slots that round alike, once that is known.
-        num_surplus: The passes that this knowledge would have saved so far.
-        replay: The state of ``passes.replay``.
+        courses: The graphs of the shape.
+        reason: Why the examples do not run through a graph.
     """
 
     path: str = LOOP
     size: int = 1
-    single: Any = None
-    fill: Fill = FILLS[0]
-    may_replay: bool = False
-    checked: SlotClasses | None = None
-    num_surplus: int = 0
-    replay: Any = None
+    courses: Courses | None = None
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,58 +57,67 @@ def _copy(tensor: Tensor) -> Tensor:
     return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FixedPass(MicroBatch):
-    """A micro-batch with a row for every slot.
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The passes that some examples take next.
 
     Attributes:
-        plan: The plan of its shape.
-        stack: Holds its examples, and stays unchanged if the pass writes to its input.
-        rows: Their places in the stack.
-        courses: Those that the pass may take. None allows any, because every example is in its own slot.
-        may_replay: False for the examples of a pass that has failed.
+        plan: That of their shape.
+        stack: Holds them, and stays unchanged if a pass writes to its input.
+        graph: The graph to try, or None for a batched pass.
+        num_known: The number of its first outcomes that they are known to have.
     """
 
     plan: PassPlan
     stack: Stack
+    graph: ExampleGraph | None = None
+    num_known: int = 0
+
+    def fill(self, rows: Indices, size: int) -> Iterator[FixedPass]:
+        """Yield passes of ``size`` slots for some rows of the stack."""
+        classes = self.graph.compile(size).classes if self.graph else None
+        for chosen, slots in assign_slots(self.stack.draws[rows], np.arange(size) if classes is None else classes):
+            yield self.fill_slots(rows[chosen], slots, size)
+
+    def fill_slots(self, rows: Indices, slots: Indices, size: int) -> FixedPass:
+        """Return the pass that has the given rows of the stack in the given slots."""
+        stack, sources = self.stack, np.full(size, rows[0])
+        sources[slots] = rows
+        sources_B = torch.from_numpy(sources)
+
+        def gather(leaf: Any) -> Any:
+            if not isinstance(leaf, Tensor):
+                return leaf
+            values_B = leaf.index_select(0, sources_B.to(leaf.device, non_blocking=True))
+            values_B = values_B.flatten().view(size, *leaf.shape[1:])
+            return values_B if self.graph else values_B[:, 0]
+
+        return FixedPass(
+            batch=map_batch(gather, stack.batch),
+            size=len(rows),
+            seed=stack.seeds[rows[0]],
+            members=[stack.members[row] for row in rows.tolist()],
+            seeds=[stack.seeds[row] for row in sources.tolist()] if self.graph else (),
+            slots=slots,
+            num_slots=size,
+            route=self,
+            rows=rows,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FixedPass(MicroBatch):
+    """A micro-batch with a row for every slot. ``rows`` are the places of its examples in the route's stack."""
+
+    route: Route
     rows: Indices
     slots: Indices
-    courses: Collection[Hashable] | None = None
-    may_replay: bool = True
 
-    def require_checked(self, course: Hashable) -> None:
-        """Raise UncheckedCourseError if an example may have been rounded differently than in its own slot."""
-        if self.courses is not None and course not in self.courses:
-            raise UncheckedCourseError
-
-
-def fill_pass(plan: PassPlan, stack: Stack, rows: Indices, slots: Indices, size: int) -> FixedPass:
-    """Return the pass that has the given rows of a stack in the given slots."""
-    sources = np.full(size, rows[0])
-    sources[slots] = rows
-    sources_B = torch.from_numpy(sources)
-
-    def gather(leaf: Any) -> Any:
-        if not isinstance(leaf, Tensor):
-            return leaf
-        values_B = leaf.index_select(0, sources_B.to(leaf.device)).flatten().view(size, *leaf.shape[1:])
-        return values_B if plan.path == VMAP else values_B[:, 0]
-
-    seeds = [stack.seeds[row] for row in sources.tolist()]
-    members = [stack.members[row] for row in rows.tolist()]
-    part = map_batch(gather, stack.batch), len(rows), seeds[0], members, "", seeds if plan.path == VMAP else ()
-    return FixedPass(*part, slots=slots, num_slots=size, plan=plan, stack=stack, rows=rows)
-
-
-def fill_passes(plan: PassPlan, stack: Stack, rows: Indices, size: int, *, may_move: bool) -> Iterator[FixedPass]:
-    """Yield passes of ``size`` slots for some rows of a stack."""
-    checked = plan.checked if may_move and size == plan.size and len(rows) > 1 else None
-    assignments = assign_slots(stack.draws[rows], np.arange(size) if checked is None else checked.classes)
-    plan.num_surplus += len(assignments) - -(-len(rows) // size)
-    for chosen, slots in assignments:
-        part = fill_pass(plan, stack, rows[chosen], slots, size)
-        has_moved = checked is not None and (stack.draws[part.rows] % size != slots).any()
-        yield replace(part, courses=checked.courses) if checked and has_moved else part
+    def keep(self, is_valid_B: Tensor) -> FixedPass:
+        """Return the pass with only the examples of some slots. This waits for the device."""
+        is_kept = is_valid_B.cpu().numpy()[self.slots]
+        members = np.array(self.members)[is_kept].tolist()
+        return replace(self, size=len(members), members=members, rows=self.rows[is_kept], slots=self.slots[is_kept])
 
 
 def divide_pass(part: FixedPass, error: Exception) -> Iterator[FixedPass] | None:
@@ -142,21 +125,9 @@ def divide_pass(part: FixedPass, error: Exception) -> Iterator[FixedPass] | None
 
     An example leaves its path only for a cause that it has in any pass, so no other example has a say in that.
     """
-    groups, size, may_move = [part.rows], part.num_slots, part.courses is not None
-    if isinstance(error, ReplayError):
-        refilled = fill_pass(part.plan, part.stack, part.rows, part.slots, size)
-        return iter([replace(refilled, courses=part.courses, may_replay=False)])
-    # In a batch, one example's values can choose the course of all.
-    is_common = part.plan.path == VMAP and isinstance(error, UnbatchableError) and error.is_common
-    if isinstance(error, DivergenceError):
-        groups = [part.rows[places] for places in error.parts]
-    elif may_move and (is_common or isinstance(error, UncheckedCourseError) or len(part.rows) == 1):
-        may_move = False
-    elif is_out_of_memory(error) and size >= 4:  # the memory of a pass depends on its shape and its course alone
-        size //= 2
-    elif is_common or is_out_of_memory(error) or len(part.rows) == 1:
+    if is_out_of_memory(error):  # the memory of a pass depends on its shape alone
+        return part.route.fill(part.rows, part.num_slots // 2) if part.num_slots >= 4 else None
+    if len(part.rows) == 1:
         return None
-    else:  # halving finds a faulty example in a few passes
-        groups = np.array_split(part.rows, 2)
-    parts = (one for rows in groups for one in fill_passes(part.plan, part.stack, rows, size, may_move=may_move))
-    return (replace(one, may_replay=False) for one in parts)
+    halves = np.array_split(part.rows, 2)  # halving finds a faulty example in a few passes
+    return (one for rows in halves for one in part.route.fill(rows, part.num_slots))

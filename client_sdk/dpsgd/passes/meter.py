@@ -13,7 +13,8 @@ from torch.utils.flop_counter import flop_registry
 
 # Rough costs in nanoseconds on a CPU. Only their ratios matter.
 _PER_OPERATOR, _PER_VALUE, _PER_FLOP, _PER_WEIGHT = 20_000, 1.5, 0.02, 0.5
-_GPU_SPEED = 200
+_PER_GRAPH_OPERATOR = {"cpu": 4000, "cuda": 1000}  # a CUDA graph runs no Python
+_GPU_SPEED, _GPU_PRODUCTS, _TENSOR_CORES = 200, 800, 10_000
 
 
 class MemoryMeter(TorchDispatchMode):
@@ -52,7 +53,7 @@ class MemoryMeter(TorchDispatchMode):
         return {storage for storage in storages if storage.device.type == self._device.type}
 
 
-class CostMeter(MemoryMeter):  # type: ignore[no-untyped-call]
+class CostMeter(MemoryMeter):
     """Also estimates the time of a pass, in nanoseconds.
 
     Attributes:
@@ -61,15 +62,20 @@ class CostMeter(MemoryMeter):  # type: ignore[no-untyped-call]
         work: The time for all other values.
     """
 
-    calls = weights = work = 0.0
+    def __init__(self, device: torch.device, *, is_graph: bool) -> None:
+        super().__init__(device)
+        self.calls = self.weights = self.work = 0.0
+        self._per_operator = _PER_GRAPH_OPERATOR.get(device.type, _PER_OPERATOR) if is_graph else _PER_OPERATOR
 
     def _count(self, func: Any, args: Any, kwargs: Any, result: Any) -> None:
-        self.calls += _PER_OPERATOR
+        self.calls += self._per_operator
         if func.is_view:
             return
         speed = 1 if self._device.type == "cpu" else _GPU_SPEED
         self.work += _PER_VALUE / speed * sum(leaf.numel() for leaf in tree_leaves(result) if isinstance(leaf, Tensor))
         if (count_flops := flop_registry.get(func.overloadpacket)) is not None:
+            if speed > 1:
+                speed = _TENSOR_CORES if args[0].itemsize == 2 else _GPU_PRODUCTS
             self.work += _PER_FLOP / speed * count_flops(*args, **kwargs, out_val=result)
 
     def add_weights(self, model: nn.Module, *, trains: bool, is_cached: bool) -> None:

@@ -1,136 +1,96 @@
 """Choose the path and the number of slots for the examples of each shape.
 
-The choice follows from the shape, the model's structure and buffers, the free memory and public settings. Trials use
-synthetic examples and random weights, so it does not matter which record or step has caused one.
+The choice follows from the shape, the model's structure and frozen values, the free memory and public settings. Trials
+use synthetic examples and random trainable weights, so it does not matter which record or step has caused one.
 """
 
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Hashable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor
 
+from ....core.memory import is_out_of_memory
 from ...config.devices.memory import free_bytes
-from ...training.rng import isolated_randomness
+from ...training.batch_types import to_device
+from ...training.schedule import Indices
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
 from ..checks.metadata import strip_metadata
-from ..checks.path_trial import BATCHED, LOOP, VMAP
-from ..checks.synthetic import FILLS, Fill, can_synthesize, describe_schema, describe_shapes, imitate, vary
-from ..gradients.fallback import hide_loops
-from ..gradients.model_state import ModelState
-from ..gradients.substitutes import substitute_values
-from ..loading.failures import release_frames
-from ..loading.sampling import MicroBatch
-from ..vmap.stacks import stack
-from .fixed import FixedPass, PassPlan, Stack, fill_pass, fill_passes
+from ..checks.synthetic import FILLS, can_synthesize, describe_schema, describe_shapes, imitate
+from ..graph.cuda_graphs import CudaGraphs
+from ..graph.engine import NUM_SLOT_TRIALS, GraphEngine, Traced
+from ..graph.example_graph import Courses, ExampleGraph, Outcomes
+from ..loading.failures import log_path, release_frames
+from ..loading.sampling import BATCHED, GRAPH, LOOP
+from .fixed import FixedPass, PassPlan, Route, Stack
 from .meter import CostMeter
-from .slot_check import Trial, find_slot_classes
-from .slots import VECTOR, bound_sample, choose_size, count_collisions, round_size
+from .slots import Demand, count_collisions
 
+_USES_METADATA = "the model or the loss uses a tensor subclass or values other than plain, dense tensors"
 _GPU_SHARE, _HOST_SHARE = 0.5, 0.25  # of the free memory; a fragmented heap can be twice as large as its tensors
-_NUM_CHECKS = 8  # passes that compare the slots; they run once as many have been lost to collisions
-_REPLAY_SPEED = 3  # at which a recorded pass calls its operators
-_LEAST_OVERHEAD = 0.5  # of a pass, in examples; with less, a group of a rare shape would not pay even for its trial
+_LEAST_OVERHEAD = 0.5  # of a pass, in examples; with less, a pass of a rare shape would not pay even for its checks
 _MOST_MODELS = 4  # whose trials are kept
 
+SetAside = Callable[[Stack, Sequence[int]], None]  # receives the rows that have to run alone
+Prepare = Callable[[int], Callable[[], object]]  # returns a function that runs a synthetic pass of a given size
 
-class Passes(Protocol):
+
+class Passes(Traced, Protocol):
     """The passes of training or of evaluation. See ``TrainingPasses``."""
 
-    @property
-    def model(self) -> nn.Module: ...
-    @property
-    def device(self) -> torch.device: ...
-    @property
-    def trains(self) -> bool: ...
-    @property
-    def cache(self) -> object: ...
-    def save_state(self) -> ModelState: ...
-    def open_trial(self) -> AbstractContextManager[None]: ...
-    def find_logging(self, single: Any, state: ModelState) -> str | None: ...
-    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str: ...
-    def ignores_metadata(self, single: Any, fill: Fill) -> bool: ...
-    def prepare_trial(self, part: MicroBatch) -> Trial: ...
+    def try_batches(self, single: Any) -> Prepare | None:
+        """Return the trial of the batched path, or None if examples like this one cannot take it."""
 
-
-class Demand(NamedTuple):
-    """The public facts about a sample.
-
-    Attributes:
-        expected: Its mean number of examples in this process.
-        largest: The most that it can have.
-        limit: The most slots that the site allows.
-        has_one_shape: Whether the collate function requires all examples to have one shape.
-    """
-
-    expected: float
-    largest: int
-    limit: int
-    has_one_shape: bool
-
-    def fit(self, size: float) -> int:
-        """Return a number of slots near ``size`` that the sample can use."""
-        needed = round_size(min(bound_sample(self.expected), self.largest), is_bound=True)
-        if self.has_one_shape and VECTOR <= size < needed:  # a whole number of passes holds most samples
-            size = round_size(needed / round(needed / size), is_bound=True)
-        return min(round_size(size), needed, self.limit)
+    def ignores_metadata(self, single: Any) -> bool:
+        """Return whether examples like this one may run as plain tensors."""
 
 
 @dataclass(slots=True)
 class _Shape:
-    """The outcome of a shape's trials.
+    """The trials of a shape. ``ignored`` says by schema whether the task ignores the metadata of its examples."""
 
-    Attributes:
-        path: None until a group would pay for its trial.
-        single: A synthetic batch of one that suits the task, with the ``fill`` and the sign of the weights that it had.
-        cost: That of a pass with two slots.
-        slot_bytes: The memory of each further slot, if that had to be measured.
-        ignored: Whether the task ignores the metadata of examples that have this shape without it, by their schema.
-    """
-
-    path: str | None = LOOP
-    single: Any = None
-    fill: Fill = FILLS[0]
-    is_positive: bool = False
-    cost: CostMeter | None = None
-    slot_bytes: float | None = None
+    courses: Courses
     plans: dict[Demand, PassPlan] = field(default_factory=dict)
+    costs: dict[tuple[str, int], CostMeter | None] = field(default_factory=dict)
     ignored: dict[Hashable, bool] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class _Findings:
     budget: float
+    cuda_graphs: CudaGraphs
     shapes: dict[Hashable, _Shape] = field(default_factory=dict)
+    reported: set[tuple[str, str]] = field(default_factory=set)
 
 
 class Planner:
-    """Gives all shapes one path and size. That suits a sharded model, whose ranks could not try a shape alone."""
-
-    def __init__(self, path: str = LOOP) -> None:
-        self._path = path
+    """Gives all shapes batched passes of one size. That suits ranks which could not try a shape alone."""
 
     def plan(self, single: Any, demand: Demand) -> PassPlan:
         """Return the plan for the examples that have the shapes of a batch of one."""
-        if not demand.has_one_shape or describe_shapes(single) is None:
+        size = demand.fit(max(2, demand.expected / 4))  # few slots waste little to collisions
+        if not demand.has_one_shape or describe_shapes(single) is None or size == 1:
             return PassPlan()
-        return PassPlan(self._path, demand.fit(max(2, demand.expected / 4)))  # few slots waste little to collisions
+        return PassPlan(BATCHED, size)
 
     def may_strip(self, single: Any, demand: Demand) -> bool:  # noqa: ARG002
         """Return whether a batch of one can share a pass only without its metadata, and then keeps its gradient."""
         return False
 
-    def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
+    def fill(self, plan: PassPlan, examples: Stack, set_aside: SetAside) -> Iterator[FixedPass]:  # noqa: ARG002
         """Return the passes for all examples of a stack."""
-        return fill_passes(plan, examples, np.arange(len(examples.members)), plan.size, may_move=True)
+        return Route(plan, examples).fill(np.arange(len(examples.members)), plan.size)
+
+    def redirect(self, set_aside: SetAside) -> Iterator[FixedPass]:  # noqa: ARG002
+        """Yield further passes for the examples that have failed a condition of their graph."""
+        return iter(())
 
 
 class TrialPlanner(Planner):
@@ -140,149 +100,180 @@ class TrialPlanner(Planner):
         passes: Runs the model.
         memo: Keeps the results for later rounds.
         variant: Tells rounds apart whose passes differ otherwise.
+        base: A digest of the frozen weights. Without it, they are hashed.
         num_processes: Those that may share the host's memory.
     """
 
-    def __init__(self, passes: Passes, memo: dict[bytes, Any], variant: object = None, num_processes: int = 1) -> None:
-        super().__init__()
-        self._passes = passes
-        digest = None
+    def __init__(
+        self, passes: Passes, memo: dict[bytes, Any], variant: object = None, base: bytes = b"", num_processes: int = 1
+    ) -> None:
+        self.passes, digest = passes, None
         with suppress(UncacheableError):
+            frozen = base or [one.detach().cpu() for one in passes.model.parameters() if not one.requires_grad]
             settings = describe_settings(), repr(variant), passes.trains, passes.cache is None, torch.get_num_threads()
-            digest = hash_batch([hash_module(passes.model, parameters=False), settings, passes.device])
-        findings = memo.pop(digest or b"", None) or _Findings(_find_budget(passes.device, num_processes))
-        self._findings: _Findings = findings
+            digest = hash_batch([hash_module(passes.model, parameters=False), frozen, settings, passes.device])
+        findings: _Findings | None = memo.pop(digest or b"", None)
+        if findings is None:
+            for older in memo.values():  # those of an earlier round of this kind would only hold memory
+                older.cuda_graphs.clear()
+            budget = _find_budget(passes.device, num_processes)
+            findings = _Findings(budget, CudaGraphs(budget / 4))
         if digest is not None:
             memo[digest] = findings
         for stale in list(memo)[:-_MOST_MODELS]:
             del memo[stale]
+        self._findings, self.engine = findings, GraphEngine(passes, findings.cuda_graphs)
+        self._finished: list[tuple[FixedPass, Tensor]] = []
 
     def plan(self, single: Any, demand: Demand) -> PassPlan:
         key = describe_shapes(single)
-        if key is None or demand.fit(math.inf) == 1:
+        if key is None:
+            return self._report(PassPlan(reason=_USES_METADATA))
+        if demand.fit(math.inf) == 1 and self.passes.cache is None:
             return PassPlan()
-        key = key, demand.has_one_shape
-        shape = self._findings.shapes.get(key)
-        if shape is None:
-            shape = self._findings.shapes[key] = self._find_example(single, has_one_shape=demand.has_one_shape)
+        if key not in self._findings.shapes:
+            self._findings.shapes[key] = _Shape(Courses(imitate(single, FILLS[0], 0)))
+        shape = self._findings.shapes[key]
         if demand not in shape.plans:
-            if shape.path is None and (shape.cost is None or self._choose_size(shape, demand).size > 1):
-                self._choose_path(shape)
-            shape.plans[demand] = self._choose_size(shape, demand)
+            shape.plans[demand] = self._report(self._choose_plan(shape, demand))
         return shape.plans[demand]
 
     def may_strip(self, single: Any, demand: Demand) -> bool:
         if describe_shapes(single) is not None or not can_synthesize(single):
             return False
         plain, schema = strip_metadata(single), describe_schema(single)
-        if self.plan(plain, demand).size == 1:
+        if self.plan(plain, demand).path == LOOP:
             return False
-        shape = self._findings.shapes[describe_shapes(plain), demand.has_one_shape]
-        if schema not in shape.ignored:
-            with self._open_trial(0, is_positive=shape.is_positive):
-                shape.ignored[schema] = self._passes.ignores_metadata(single, shape.fill)
-        return shape.ignored[schema]
+        ignored = self._findings.shapes[describe_shapes(plain)].ignored
+        if schema not in ignored:
+            with self.engine.open_trial():
+                ignored[schema] = self.passes.ignores_metadata(single)
+        return ignored[schema]
 
-    def fill(self, plan: PassPlan, examples: Stack) -> Iterator[FixedPass]:
-        lost = plan.num_surplus + count_collisions(examples.draws, plan.size) if plan.checked is None else 0
-        if plan.path == VMAP and lost >= _NUM_CHECKS:
-            fills = [plan.fill] * (_NUM_CHECKS - 4) + ["ones", "ones", "wide", "wide"]  # each may take another course
-            plan.checked = find_slot_classes(
-                plan.size, (partial(self._compare, plan, *one) for one in enumerate(fills))
-            )
-        return super().fill(plan, examples)
+    def fill(self, plan: PassPlan, examples: Stack, set_aside: SetAside) -> Iterator[FixedPass]:
+        if plan.courses is None:
+            return super().fill(plan, examples, set_aside)
+        if self.passes.cache is None:  # a GPU gathers the slots' rows faster
+            examples = replace(examples, batch=to_device(examples.batch, self.passes.device))
+        return self._send(Route(plan, examples), np.arange(len(examples.members)), plan.courses.start, set_aside)
 
-    def _find_example(self, template: Any, *, has_one_shape: bool) -> _Shape:
-        # A single example has a gradient for every weight, which a group does not store.
-        gradient_bytes = self._passes.trains * sum(p.nbytes for p in self._passes.model.parameters() if p.requires_grad)
-        for is_positive in (False, True):  # some weights have a domain, as a standard deviation does
-            with self._open_trial(0, is_positive=is_positive) as state:
-                for fill in FILLS:
-                    single = imitate(template, fill, 0)
-                    alone = self._measure(Stack(stack([single]), [0], [0]).take_single(0), state)
-                    if alone is None:
-                        continue
-                    if 2 * (alone.peak_bytes - gradient_bytes) > self._findings.budget:
-                        return _Shape()
-                    if not has_one_shape and alone.calls + alone.weights < _LEAST_OVERHEAD * alone.work:
-                        return _Shape()
-                    cost = None  # a pass under vmap could end between two entries of a log
-                    if self._passes.find_logging(single, state) is None:
-                        cost = self._measure(_copy_example(PassPlan(VMAP), single, 2), state)
-                    return _Shape(None, single, fill, is_positive, cost)
-        return _Shape()
+    def note(self, part: FixedPass, readings_BK: Tensor) -> None:
+        """Keep the readings of a pass whose valid slots have been counted."""
+        self._finished.append((replace(part, batch=None), readings_BK))
 
-    def _choose_path(self, shape: _Shape) -> None:
-        with self._open_trial(0, is_positive=shape.is_positive) as state:
-            shape.path = self._passes.choose_path(shape.single, shape.fill, state)
-            if shape.path == BATCHED:
-                shape.cost = self._measure(_copy_example(PassPlan(BATCHED), shape.single, 2), state)
+    def redirect(self, set_aside: SetAside) -> Iterator[FixedPass]:
+        while self._finished:
+            finished, self._finished = self._finished, []
+            waiting: dict[tuple[int, Outcomes], tuple[Route, list[int]]] = {}
+            for part, readings_BK in finished:
+                route, graph = part.route, part.route.graph
+                assert graph is not None  # noqa: S101  (only a graph has readings)
+                routes = graph.route(readings_BK.cpu().double().numpy()[part.slots])
+                graph.num_examples += part.size - sum(map(len, routes.values()))
+                for outcomes, places in routes.items():
+                    rows = part.rows[places].tolist()
+                    if outcomes is None or len(outcomes) <= route.num_known:
+                        set_aside(route.stack, rows)
+                    else:
+                        following = Route(route.plan, route.stack, None, len(outcomes))
+                        waiting.setdefault((id(route.stack), outcomes), (following, []))[1].extend(rows)
+            for (_, outcomes), (route, rows) in waiting.items():
+                yield from self._send(route, np.array(rows), outcomes, set_aside)
 
-    def _measure(self, part: MicroBatch, state: ModelState) -> CostMeter | None:
-        """Return the cost of a pass, or None unless it has finite results."""
+    def _send(self, route: Route, rows: Indices, outcomes: Outcomes, set_aside: SetAside) -> Iterator[FixedPass]:
+        """Yield the passes of the graph whose course begins with ``outcomes``."""
+        courses, size = route.plan.courses, route.plan.size
+        assert courses is not None  # noqa: S101  (the caller has checked it)
+        graphs = self.engine.find(courses, outcomes)
+        if not self.engine.bind(graphs[-1]):
+            courses.graphs.clear()
+            courses.start, outcomes = (), outcomes[: route.num_known]
+            graphs = self.engine.find(courses, outcomes)
+        graph = graphs[-1]
+        is_dead_end = graph.trace.obstacle and len(graph.trace.outcomes) <= len(outcomes)
+        if is_dead_end or not self.engine.bind(graph) or self.engine.check(graph, size):
+            set_aside(route.stack, rows.tolist())
+            return
+        # An operator without a rule may raise for an example of another course, so the start must avoid it.
+        may_start = not any(one.compile(size).program.looped or one.trace.obstacle for one in graphs)
+        if may_start and graph.num_examples > self.engine.find(courses, courses.start)[-1].num_examples:
+            courses.start = outcomes
+        compiled = graph.compile(size)
+        if compiled.classes is None:
+            compiled.num_surplus += count_collisions(route.stack.draws[rows], size)
+            if compiled.num_surplus >= NUM_SLOT_TRIALS:
+                with suppress(torch.OutOfMemoryError):  # the examples stay in their own slots
+                    compiled.classes = self.engine.find_slot_classes(graph, size)
+        yield from replace(route, graph=graph).fill(rows, size)
+
+    def _choose_plan(self, shape: _Shape, demand: Demand) -> PassPlan:
         try:
-            run = self._passes.prepare_trial(part)
-            with CostMeter(self._passes.device) as meter:
-                results = run(lambda _group: None)
-            meter.add_weights(self._passes.model, trains=self._passes.trains, is_cached=self._passes.cache is not None)
-            return meter if all(values.isfinite().all() for values in results) else None
+            (graph,) = self.engine.find(shape.courses, ())
+            plan = (
+                PassPlan(reason=graph.trace.obstacle)
+                if graph.trace.obstacle
+                else self._plan_graph(shape, graph, demand)
+            )
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+            release_frames(error)
+            return PassPlan(reason="a pass of several examples does not fit into memory")
+        is_slow = plan.reason or (plan.path == GRAPH and graph.compile(plan.size).program.looped and not graph.frozen)
+        if is_slow and demand.fit(math.inf) > 1:
+            with self.engine.open_trial(is_positive=graph.is_positive):
+                prepare = self.passes.try_batches(shape.courses.single)
+                if prepare and (size := self._choose_size(shape, BATCHED, prepare, demand)) > 1:
+                    return PassPlan(BATCHED, size, reason=plan.reason)
+        return plan
+
+    def _plan_graph(self, shape: _Shape, graph: ExampleGraph, demand: Demand) -> PassPlan:
+        if not self.engine.bind(graph):
+            return PassPlan(reason="the model or the loss makes other calls each time")
+        size = self._choose_size(shape, GRAPH, partial(self.engine.prepare_trial, graph), demand)
+        if size == 1 and graph.frozen is None:
+            return PassPlan(reason="" if shape.costs.get((GRAPH, 2), True) else self.engine.check(graph, 2))
+        obstacle = self.engine.check(graph, size)
+        return PassPlan(reason=obstacle) if obstacle else PassPlan(GRAPH, size, shape.courses)
+
+    def _choose_size(self, shape: _Shape, path: str, prepare: Prepare, demand: Demand) -> int:
+        """Return the cheapest size that fits. Part of a pass's memory, such as autocast's weights, does not grow."""
+
+        def measure(size: int) -> CostMeter | None:
+            if (path, size) not in shape.costs:
+                shape.costs[path, size] = self._measure(path, partial(prepare, size))
+            return shape.costs[path, size]
+
+        budget, pair = self._findings.budget, measure(2) if demand.fit(math.inf) > 1 else None
+        if pair is None or pair.peak_bytes > budget:
+            return 1
+        ratio = (pair.calls + pair.weights) / max(1, pair.work / 2)
+        if not demand.has_one_shape and ratio < _LEAST_OVERHEAD:
+            return 1
+        size = demand.choose_size(ratio, math.inf, self.passes.device.type)
+        if size * pair.peak_bytes / 2 <= budget:
+            return size
+        larger = measure(4) if 2 * pair.peak_bytes <= budget else None
+        slot_bytes = max(1, (larger.peak_bytes - pair.peak_bytes) / 2 if larger else pair.peak_bytes / 2)
+        return demand.choose_size(ratio, 2 + (budget - pair.peak_bytes) / slot_bytes, self.passes.device.type)
+
+    def _measure(self, path: str, prepare: Callable[[], Callable[[], object]]) -> CostMeter | None:
+        passes = self.passes
+        try:
+            run = prepare()
+            with CostMeter(passes.device, is_graph=path == GRAPH) as meter:
+                run()
         except Exception as error:  # noqa: BLE001  (the task may reject synthetic values)
             release_frames(error)
             return None
-        finally:
-            state.restore()
+        meter.add_weights(passes.model, trains=passes.trains, is_cached=passes.cache is not None)
+        return meter
 
-    def _choose_size(self, shape: _Shape, demand: Demand) -> PassPlan:
-        cost = shape.cost
-        if cost is None or shape.path == LOOP:
-            return PassPlan()
-        is_replayable = shape.path != BATCHED and self._passes.device.type == "cpu" and self._passes.cache is None
-        is_replayable &= self._passes.trains
-        ratio = (cost.calls / (_REPLAY_SPEED if is_replayable else 1) + cost.weights) / max(1, cost.work / 2)
-        size = demand.fit(choose_size(demand.expected, ratio, has_one_shape=demand.has_one_shape))
-        size = self._fit_memory(shape, cost.peak_bytes, size)
-        may_replay = is_replayable and 4 * cost.calls > cost.weights + size * cost.work / 2
-        return PassPlan(shape.path or LOOP, size, shape.single, shape.fill, may_replay)
-
-    def _fit_memory(self, shape: _Shape, pair_bytes: int, size: int) -> int:
-        """Return a size whose pass fits. Part of its memory, such as autocast's weights, does not grow with it."""
-        budget = self._findings.budget
-        if shape.slot_bytes is None and pair_bytes <= budget < size * pair_bytes / 2:
-            with self._open_trial(0, is_positive=shape.is_positive) as state:
-                larger = self._measure(_copy_example(PassPlan(shape.path or VMAP), shape.single, 4), state)
-            shape.slot_bytes = (larger.peak_bytes - pair_bytes) / 2 if larger else pair_bytes / 2
-        while size > 1 and pair_bytes + (size - 2) * (shape.slot_bytes or pair_bytes / 2) > budget:
-            size = round_size(size / 2)
-        return size
-
-    @contextmanager
-    def _compare(self, plan: PassPlan, seed: int, fill: Fill) -> Iterator[Trial]:
-        """Yield a pass with one example in all slots. The server's buffers could hide a difference, so they change."""
-        single = vary(plan.single, fill, seed) if fill == plan.fill else imitate(plan.single, fill, seed)
-        # A call that rejects a synthetic value runs once per example, which says nothing about the speed of a step.
-        with self._open_trial(seed, buffers=True), hide_loops():
-            yield self._passes.prepare_trial(_copy_example(plan, single, plan.size))
-
-    @contextmanager
-    def _open_trial(self, seed: int, *, buffers: bool = False, is_positive: bool = False) -> Iterator[ModelState]:
-        passes = self._passes
-        tensors = [*passes.model.named_parameters(), *(passes.model.named_buffers() if buffers else ())]
-        with (
-            isolated_randomness(0, passes.device),
-            warnings.catch_warnings(action="ignore"),
-            passes.open_trial(),
-            substitute_values(tensors, seed, is_positive=is_positive),
-        ):
-            state = passes.save_state()
-            try:
-                yield state
-            finally:
-                state.restore()
-
-
-def _copy_example(plan: PassPlan, single: Any, size: int) -> FixedPass:
-    rows = np.zeros(size, np.int64)
-    return fill_pass(plan, Stack(stack([single]), [0], [0]), rows, np.arange(size), size)
+    def _report(self, plan: PassPlan) -> PassPlan:
+        if self.passes.trains and (plan.path, plan.reason) not in self._findings.reported:
+            self._findings.reported.add((plan.path, plan.reason))
+            log_path(plan.path, plan.reason)
+        return plan
 
 
 def _find_budget(device: torch.device, num_processes: int) -> float:

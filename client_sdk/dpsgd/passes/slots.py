@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from statistics import NormalDist
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +20,8 @@ from ..loading.sampling import mix_words
 Draws = NDArray[np.uint64]
 
 VECTOR = 32  # values that a CPU's kernels process together; the rest of a tensor takes another loop
+_GPU_STEP = 8  # rows of a tensor core's tile
+_QUANTILES = np.array([NormalDist().inv_cdf((place + 0.5) / 64) for place in range(64)])
 
 
 def draw_slots(key: int, members: Sequence[int]) -> Draws:
@@ -56,16 +60,43 @@ def bound_sample(expected: float) -> int:
     return math.ceil(expected + 2 * math.sqrt(expected))
 
 
-def choose_size(expected: float, ratio: float, *, has_one_shape: bool) -> float:
-    """Return the number of slots that makes a sample's passes cheapest, if a pass costs as much as ``ratio`` slots.
+class Demand(NamedTuple):
+    """The public facts about a sample.
 
-    The number of examples that share a shape is private. Unless the task promises one shape, the result suits both a
-    shape with many examples and a shape with one.
+    Attributes:
+        expected: Its mean number of examples in this process.
+        largest: The most that it can have.
+        limit: The most slots that the site allows.
+        has_one_shape: Whether the collate function requires all examples to have one shape.
     """
-    if has_one_shape:
-        return math.sqrt(2 * expected * ratio)  # half of the last pass is empty
-    size = min(math.sqrt(expected * ratio / 8), 2 * ratio)
-    return size if size >= 3 else 1  # two slots would save less than they waste
+
+    expected: float
+    largest: int
+    limit: int
+    has_one_shape: bool
+
+    def fit(self, size: float) -> int:
+        """Return a number of slots near ``size`` that the sample can use."""
+        needed = round_size(min(bound_sample(self.expected), self.largest), is_bound=True)
+        return min(round_size(size), needed, self.limit)
+
+    def choose_size(self, ratio: float, most: float, device_type: str) -> int:
+        """Return the cheapest number of slots up to ``most``, if a pass costs as much as ``ratio`` further slots.
+
+        The number of examples that share a shape is private. Unless the task promises one shape, the result suits both
+        a shape with many examples and a shape with one.
+        """
+        if not self.has_one_shape:
+            size = min(math.sqrt(self.expected * ratio / 8), 2 * ratio)
+            size = self.fit(size if size >= 3 else 1)  # two slots would save less than they waste
+            return size if size <= most else 1 << int(math.log2(most))
+        step, deviation = VECTOR if device_type == "cpu" else _GPU_STEP, math.sqrt(self.expected)
+        counts = np.clip(np.ceil(self.expected + deviation * _QUANTILES), 1, self.largest)
+        if self.expected >= self.largest:
+            counts = np.array([self.largest])
+        sizes = np.array([*(1 << n for n in range(int(math.log2(step)))), *range(step, int(counts.max()) + step, step)])
+        sizes = np.minimum(sizes[sizes <= most], self.limit)
+        return int(sizes[np.argmin(np.ceil(counts[:, None] / sizes).mean(0) * (ratio + sizes))])
 
 
 def round_size(size: float, *, is_bound: bool = False) -> int:

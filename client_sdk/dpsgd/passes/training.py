@@ -1,9 +1,9 @@
-"""Run the forward pass of a micro-batch on its path: under ``vmap``, as a batch, or alone."""
+"""Run a micro-batch of training on its path: through a graph, as a batch, or alone."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -13,23 +13,21 @@ from torch import Tensor, nn
 
 from ...training.batch_types import to_device
 from ...training.loading import Batches
-from ..checks.logging_watch import find_logging
+from ..checks.batch_trial import find_batchable
 from ..checks.metadata import ignores_metadata
 from ..checks.passes import open_passes
-from ..checks.path_trial import choose_group_path
-from ..checks.synthetic import Fill
-from ..encoder_cache.runner import CachedRunner, EncoderCache
+from ..checks.synthetic import stack_copies
 from ..gradients.model_state import ModelState
-from ..gradients.per_sample_gradients import PerSampleGradient, list_factors
+from ..gradients.per_sample_gradients import LOSS
+from ..graph.frozen_outputs import FrozenOutputs
+from ..graph.tracer import differentiate
 from ..loading.sampling import MicroBatch
+from ..loss.class_weights import ClassWeights
 from ..loss.losses import Losses
-from ..paths.clipper import Clipper, SingleExampleClipper
-from ..paths.clipping import full_precision
-from ..paths.index_bounds import check_indices
-from ..paths.vmap_forward import forward_apart
+from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..runner import Runner
-from ..vmap.group import ExampleGroup, get_group, open_group
-from .fixed import FixedPass
+from ..tracing.randomness import ExampleRandomness, encode_seeds
+from .planning import Prepare
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,16 +36,18 @@ class TrainingPasses:
 
     Attributes:
         is_alone: Whether the policy requires one example at a time.
-        remove_centres: Suspends the centres that the server has chosen for this round.
+        open_trial: Suspends the centres that the server has chosen for this round.
+        loss_scale: Multiplies the loss in a graph.
     """
 
     runner: Runner
     losses: Losses
     data: Batches
     clipper: Clipper
-    cache: EncoderCache | None = None
+    cache: FrozenOutputs | None = None
     is_alone: bool = False
-    remove_centres: Callable[[], AbstractContextManager[None]] = nullcontext
+    open_trial: Callable[[], AbstractContextManager[None]] = nullcontext
+    loss_scale: float = 1.0
     trains = True
 
     @property
@@ -58,82 +58,58 @@ class TrainingPasses:
     def device(self) -> torch.device:
         return self.data.device
 
-    def find_runner(self, part: MicroBatch) -> Runner | CachedRunner:
-        """Return the runner for a pass, after recording the frozen layers' outputs if they are cached."""
-        if self.cache and (cached := self.cache.prepare_part(part, partial(self.runner.forward, self.losses))):
-            return CachedRunner(cached, self.runner.forward)
-        return self.runner
-
     @contextmanager
-    def open(
-        self, part: MicroBatch, runner: Runner | CachedRunner, seeds_B1: Tensor | None = None
-    ) -> Iterator[Callable[[], Tensor]]:
-        """Seed a pass, and yield the function that returns its losses."""
-        group: AbstractContextManager[object] = nullcontext()
-        if part.seeds:
-            group = open_group(part.num_slots, None if part.slots is None else part.slots.tolist())
-        with self.runner.context(part.seed, self.device), group:
-            yield partial(self._compute_losses, runner, part, seeds_B1)
+    def open(self, part: MicroBatch) -> Iterator[Callable[[], Tensor]]:
+        """Seed a pass that runs the task's code, and yield the function that returns its losses."""
+        with self.runner.context(part.seed, self.device):
+            yield partial(self._compute_losses, part)
 
-    def _compute_losses(self, runner: Runner | CachedRunner, part: MicroBatch, seeds_B1: Tensor | None) -> Tensor:
+    def _compute_losses(self, part: MicroBatch) -> Tensor:
         if part.error:  # raised within the pass, so that replicas in lockstep abandon it together
             raise ValueError(part.error)
-        # An example that can also run in a group must draw the same random numbers here as it does there.
-        if isinstance(self.clipper, SingleExampleClipper) and not self.is_alone and (part.seeds or part.num_slots == 1):
-            seeds = (part.seeds or [part.seed]) if seeds_B1 is None else seeds_B1
-            with check_indices(self.device) if part.seeds else nullcontext():  # else the runner checks
-                losses = forward_apart(runner, self.losses, part.batch, seeds, self.device)
-        else:
-            losses = runner.forward(self.losses, to_device(part.batch, self.device), part.num_slots)
-        if isinstance(part, FixedPass) and (group := get_group()) is not None:
-            part.require_checked(tuple(group.course))
-        if not part.size:
-            return losses * 0
-        return losses
+        # An example draws the same random numbers here as it does in a graph.
+        is_seeded = isinstance(self.clipper, SingleExampleClipper) and not self.is_alone and part.num_slots == 1
+        with ExampleRandomness(encode_seeds([part.seed])[0]) if is_seeded else nullcontext():
+            losses = self.runner.forward(self.losses, to_device(part.batch, self.device), part.num_slots)
+        return losses if part.size else losses * 0
 
-    def capture(
-        self, part: MicroBatch, seeds_B1: Tensor | None = None
-    ) -> tuple[Mapping[str, PerSampleGradient], Hashable]:
-        """Return the gradients of a pass under ``vmap`` without the cache, and its course."""
-        with self.open(part, self.runner, seeds_B1) as losses:
-            group: Any = get_group()
-            return self.clipper.capture(losses, part.num_slots), tuple(group.course)
+    def open_trace(self) -> AbstractContextManager[None]:
+        return self.runner.context(0, self.device)
+
+    def compute(self, single: Any) -> dict[str, Tensor]:
+        """Return the loss of a batch of one, followed by its gradients."""
+        with torch.enable_grad():
+            with ClassWeights() as class_weights:
+                loss = self.runner.forward(self.losses, single, 1).reshape(())
+            scaled = loss
+            if self.loss_scale != 1:
+                scaled = loss.to(torch.promote_types(loss.dtype, torch.float32)) * self.loss_scale
+            gradients = differentiate(scaled, trainable_parameters(self.model))
+        weighting = {name: entry.materialise()[0] for name, entry in class_weights.summarise(1).items()}
+        return {LOSS: loss, **gradients, **weighting}
 
     def save_state(self) -> ModelState:
         """Return a snapshot of the model and the losses."""
         return ModelState(self.model, self.losses.loss, self.losses.example_losses)
 
-    @contextmanager
-    def open_trial(self) -> Iterator[None]:
-        """Keep the round's centres out of a trial, and the trial out of the cache."""
-        with ExitStack() as stack:
-            stack.enter_context(self.remove_centres())
-            if self.cache is not None:
-                stack.enter_context(self.cache.without_store())
-            yield
+    def try_batches(self, single: Any) -> Prepare | None:
+        """Other replicas do not have this shape at the same time."""
+        if self.losses.example_losses is None:
+            return None
+        suitable, _ = find_batchable(self.runner.without_ranks(), self.losses, self.data, single)
+        if suitable is None:
+            return None
+        state = self.save_state()
 
-    def find_logging(self, single: Any, state: ModelState) -> str | None:
-        """Return how the task logs its examples' values, if it does."""
-        return find_logging(self.runner.without_ranks(), self.losses, single, self.device, state)
+        def run(size: int) -> None:
+            try:
+                with self.open(MicroBatch(stack_copies([suitable] * size), size, 0, num_slots=size)) as losses:
+                    with torch.enable_grad():
+                        self.clipper.capture(losses, size)
+            finally:
+                state.restore()
 
-    def choose_path(self, single: Any, fill: Fill, state: ModelState) -> str:
-        """Return the path for a shape. Other replicas do not have this shape at the same time."""
-        return choose_group_path(self.runner.without_ranks(), self.losses, self.data, single, fill, state)[0]
+        return lambda size: partial(run, size)
 
-    def ignores_metadata(self, single: Any, fill: Fill) -> bool:
-        """Return whether examples like this one may run as plain tensors."""
-        return ignores_metadata(open_passes(self.runner.without_ranks(), self.losses, self.data), single, fill)
-
-    def prepare_trial(self, part: MicroBatch) -> Callable[[Callable[[ExampleGroup], None]], list[Tensor]]:
-        """Return a function that runs a pass, and returns its gradients' factors and norms."""
-        runner = self.find_runner(part)
-
-        def run(watch: Callable[[ExampleGroup], None]) -> list[Tensor]:
-            with self.open(part, runner) as losses, torch.enable_grad():
-                if (group := get_group()) is not None:
-                    watch(group)
-                gradients = self.clipper.capture(losses, part.num_slots).values()
-            with torch.no_grad(), full_precision(self.device):
-                return [tensor for one in gradients for tensor in (*list_factors(one), one.squared_norms())]
-
-        return run
+    def ignores_metadata(self, single: Any) -> bool:
+        return ignores_metadata(open_passes(self.runner.without_ranks(), self.losses, self.data), single)

@@ -9,11 +9,11 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient
+from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, upcast_half
 from ..gradients.provenance import force_eager
 from ..loss.class_weights import ClassWeights, read_shares
 from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors, sum_rows
-from .hooks import capture_gradients, upcast_half
+from .hooks import capture_gradients
 
 
 class Clipper(Protocol):
@@ -106,6 +106,22 @@ class SingleExampleClipper:
                 grads[name] = upcast_half(parameter.grad.to_dense())
             parameter.grad = None
         return grads, class_weights.summarise(1)
+
+
+class GraphClipper(SingleExampleClipper):
+    """Lets each shape take its own path. It clips the gradients of a graph, of a batch, or of one example."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model)
+        self._model = model
+
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
+        return (
+            super().__call__(losses, size, bound) if size == 1 else self.clip(self.capture(losses, size), size, bound)
+        )
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        return super().capture(losses, size) if size == 1 else capture_gradients(self._model, losses, size)
 
 
 def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

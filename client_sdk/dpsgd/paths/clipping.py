@@ -9,16 +9,17 @@ import math
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from ..gradients.per_sample_gradients import PerSampleGradient, ZeroGradient
+from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, ZeroGradient
 from ..loss.class_weights import read_shares
 
+_SMALL = 1 << 12  # values of a tensor
 _LOCK = threading.Lock()  # guards the next two, since PyTorch's precision settings are global to the process
 _open_blocks: list[torch.device] = []
 _changes = ExitStack()
@@ -135,6 +136,17 @@ class ClipBound:
     groups: tuple[ClipGroup, ...] = ()
     is_filled_B: Tensor | None = None
 
+    def list_numbers(self) -> list[float]:
+        """Return the values that may change from step to step."""
+        return [self.clip_norm, *(value for group in self.groups for value in (group.limit, group.fraction))]
+
+    def replace_numbers(self, numbers: Sequence[Any]) -> ClipBound:
+        """Return the bound with other such values. They may be scalars on a device, which a CUDA graph can read."""
+        groups = (
+            replace(one, limit=numbers[2 * at + 1], fraction=numbers[2 * at + 2]) for at, one in enumerate(self.groups)
+        )
+        return replace(self, clip_norm=numbers[0], groups=tuple(groups))
+
     def assign_rows(self, names: Collection[str]) -> list[int]:
         """Return for each tensor the index of its group, among the K that are clipped separately."""
         if self.groups:
@@ -169,20 +181,42 @@ def clip_and_sum(
         zeros_B = torch.zeros(size, device=first.device, dtype=torch.promote_types(first.dtype, torch.float32))
         per_sample = {name: gradients.get(name) or ZeroGradient(zeros_B, p.shape) for name, p in parameters.items()}
         rows, is_flat = bound.assign_rows(per_sample), not (bound.per_layer or bound.groups)
-        squared_KB = sum_rows([gradient.squared_norms() for gradient in per_sample.values()], rows, zeros_B)
+        # One matrix for a group's small tensors saves most of the calls.
+        groups = _join_small(per_sample, rows)
+        squared_KB = sum_rows([one.gradient.squared_norms() for one in groups], [one.row for one in groups], zeros_B)
         norms_KB = total(squared_KB[0] if is_flat else squared_KB).reshape(squared_KB.shape).sqrt()
         norms_KB = norms_KB / read_shares(gradients, torch.ones_like(zeros_B))
         factors_KB, finite_B = clip_factors(norms_KB, bound)
         if bound.is_filled_B is not None:
             factors_KB = factors_KB * bound.is_filled_B.to(first.device, non_blocking=True)
-        factors = [factors_KB[row] for row in rows]
         # 0 * NaN is NaN, so non-finite examples are zeroed first. Only a CPU can test for them without waiting.
-        is_finite = finite_B.is_cpu and bool(finite_B.all())
-        sums = {
-            name: (gradient if is_finite else gradient.select(finite_B)).weighted_sum(factors_B)
-            for (name, gradient), factors_B in zip(per_sample.items(), factors, strict=True)
-        }
+        is_finite, factors, sums = finite_B.is_cpu and bool(finite_B.all()), factors_KB.unbind(), {}
+        for gradient, row, shapes in groups:
+            joined = (gradient if is_finite else gradient.select(finite_B)).weighted_sum(factors[row])
+            parts = joined.split_with_sizes([shape.numel() for shape in shapes.values()]) if len(shapes) > 1 else ()
+            sums |= dict(zip(shapes, map(Tensor.view, parts, shapes.values()) if parts else [joined], strict=True))
+        sums = {name: sums[name] for name in per_sample}
         return ClippedSums(sums, torch.linalg.vector_norm(norms_KB, dim=0))
+
+
+class _Joined(NamedTuple):
+    gradient: PerSampleGradient
+    row: int
+    shapes: dict[str, torch.Size]
+
+
+def _join_small(gradients: Mapping[str, PerSampleGradient], rows: Sequence[int]) -> list[_Joined]:
+    groups, small = [], dict[tuple[int, torch.dtype], dict[str, Tensor]]()
+    for (name, gradient), row in zip(gradients.items(), rows, strict=True):
+        if isinstance(gradient, DenseGradient) and gradient.grad_BP.shape[1:].numel() <= _SMALL:
+            small.setdefault((row, gradient.grad_BP.dtype), {})[name] = gradient.grad_BP
+        else:
+            groups.append(_Joined(gradient, row, {name: torch.Size()}))
+    for (row, _), tensors in small.items():
+        columns = [one.reshape(len(one), one.shape[1:].numel()) for one in tensors.values()]
+        joined = torch.cat(columns, 1) if columns[1:] else next(iter(tensors.values()))
+        groups.append(_Joined(DenseGradient(joined), row, {name: one.shape[1:] for name, one in tensors.items()}))
+    return groups
 
 
 def sum_rows(squared: Sequence[Tensor], rows: Sequence[int], zeros_B: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ from torch.autograd import forward_ad
 from torch.nn import functional
 
 from ..gradients.fallback import is_checkpointed
-from ..vmap.products import mixes_rows
+from ..gradients.products import mixes_rows
 
 LINEAR_FUNCTIONS = frozenset({functional.linear, torch.addmm})
 _MIN_PRODUCTS = 1 << 26  # smaller layers gain less than a custom backward pass costs

@@ -22,18 +22,20 @@ from ...training.batch_types import remove_subclass
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
 from ..gradients.fallback import Fallback, is_checkpointed
 from ..gradients.layer_rules import LayerCall, WeightRule, match_rules, validate_norm_layers
-from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, sum_gradients
+from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, sum_gradients, upcast_half
+from ..gradients.products import protect_rows
 from ..gradients.provenance import Origin, Provenance, force_eager, list_inputs
 from ..loss.class_weights import ClassWeights, is_weighted_loss
-from ..vmap.group import UnbatchableError as UnbatchableError
-from ..vmap.products import protect_rows
 from .clipping import full_precision
 from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
 
-_HALF = (torch.float16, torch.bfloat16)
 _QUERIES = frozenset({"__get__", "size", "dim", "numel", "__len__", "is_floating_point", "is_contiguous", "__hash__"})
 
 Receive = Callable[[Tensor], None]
+
+
+class UnbatchableError(Exception):
+    """The examples cannot be kept apart in one batch. Each of them can still run alone."""
 
 
 class LayerView(Protocol):
@@ -100,11 +102,6 @@ def capture_gradients(
         except ConfigError as error:
             raise UnbatchableError(str(error)) from error
     return Capture(model, size, view).collect(losses)
-
-
-def upcast_half(values: Tensor) -> Tensor:
-    """Convert float16 and bfloat16 to float32, and leave other dtypes unchanged."""
-    return values.float() if values.dtype in _HALF else values
 
 
 class _Tap(torch.autograd.Function):

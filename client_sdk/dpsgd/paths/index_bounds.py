@@ -9,7 +9,7 @@ import torch
 
 from ..gradients.bounds_check import BoundsCheck
 from ..gradients.bounds_check import OutOfRange as OutOfRange
-from ..vmap.group import get_mapping_group
+from ..tracing.recording import get_recorder
 
 _SAFE_DEVICES = ("cpu", "meta")
 
@@ -17,9 +17,9 @@ _SAFE_DEVICES = ("cpu", "meta")
 def check_indices(device: torch.device) -> AbstractContextManager[Any]:
     """Return a context for a forward pass, which raises at its end if a CPU would have rejected a value.
 
-    Run the backward pass afterwards, because autograd saves the original values. The context does nothing under a
-    group's ``vmap``, where no other mode may see the examples. Open it around ``ExampleGroup.map`` instead.
+    Run the backward pass afterwards, because autograd saves the original values. The context does nothing in a trace,
+    whose graph has conditions for the same values.
     """
-    if device.type in _SAFE_DEVICES or get_mapping_group() is not None:
+    if device.type in _SAFE_DEVICES or get_recorder() is not None:
         return nullcontext()
     return BoundsCheck()

@@ -19,23 +19,31 @@ from ....algorithms.tuning.statistics import Floats, RecordGradient, count_stati
 from ....models.structure import Layer, Structure
 from ....privacy.mechanisms.gaussian import deviation
 from ...task import DpSgdParameters
-from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, multiply_batched
+from ..gradients.per_sample_gradients import LOSS, DenseGradient, PerSampleGradient, multiply_batched
 from ..loss.class_weights import read_scales, read_shares
 from ..mechanism import GaussianNoise
 from ..paths.clipper import Clipper
 from ..paths.clipping import ClipBound, ClippedSums, full_precision
 from .centring import CentredLayer
 
-_LOSS, _SUM = "a record's loss", "statistics of the records"  # the spaces set them apart from parameter names
+_SUM = "statistics of the records"  # the spaces set it apart from parameter names
 _ERROR, _INPUT = "error at ", "input at "  # prefixes of the name of a layer's bias
 _MAX_VALUES = 1 << 24  # of the centred layers' per-sample gradients in one forward pass
+
+
+class Summarising(Clipper, Protocol):
+    """A clipper that sums other statistics than the gradient."""
+
+    def complete(self, gradients: Mapping[str, PerSampleGradient]) -> Mapping[str, PerSampleGradient]:
+        """Return what ``capture`` would, given the gradients and the losses of a graph."""
+        ...
 
 
 class SampleSummer(Protocol):
     """A way to sum over a Poisson sample of privacy units, in one process or on a cluster."""
 
     def sum_sample(
-        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
+        self, wrap: Callable[[Clipper], Summarising], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Return the sums of ``wrap(clipper)``, without noise, with at most ``limit`` examples per forward pass."""
         ...
@@ -93,15 +101,18 @@ class _StatisticsClipper:
             return kept[-1]
 
         gradients = self.clipper.capture(keep, size)
-        further = {_LOSS: kept[-1].detach().float().reshape(size, 1)}
-        with torch.no_grad(), full_precision(kept[-1].device):
+        return self.complete({**gradients, LOSS: DenseGradient(kept[-1].detach().float().reshape(size))})
+
+    def complete(self, gradients: Mapping[str, PerSampleGradient]) -> Mapping[str, PerSampleGradient]:
+        further: dict[str, Tensor] = {}
+        with torch.no_grad(), full_precision(gradients[LOSS].materialise().device):
             for layer in self.structure.layers:
                 further |= self._factorise(layer, gradients)
         return {**gradients, **{name: DenseGradient(values) for name, values in further.items()}}
 
     def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
         sum_S = np.zeros(count_statistics(self.structure))
-        if _LOSS in gradients:
+        if LOSS in gradients:
             encoded_BS = encode_record(self.structure, self._summarise(gradients, size), initial=self.initial)
             sum_S += (encoded_BS if bound.is_filled_B is None else encoded_BS[bound.is_filled_B.numpy()]).sum(axis=0)
         return ClippedSums({_SUM: torch.from_numpy(sum_S)}, torch.empty(0))
@@ -124,7 +135,7 @@ class _StatisticsClipper:
         def read(values: Tensor) -> Floats:
             return values[:size].cpu().double().numpy()
 
-        losses_B = gradients[_LOSS].materialise()[:, 0]
+        losses_B = gradients[LOSS].materialise().float()
         # A unit is clipped to its share of the clip norm, so the norm is chosen for gradients divided by their shares.
         ones_B = torch.ones_like(losses_B)
         shares_B, errors, inputs = read_shares(gradients, ones_B), {}, {}

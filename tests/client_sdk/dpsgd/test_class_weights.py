@@ -24,7 +24,7 @@ from foedus.core.parameters import use_parameters
 from foedus.errors import CannotLearn
 from foedus.models.structure import find_structure
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import add_checkpoint
+from observed_passes import hide_from_graph
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, nll_loss, one_hot
 from torch.utils.checkpoint import checkpoint
@@ -155,7 +155,7 @@ def test_each_example_is_clipped_to_its_share(case, clip_norm, logged):
     losses, weigh = CASES[case]
     task, records = make_task(**losses), draw_records()
     if case.startswith("batched"):
-        task = replace(task, example_losses=add_checkpoint(task.example_losses))
+        task = replace(task, example_losses=hide_from_graph(task.example_losses))
     assert_close(clipped_sum(task, records, clip_norm), reference(task, records, weigh, clip_norm))
     assert (logged("dp_sgd_path_chosen")[0]["path"] == "batched") == case.startswith("batched")
 
@@ -203,7 +203,7 @@ def test_pixels_are_weighted_within_and_between_images(layout, logged):
     images = torch.randn(4, 4, 6, generator=torch.Generator().manual_seed(0))
     records = list(zip(images, torch.tensor(masks), strict=True))
     task = make_task(example_losses=each, model=lambda: nn.Conv1d(4, 3, 1))
-    for own in (task, replace(task, example_losses=add_checkpoint(task.example_losses))):
+    for own in (task, replace(task, example_losses=hide_from_graph(task.example_losses))):
         assert_close(clipped_sum(own, records), reference(task, records, weigh))
     assert logged("dp_sgd_path_chosen")[-1]["path"] == "batched"
 
@@ -219,7 +219,7 @@ def test_an_example_that_a_weighted_loss_masks_keeps_the_whole_clip_norm():
 
     task, (*others, labelled) = make_task(example_losses=each, clip_by_class=True), draw_records(30)
     others = [record for record in others if record[1] != 2]
-    for own in (task, replace(task, example_losses=add_checkpoint(task.example_losses))):
+    for own in (task, replace(task, example_losses=hide_from_graph(task.example_losses))):
         change = clipped_sum(own, [*others, labelled]) - clipped_sum(own, others)
         assert np.linalg.norm(change) == pytest.approx(TIGHT, rel=1e-3)
 
@@ -232,7 +232,7 @@ def test_shares_are_not_taken_from_reordered_examples():
         return weighted_each(logits[order], labels[order])[order.argsort()]
 
     task, records = make_task(example_losses=each), draw_records()
-    for own in (task, replace(task, example_losses=add_checkpoint(task.example_losses))):
+    for own in (task, replace(task, example_losses=hide_from_graph(task.example_losses))):
         assert_close(clipped_sum(own, records), reference(task, records, weigh_sum))
 
 

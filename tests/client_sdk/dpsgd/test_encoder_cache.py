@@ -13,10 +13,9 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.diagnostics.task_check import check_task
-from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, VMAP
 from foedus.client_sdk.dpsgd.encoder_cache.runner import open_cache
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
-from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH, PoissonSampler
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.passes.replay import Replayer
 from foedus.client_sdk.dpsgd.step import DpSgd
@@ -163,7 +162,7 @@ def test_an_encoder_runs_once_per_record_over_steps_and_rounds(batched):
     with observe_passes() as passes:
         assert train_both(task) == NUM
         assert train_both(task) == 0
-    assert passes.paths == {BATCHED if batched else VMAP}
+    assert passes.paths == {BATCHED if batched else GRAPH}
 
 
 class Branching(Encoder):
@@ -246,7 +245,7 @@ def test_a_record_that_writes_to_the_encoder_leaves_the_others_in_the_cache():
         computed = train(task)[1]
     assert computed <= sum(3 in one.members for one in passes) * 2  # an attempt to record it, and its own pass
     assert passes.members == sorted([*range(NUM)] * STEPS)
-    assert all(one.path == VMAP for one in passes if 3 not in one.members)
+    assert all(one.path == GRAPH for one in passes if 3 not in one.members)
 
 
 def test_the_rehearsal_does_not_run_the_encoder_on_a_whole_batch():

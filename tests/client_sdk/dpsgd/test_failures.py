@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, VMAP
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH
 from foedus.client_sdk.task import no_check
 from foedus.client_sdk.trainer.evaluation import evaluate_task
 from foedus.plan import Evaluation
-from observed_passes import add_checkpoint, observe_passes
+from observed_passes import hide_from_graph, observe_passes
 from raising_task import FAULTS, NUM_SOUND, Records, example_losses, sum_by_hand, sum_by_step, task
 
 CLIP = 0.5
@@ -23,7 +23,7 @@ def assert_matches(work, count, people=None):
 
 
 def make_task(path, faults=FAULTS, *, ragged=False):
-    losses = add_checkpoint(example_losses) if path == BATCHED else None
+    losses = hide_from_graph(example_losses) if path == BATCHED else None
     return replace(task(faults, ragged=ragged), example_losses=losses)
 
 
@@ -32,7 +32,7 @@ def list_events(caplog, event):
 
 
 @pytest.mark.parametrize("faults", [*((fault,) for fault in FAULTS), FAULTS], ids="-".join)
-@pytest.mark.parametrize(("path", "ragged"), [(VMAP, False), (BATCHED, False), (BATCHED, True)])
+@pytest.mark.parametrize(("path", "ragged"), [(GRAPH, False), (BATCHED, False), (BATCHED, True)])
 def test_an_example_that_raises_counts_as_zero(faults, path, ragged, caplog):
     with caplog.at_level(logging.INFO), observe_passes() as passes:
         assert_matches(make_task(path, faults, ragged=ragged), NUM_SOUND + len(faults))
@@ -41,7 +41,7 @@ def test_an_example_that_raises_counts_as_zero(faults, path, ragged, caplog):
     assert passes.paths == {path}  # no sound example has left its path
 
 
-@pytest.mark.parametrize("path", [VMAP, BATCHED])
+@pytest.mark.parametrize("path", [GRAPH, BATCHED])
 @pytest.mark.parametrize("pack", [tuple, lambda row: dict(enumerate(row))], ids=["tuple", "dict"])
 def test_an_example_of_another_dtype_changes_no_other(path, pack):
     def losses(model, batch):  # integer labels are classes, and others are regression targets
@@ -51,14 +51,14 @@ def test_an_example_of_another_dtype_changes_no_other(path, pack):
     records = [(x, torch.tensor(label)) for x, label, _ in Records().rows] + [(torch.ones(2, 8), torch.tensor(0.5))]
     records = list(map(pack, records))
     work = replace(
-        task(), example_losses=add_checkpoint(losses) if path == BATCHED else losses, train_data=lambda: records
+        task(), example_losses=hide_from_graph(losses) if path == BATCHED else losses, train_data=lambda: records
     )
     together, alone = (sum_by_step(replace(work, examples_at_once=size), CLIP, 13) for size in (None, 1))
     for name, value in alone.items():
         np.testing.assert_allclose(together[name], value, atol=2e-6)
 
 
-@pytest.mark.parametrize("path", [VMAP, BATCHED])
+@pytest.mark.parametrize("path", [GRAPH, BATCHED])
 def test_the_other_examples_of_a_person_still_count(path):
     records = Records(FAULTS)
     records.patient = [index // 3 for index in range(len(records))]

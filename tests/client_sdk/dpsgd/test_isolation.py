@@ -7,11 +7,10 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import GRAPH, LOOP, choose_path
 from foedus.client_sdk.dpsgd.loss.losses import Losses
-from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
 from foedus.client_sdk.dpsgd.vmap.group import get_mapping_group
@@ -73,7 +72,7 @@ def compare_with_loop(change):
     expected = sum_clipped(change, SingleExampleClipper)
     assert expected.norm() > 0.05
     with skip_trials(), observe_passes(collisions=False) as passes:
-        torch.testing.assert_close(sum_clipped(change, VmapClipper), expected, atol=1e-5, rtol=0)
+        torch.testing.assert_close(sum_clipped(change, GraphClipper), expected, atol=1e-5, rtol=0)
     assert len(passes[0].members) == COUNT
     return len(passes)
 
@@ -249,7 +248,7 @@ ACCEPTED = {
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_only_calls_that_are_not_listed_run_for_each_example(name, monkeypatch):
     (change, expected), calls, run_each = ACCEPTED[name], [], MappedOperations._run_each
-    assert find_path(change).name == VMAP
+    assert find_path(change).name == GRAPH
     monkeypatch.setattr(MappedOperations, "_run_each", lambda *args: calls.append(args[1]) or run_each(*args))
     assert (compare_with_loop(change), calls) == (1, expected)
 
@@ -271,7 +270,7 @@ def align(model, x, index):
     return x * F.ctc_loss(scores, torch.stack([index.abs(), index - 100], 1), [2], [1], blank=1)
 
 
-@pytest.mark.parametrize("clipper", [SingleExampleClipper, VmapClipper])
+@pytest.mark.parametrize("clipper", [SingleExampleClipper, GraphClipper])
 def test_a_ctc_target_out_of_range_counts_as_zero(clipper):
     def skip_invalid(model, x, index):
         return align(model, x, index) if index < 4 else x * torch.nan
@@ -310,7 +309,7 @@ def test_the_trial_notices_a_listed_function_that_mixes_different_examples(monke
 
 
 def test_the_trial_accepts_examples_that_never_share_a_pass():
-    assert find_path(lambda _, x, _index: x * (1 + int(1e4 * x.sum()) % 2)).name == VMAP
+    assert find_path(lambda _, x, _index: x * (1 + int(1e4 * x.sum()) % 2)).name == GRAPH
 
 
 @pytest.mark.parametrize("name", ["script", "script that writes", "negative index", "windows"])

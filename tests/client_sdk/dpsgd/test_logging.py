@@ -3,7 +3,7 @@
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import GRAPH, LOOP, choose_path
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
@@ -108,10 +108,10 @@ def test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example():
     latest = {}
     loss = make_loss(note, latest)
     path = choose(loss)
-    assert path.name == VMAP
+    assert path.name == GRAPH
     with observe_passes(collisions=False) as passes:
         sum_clipped(loss, path, {})
-    assert passes.paths == {VMAP}
+    assert passes.paths == {GRAPH}
     (row,) = torch.isclose(OUTPUTS, latest["out"], atol=1e-6).all(1).nonzero()[:, 0].tolist()
     assert latest["y"].tolist() == [LABELS[row]]
     assert latest["loss"].item() == pytest.approx(LOSSES[row].item(), rel=1e-5)

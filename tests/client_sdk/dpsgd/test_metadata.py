@@ -6,9 +6,8 @@ from pathlib import Path
 import foedus
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.path_trial import LOOP, VMAP
-from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.duration import estimate_seconds
@@ -73,7 +72,7 @@ def weigh(read, model, batch):
     return functional.cross_entropy(logits * read(batch, logits), batch["label"])
 
 
-def compare_with_autograd(loss, records, collate, build=build, clipper=VmapClipper):
+def compare_with_autograd(loss, records, collate, build=build, clipper=GraphClipper):
     """Check a step's clipped sum, and return the paths of its passes."""
     model, expected = build(), 0
     for record in records:
@@ -95,14 +94,14 @@ def read_in_rare_case(batch, _logits):
 
 
 READS = {
-    "nothing": (lambda _batch, _logits: 1.0, {VMAP}),
+    "nothing": (lambda _batch, _logits: 1.0, {GRAPH}),
     "attribute": (lambda batch, _logits: batch["image"].spacing, {LOOP}),
     "attribute with a default": (lambda batch, _logits: getattr(batch["image"], "spacing", 1.0), {LOOP}),
     "attribute of a result": (lambda _batch, logits: getattr(logits, "spacing", 1.0), {LOOP}),
     "class": (lambda batch, _logits: 2.0 if isinstance(batch["label"], Mask) else 1.0, {LOOP}),
     "number": (lambda batch, _logits: batch["facts"][0]["age"] / 40, {LOOP}),
     "file name": (lambda batch, _logits: len(batch["facts"][0]["file"].name) / 5, {LOOP}),
-    "attribute of some records": (read_in_rare_case, {VMAP, LOOP}),
+    "attribute of some records": (read_in_rare_case, {GRAPH, LOOP}),
 }
 
 
@@ -124,7 +123,7 @@ def test_an_empty_mean_of_a_subclass_keeps_the_other_terms():
     def sum_gradients(loss):
         terms, model = DpSgdParameters(PRIVACY, COUNT, COUNT, 1, 1.0), build()
         return DpSgd(
-            model, Batches(make_records(), 1, collate, CPU), loss, None, terms, VmapClipper(model)
+            model, Batches(make_records(), 1, collate, CPU), loss, None, terms, GraphClipper(model)
         ).sum_first_step()
 
     torch.testing.assert_close(sum_gradients(loss), sum_gradients(partial(loss, guard=1.0)))
@@ -151,7 +150,7 @@ def test_records_with_texts_paths_and_none_need_no_collate_function():
 
     records = [record | {"name": f"scan {number}"} for number, record in enumerate(make_records())]
     task = foedus.TorchTask(name="scans", model=build, loss=loss, train_data=lambda: records)
-    assert compare_with_autograd(loss, records, task.batches(records, 1, CPU).collate) == {VMAP}
+    assert compare_with_autograd(loss, records, task.batches(records, 1, CPU).collate) == {GRAPH}
     assert estimate_seconds(task, JOB) > 0
 
 
@@ -175,4 +174,4 @@ def test_monai(collate_name, reads_spacing):
 
     collate = monai.data.list_data_collate if collate_name == "monai" else default_collate
     paths = compare_with_autograd(loss, records, collate, partial(nn.Conv3d, 1, 2, 1))
-    assert paths == {LOOP if reads_spacing else VMAP}
+    assert paths == {LOOP if reads_spacing else GRAPH}

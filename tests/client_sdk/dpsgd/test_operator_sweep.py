@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.vmap.allow_list import ACTIVATIONS, ELEMENTWISE, LISTED, LOSSES
 from foedus.client_sdk.dpsgd.vmap.group import DivergenceError, open_group, unobserved
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
@@ -133,7 +133,7 @@ def run_pass(call, examples, *, mapped=True):
             flat = flat.detach()
         return flat @ torch.arange(1.0, 1 + len(flat)).cos()
 
-    clipper, size = VmapClipper(call), len(examples)
+    clipper, size = GraphClipper(call), len(examples)
     if mapped:
         stacks = [torch.stack(column) for column in zip(*examples, strict=True)]
         with open_group(size) as group:

@@ -13,8 +13,7 @@ from foedus import Standardize, TorchTask
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.diagnostics.task_check import check_task
-from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.vmap.group import get_group
@@ -83,7 +82,7 @@ def sum_with_pytorch(model, loss, records, collate=pad):
     return total
 
 
-def run_step(model, loss, records, collate=pad, clipper=VmapClipper, *, workers=0, is_batched=False, **options):
+def run_step(model, loss, records, collate=pad, clipper=GraphClipper, *, workers=0, is_batched=False, **options):
     """Return the clipped sum, and the shape of the sequences in each pass. No examples collide in a slot."""
     shapes, units = [], len(options.get("people") or records)
 
@@ -251,7 +250,7 @@ def hide_from_trial(model, x, lengths):
     return masked_mean(model, F.dropout(x.mT).mT, lengths) + (x.abs().amax() > 50) * x.shape[1] / 10
 
 
-@pytest.mark.parametrize("clipper", [VmapClipper, SingleExampleClipper])
+@pytest.mark.parametrize("clipper", [GraphClipper, SingleExampleClipper])
 def test_no_record_or_path_changes_the_padding_of_another(clipper):
     records, loss = [(100 * x, y) for x, y in draw_series()], classify(hide_from_trial)
     alone = sum(run_step(Network(), loss, [record])[0] for record in records)
@@ -386,7 +385,7 @@ def test_what_runs_per_example_is_named_once_with_its_cost(features, lengths, re
     model, data = Network(), Batches(draw_series(lengths), 40, pad, CPU)
     with caplog.at_level(logging.WARNING):
         for step in range(2):
-            DpSgd(model, data, loss, None, terms, VmapClipper(model)).differentiate(step, np.arange(40))
+            DpSgd(model, data, loss, None, terms, GraphClipper(model)).differentiate(step, np.arange(40))
     reasons = [record.fields["reason"] for record in caplog.records if record.msg == "dp_sgd_slow_passes"]
     assert [reason in found for found in reasons] == [True] * bool(reason)
 

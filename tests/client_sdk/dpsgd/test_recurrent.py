@@ -7,7 +7,7 @@ import pytest
 import torch
 from foedus import TorchTask
 from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
@@ -99,7 +99,7 @@ def sum_in_group(model, loss, records):
     count = len(records)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), count, count, 1, 1.0)
     data = Batches(records, count, default_collate, CPU)
-    method = DpSgd(model, data, loss, None, terms, VmapClipper(model))
+    method = DpSgd(model, data, loss, None, terms, GraphClipper(model))
     with watch_loops() as looped, observe_passes(collisions=False) as passes:
         sums = method.sum_first_step()
     return torch.cat([value.flatten() for value in sums.values()]), len(passes), set(looped)

@@ -10,16 +10,15 @@ import pytest
 import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.dpsgd import person_sums, units
-from foedus.client_sdk.dpsgd.checks.path_trial import BATCHED, LOOP, VMAP
 from foedus.client_sdk.dpsgd.checks.validation import infer_example_losses
 from foedus.client_sdk.dpsgd.gradients import model_state as state
-from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH, LOOP, micro_batches
 from foedus.client_sdk.losses import CausalLMLoss, ClassificationLoss
 from foedus.client_sdk.training.rng import isolated_randomness
 from foedus.client_sdk.training.trainer import Batches
 from foedus.errors import CannotLearn, ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import add_checkpoint, observe_passes
+from observed_passes import hide_from_graph, observe_passes
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, dropout
 from torch.nn.utils.rnn import pad_sequence
@@ -37,7 +36,7 @@ def weigh_by_hand(model, batch):
 
 
 PER_EXAMPLE = weigh_by_hand
-WITHOUT_VMAP = add_checkpoint(PER_EXAMPLE)
+WITHOUT_VMAP = hide_from_graph(PER_EXAMPLE)
 
 
 class Apply(nn.Module):
@@ -246,7 +245,7 @@ def test_a_person_is_bounded_and_matches_reference(layer, declared, passes):
     records, found = check_person_bound(task, number)
     assert distance(found, reference(task, records, loss)) < 1e-4
     if layer == "plain":
-        assert passes.paths == {BATCHED if declared else VMAP}
+        assert passes.paths == {BATCHED if declared else GRAPH}
 
 
 @pytest.mark.parametrize(
@@ -267,7 +266,7 @@ def test_people_get_the_same_gradient_in_groups_of_any_size(group_values, option
     assert distance(found, reference(task, records, PER_EXAMPLE, per_layer=clipping == "per-layer")) < 1e-4
 
 
-@pytest.mark.parametrize("path", [VMAP, BATCHED])
+@pytest.mark.parametrize("path", [GRAPH, BATCHED])
 @pytest.mark.parametrize("small_values", [0, 10**6])
 def test_people_with_factored_gradients(small_values, path, monkeypatch, passes):
     def model():
@@ -278,7 +277,7 @@ def test_people_with_factored_gradients(small_values, path, monkeypatch, passes)
 
     monkeypatch.setattr(person_sums, "SMALL_VALUES", small_values)
     loss, rng = ClassificationLoss().per_example, np.random.default_rng(0)
-    declared = add_checkpoint(loss) if path == BATCHED else loss
+    declared = hide_from_graph(loss) if path == BATCHED else loss
     task = make_task(model=model, example_losses=declared, collate=default_collate, person=2)
     records = [(torch.tensor(rng.integers(40, size=2)), label, int(rng.integers(5))) for label in range(14)]
     assert distance(clipped_sum(task, records), reference(task, records, loss)) < 1e-4
@@ -310,7 +309,7 @@ def test_an_example_that_raises_is_a_zero_in_its_persons_mean(declared):
     def masked(model, batch):
         return PER_EXAMPLE(model, batch) * (batch[0].max() < 100)
 
-    task = make_task(loss=losses, example_losses=add_checkpoint(losses) if declared else None, person=2)
+    task = make_task(loss=losses, example_losses=hide_from_graph(losses) if declared else None, person=2)
     records = draw_people(np.random.default_rng(0))
     records[3:3] = [(torch.full((3, WIDTH), 200.0), 0, person) for person in ("p1", "q", "q")]
 
@@ -326,9 +325,9 @@ def test_added_person_does_not_shift_dropout_masks():
 @pytest.mark.parametrize(
     ("layer", "options", "path"),
     [
-        ("mixup", {}, VMAP),
-        ("mixup", {"example_losses": PER_EXAMPLE}, VMAP),
-        ("plain", {"example_losses": PER_EXAMPLE}, VMAP),
+        ("mixup", {}, GRAPH),
+        ("mixup", {"example_losses": PER_EXAMPLE}, GRAPH),
+        ("plain", {"example_losses": PER_EXAMPLE}, GRAPH),
         ("plain", {"example_losses": WITHOUT_VMAP}, BATCHED),
         ("plain", {"loss": WITHOUT_VMAP}, LOOP),
     ],
@@ -395,7 +394,7 @@ def test_weights_with_a_domain_stay_on_the_fast_path(passes):
 
     task, records = make_task(scaled, example_losses=PER_EXAMPLE), draw_records()
     assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
-    assert passes.paths == {VMAP}
+    assert passes.paths == {GRAPH}
 
 
 def test_private_training_builds_the_model_no_more_often_than_plain_training():
@@ -535,10 +534,10 @@ def test_llama_with_its_own_token_mean_loss(lora, declared, passes):
         assert len(output.hidden_states) == 2
         return output.loss
 
-    per_example = add_checkpoint(CausalLMLoss().per_example) if declared else None
+    per_example = hide_from_graph(CausalLMLoss().per_example) if declared else None
     task = make_task(model=model, loss=loss, collate=default_collate, example_losses=per_example)
     records = [record(99, 64), *(record(seed, 4) for seed in range(7))]
     found = clipped_sum(task, records)
-    assert passes[-1].path == (BATCHED if declared else VMAP)  # examples that run alone come last
+    assert passes[-1].path == (BATCHED if declared else GRAPH)  # examples that run alone come last
     assert distance(found, clipped_sum(task, records[1:])) <= CLIP * (1 + 1e-4)
     assert distance(found, reference(task, records, loss)) < 1e-4 * distance(found, {})

@@ -7,12 +7,11 @@ from functools import partial
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
-from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.gradients.products import mixes_rows
+from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, GraphClipper
 from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
 from foedus.client_sdk.dpsgd.vmap.group import get_mapping_group, open_group
 from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
-from foedus.client_sdk.dpsgd.vmap.products import mixes_rows
 from foedus.client_sdk.dpsgd.vmap.recurrent import RecurrentLayers
 from foedus.client_sdk.tasks.mapped_evaluation import EvaluationPasses, MappedEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches
@@ -212,7 +211,7 @@ def test_nan_stays_in_its_example_although_the_kernel_reads_the_next_row(leaking
             gradients = GhostClipper(model).capture(partial(forward, values), 5)
         else:
             with open_group(5) as group:
-                gradients = VmapClipper(model).capture(partial(group.map, forward, values[:, None]), 5)
+                gradients = GraphClipper(model).capture(partial(group.map, forward, values[:, None]), 5)
         return torch.cat([gradient.materialise().flatten(1) for gradient in gradients.values()], 1)
 
     expected, found = compute(values), compute(values.index_fill(0, torch.tensor(3), math.nan))

@@ -12,8 +12,8 @@ from foedus.client_sdk.cluster.training.dpsgd import RankRunner, build_rank_dp_s
 from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.learnability import require_learnable
 from foedus.client_sdk.dpsgd.checks.passes import open_passes, trial_mode
-from foedus.client_sdk.dpsgd.checks.path_trial import VMAP
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH
 from foedus.client_sdk.dpsgd.loading.stacking import is_stacking
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
@@ -57,7 +57,7 @@ def compare(name, layout):
     if runner.is_sharded and not is_stacking(data.collate):
         disable_dropout(runner.model)
         disable_dropout(reference)
-    elif path.name != VMAP:
+    elif path.name != GRAPH:
         return path.reason
     error = find_error(build_rank_dp_sgd(model, plain, data, JOB.seed, TERMS, None), plain, reference, data)
     if task.example_losses is None:

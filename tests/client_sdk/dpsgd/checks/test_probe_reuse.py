@@ -10,7 +10,7 @@ from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.core.parameters import current_parameters, use_parameters
 from foedus.plan import ExamplePrivacy
-from observed_passes import add_checkpoint, observe_passes
+from observed_passes import hide_from_graph, observe_passes
 from torch import nn
 from torch.utils.data import default_collate
 
@@ -55,7 +55,7 @@ class Site:
         self.is_sharded = is_sharded
         self.rows = torch.randn(20, 3) * torch.tensor([0, 1, 1])
         self.trial_sizes = []
-        self.losses = Losses(self.compute_losses, add_checkpoint(self.compute_losses))
+        self.losses = Losses(self.compute_losses, hide_from_graph(self.compute_losses))
 
     def compute_losses(self, model, batch):
         if self.passes.current is None:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.passes.replay import Replayer
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches
@@ -42,7 +42,7 @@ def start(loss, dropout=0.0, plans=None):
     model.temperature = 1.0
     records = [(torch.randn(5), number % 3) for number in range(4 * COUNT)]
     data = Batches(records, COUNT, default_collate, CPU)
-    return DpSgd(model, data, loss, None, TERMS, VmapClipper(model), plans={} if plans is None else plans)
+    return DpSgd(model, data, loss, None, TERMS, GraphClipper(model), plans={} if plans is None else plans)
 
 
 def take_step(method, step):

@@ -11,7 +11,7 @@ from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.dpsgd.build import build_dp_sgd
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore
 from foedus.client_sdk.dpsgd.loss.losses import Losses
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.dpsgd.units import UnitClipper
@@ -128,7 +128,7 @@ def collect_gradients(monkeypatch, name, added, seed, *, is_sampled):
     method = build_dp_sgd(
         Runner(model), FixedSecret(), data, Losses(loss, None), terms, seed=0, people=people, store=store, **options
     )
-    found, rows, add, clip = {}, [], UnitClipper.add, VmapClipper.clip
+    found, rows, add, clip = {}, [], UnitClipper.add, GraphClipper.clip
 
     def add_pass(units, part, *arguments):
         if not units.has_people:
@@ -145,7 +145,7 @@ def collect_gradients(monkeypatch, name, added, seed, *, is_sampled):
     random = np.random.default_rng(seed)
     with monkeypatch.context() as patch:
         patch.setattr(UnitClipper, "add", add_pass)
-        patch.setattr(VmapClipper, "clip", clip_rows)
+        patch.setattr(GraphClipper, "clip", clip_rows)
         for step in range(STEPS):
             sample = np.sort(random.choice(np.arange(1, num_units), size - 4 + step, replace=False))
             sample = np.append(0, sample) if is_sampled else sample

@@ -9,15 +9,14 @@ import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.data.people.identifiers import group_by_person
-from foedus.client_sdk.dpsgd.checks.validation import LOOP, VMAP, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import GRAPH, LOOP, choose_path
 from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
 from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.passes.meter import MemoryMeter
-from foedus.client_sdk.dpsgd.paths.clipper import SingleExampleClipper
-from foedus.client_sdk.dpsgd.paths.vmap_clipper import VmapClipper
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap.randomness import ExampleRandomness
+from foedus.client_sdk.dpsgd.tracing.randomness import ExampleRandomness
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator, SeparateEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches
@@ -51,7 +50,7 @@ def draw_records():
     return [(x, index % 3) for index, x in enumerate(inputs)]
 
 
-def sum_clipped(model, loss, clipper=VmapClipper, records=None, at_once=None, people=None):
+def sum_clipped(model, loss, clipper=GraphClipper, records=None, at_once=None, people=None):
     records = records or draw_records()
     units = len(people or records)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 1, 1.0)
@@ -181,7 +180,7 @@ def test_the_loop_is_explained_and_does_not_depend_on_the_trial(name):
     assert {one.path for one in compare_with_loop(Network(), loss)} == {LOOP}
     with skip_trials():
         passes = compare_with_loop(Network(), loss)
-    assert (passes[0].path, passes.paths) == (VMAP, {LOOP})
+    assert (passes[0].path, passes.paths) == (GRAPH, {LOOP})
     data = Batches(draw_records(), 1, default_collate, CPU)
     path = choose_path(Network(), data, Losses(lambda model, batch: loss(model, *batch), None), None)
     assert (path.name, reason in path.reason) == (LOOP, True), path.reason
@@ -286,7 +285,7 @@ def test_augmentation_does_not_depend_on_the_group(draw):
 
     data = Batches(Augmented(), 1, default_collate, CPU)
     with isolated_randomness(0, CPU):
-        (group,), singles = (list(micro_batches(data, np.arange(6), size, b"s", 0, vmap=True)) for size in (6, 1))
+        (group,), singles = (list(micro_batches(data, np.arange(6), size, b"s", 0, stacked=True)) for size in (6, 1))
     assert torch.equal(group.batch, torch.stack([single.batch for single in singles]))
     assert group.seeds == [single.seed for single in singles]
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial, update_wrapper
 from typing import Any
 
@@ -18,8 +19,7 @@ from torch.nn import functional
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack, _pop_mode, _push_mode
 
 from ...training.batch_types import map_batch
-from ..gradients.provenance import list_tensors
-from .isolation import run_isolated
+from .provenance import list_tensors
 
 _NAMES = """
     addbmm addmm addmm_ addmv baddbmm baddbmm_ bilinear bmm conv1d conv2d conv3d conv_transpose1d conv_transpose2d
@@ -50,6 +50,21 @@ def protect_rows(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> A
     return update_wrapper(partial(_call_wider, func, device, dtype), func)
 
 
+def widen_product(func: Any, name: str, dtype: torch.dtype, device: torch.device) -> Any:
+    """Return the function that runs the named operator for all slots, or a substitute if its kernel mixes rows."""
+    if name not in _PRODUCTS and not name.startswith(("convolution", "_scaled_dot_product")):
+        return func
+    if dtype not in _WIDER or not mixes_rows(device, dtype):
+        return func
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        wide_args, wide_kwargs = map_batch(partial(_convert, _WIDER[dtype]), (args, kwargs))
+        result = func(*wide_args, **wide_kwargs)
+        return args[0].copy_(wide_args[0]) if name.endswith("_") else result  # the program rounds a new result
+
+    return call
+
+
 @cache
 def mixes_rows(device: torch.device, dtype: torch.dtype) -> bool:
     """Return whether NaN in some rows of a product changes the results or the gradients of other rows."""
@@ -71,7 +86,8 @@ def mixes_rows(device: torch.device, dtype: torch.dtype) -> bool:
             for _ in modes:
                 _pop_mode()
 
-    return run_isolated(test, [device])
+    with ThreadPoolExecutor(1) as thread:  # it has none of the caller's modes, autocast settings or saved tensor hooks
+        return thread.submit(test).result()
 
 
 def _spreads_nan(layer: Callable[..., Tensor], input_B: Tensor, *weights: Tensor) -> bool:
@@ -82,12 +98,13 @@ def _spreads_nan(layer: Callable[..., Tensor], input_B: Tensor, *weights: Tensor
 
 
 def _call_wider(func: Any, device: torch.device, dtype: torch.dtype, /, *args: Any, **kwargs: Any) -> Any:
-    def convert(target: torch.dtype, value: Any) -> Any:
-        return value.to(target) if isinstance(value, Tensor) and value.is_floating_point() else value
-
-    wide_args, wide_kwargs = map_batch(partial(convert, _WIDER[dtype]), (args, kwargs))
+    wide_args, wide_kwargs = map_batch(partial(_convert, _WIDER[dtype]), (args, kwargs))
     with torch.autocast(device.type, enabled=False):
         result = func(*wide_args, **wide_kwargs)
     if func.__name__ in _IN_PLACE:
         return args[0].copy_(result)
-    return map_batch(partial(convert, dtype), result)
+    return map_batch(partial(_convert, dtype), result)
+
+
+def _convert(dtype: torch.dtype, value: Any) -> Any:
+    return value.to(dtype) if isinstance(value, Tensor) and value.is_floating_point() else value

@@ -1,4 +1,4 @@
-"""``embedding_bag`` from ``embedding``, which has a batching rule and a rule for ghost clipping."""
+"""``embedding_bag`` from ``embedding``, which has a rule for slots and factored gradients."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Any
 from torch import Tensor
 from torch.nn import functional
 
-from .group import get_group
+from .recording import get_recorder
 
 
 def embed_bags(
     input: Tensor, weight: Tensor, offsets: Tensor | None, mode: str, padding_idx: int | None, **options: Any
 ) -> Tensor | None:
     """Return the sums or means of the rows of ``input``, or of its only bag. Return None for any other call."""
-    if get_group() is None or mode not in ("sum", "mean") or not input.numel():
+    if get_recorder() is None or mode not in ("sum", "mean") or not input.numel():
         return None
     if any(value is not None and value is not False for name, value in options.items() if name != "norm_type"):
         return None

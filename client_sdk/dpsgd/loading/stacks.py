@@ -1,4 +1,4 @@
-"""Stack batches of one along a new first dimension, which ``vmap`` removes again."""
+"""Stack batches of one along a new first dimension."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ import torch
 from torch import Tensor
 
 from ...training.batch_types import describe_batch, map_batch
-from .group import UnbatchableError, is_dense
+
+
+def is_dense(value: Any) -> bool:
+    """Return whether a value is an ordinary tensor, which loses nothing when it is stacked."""
+    return type(value) is Tensor and value.layout == torch.strided and not (value.is_nested or value.is_quantized)
 
 
 def list_stackable(singles: Sequence[Any], describe: Callable[[Any], Hashable] | None = None) -> list[list[int]]:
@@ -25,13 +29,13 @@ def list_stackable(singles: Sequence[Any], describe: Callable[[Any], Hashable] |
 
 
 def stack(singles: Sequence[Any]) -> Any:
-    """Copy one group of ``list_stackable`` into a stack. Raise UnbatchableError for a value of an unknown type."""
+    """Copy one group of ``list_stackable`` into a stack. Raise TypeError for a value of an unknown type."""
     return map_batch(_stack_leaves, *singles)
 
 
 def _stack_leaves(*leaves: Any) -> Any:
     if _describe(leaves[0]) is None:
-        raise UnbatchableError(f"the batch holds a {type(leaves[0]).__name__} that is not a plain, dense tensor")
+        raise TypeError(f"the batch holds a {type(leaves[0]).__name__} that is not a plain, dense tensor")
     return torch.stack(leaves) if isinstance(leaves[0], Tensor) else leaves[0]
 
 

@@ -1,6 +1,6 @@
-"""Random numbers that depend only on an example's own seed, whether it runs alone or in any group.
+"""Random numbers that depend only on an example's own seed, whether it runs alone or in any pass.
 
-A group that is divided runs again. If it then drew new numbers, one example could bias the dropout masks of others.
+A pass that is divided runs again. If it then drew new numbers, one example could bias the dropout masks of others.
 Each number is therefore a hash of the example's seed, the number of the draw and its position. An example that needs a
 random function which is not replaced here runs alone, on PyTorch's generator.
 """
@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from functools import partial
+from functools import cache, partial
 from types import FunctionType
 from typing import Any
 
@@ -21,8 +20,9 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ..gradients.fallback import is_checkpointed
+from ..loading.stacks import is_dense
 from .embedding_bag import embed_bags
-from .group import get_group, is_dense
+from .recording import call_on_rows
 from .recurrent import LAYERS, run_cell, run_recurrent
 
 # The constants of SplitMix64 (Steele, Lea and Flood 2014), as signed integers.
@@ -39,19 +39,38 @@ _open_attention = FunctionType(
 
 
 def encode_seeds(seeds: Sequence[int]) -> Tensor:
-    """Return the examples' seeds as a tensor, [B, 1], which a recorded pass can take as an input."""
+    """Return the examples' seeds as a tensor, [B, 1], which a graph takes as an input."""
     return torch.from_numpy(np.array([seed % (1 << 64) for seed in seeds], np.uint64).view(np.int64)[:, None])
 
 
-class ExampleRandomness(TorchFunctionMode):
-    """Replaces PyTorch's common random functions for one forward pass, given the seed of each example."""
+def _hash_positions(rows: Sequence[Tensor], start: int, count: int) -> list[Tensor]:
+    """Return ``count`` words for each seed, [B, N]."""
+    seeds_B1 = rows[0][:, None]
+    positions_N = torch.arange(start, start + count, device=seeds_B1.device)
+    if seeds_B1.is_cuda and torch.version.cuda:
+        return [_compile_hash()(seeds_B1, positions_N)]
+    words_BN = torch.add(seeds_B1, positions_N, alpha=_INCREMENT)
+    for multiplier in _MULTIPLIERS:
+        words_BN.bitwise_xor_(words_BN >> 32).mul_(multiplier)
+    return [words_BN]
 
-    def __init__(self, seeds: Sequence[int] | Tensor) -> None:
+
+@cache
+def _compile_hash() -> Callable[[Tensor, Tensor], Tensor]:
+    """Return the same hash as one kernel. PyTorch compiles it with NVRTC, which needs no C compiler."""
+    mixes = "".join(f"word = (word ^ (U)((long long)word >> 32)) * {one % (1 << 64)}ULL;" for one in _MULTIPLIERS)
+    body = f"typedef unsigned long long U; U word = (U)seed + (U)position * {_INCREMENT % (1 << 64)}ULL; {mixes}"
+    code = f"template <typename T> T hash_position(T seed, T position) {{ {body} return (T)word; }}"
+    return torch.cuda.jiterator._create_jit_fn(code)
+
+
+class ExampleRandomness(TorchFunctionMode):
+    """Replaces PyTorch's common random functions for one forward pass, given the example's seed."""
+
+    def __init__(self, seed_1: Tensor) -> None:
         super().__init__()
-        self._seeds = seeds
-        self._group = get_group()
+        self._seed_1 = seed_1
         self._initial_seed = torch.initial_seed()
-        self._keys: dict[torch.device, Tensor] = {}
         self._draws: dict[int, int] = {}
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -65,8 +84,6 @@ class ExampleRandomness(TorchFunctionMode):
         return result
 
     def _applies(self, args: Any, kwargs: Any) -> bool:
-        if self._group is not None and not self._group.is_mapping:
-            return False
         if args and isinstance(args[0], Tensor) and not is_dense(args[0]):
             return False
         if kwargs.get("generator") is not None or "out" in kwargs or kwargs.get("requires_grad"):
@@ -76,27 +93,17 @@ class ExampleRandomness(TorchFunctionMode):
         # Checkpoints and custom autograd functions may repeat a draw in the backward pass, without this mode.
         return torch._C._is_fwd_grad_enabled() and not is_checkpointed()
 
-    def _draw_integers(self, shape: Sequence[int], device: torch.device) -> Tensor:
-        """Return uniform 32-bit integers."""
+    def _draw_integers(self, shape: Sequence[int], device: torch.device, dtype: torch.dtype = torch.int32) -> Tensor:
+        """Return integers that are uniform over a signed dtype."""
         count = math.prod(shape)
-        with self._group.suspend() if self._group else nullcontext(), torch._C.DisableTorchFunction():
-            # A task that rewinds PyTorch's generator gets the same token, and so repeats the draw.
-            (token,) = torch.randint(1 << 62, (1,), device="cpu").tolist()
+        with torch._C.DisableTorchFunction():
+            with torch._C._DisableTorchDispatch():
+                # A task that rewinds PyTorch's generator gets the same token, and so repeats the draw.
+                (token,) = torch.randint(1 << 62, (1,), device="cpu").tolist()
             start = _WORDS_PER_DRAW * self._draws.setdefault(token, len(self._draws))
-            positions = torch.arange(start, start + count // 2 + 1, device=device)
-            words_B = torch.add(self._get_keys(device), positions, alpha=_INCREMENT)
-            for multiplier in _MULTIPLIERS:
-                words_B.bitwise_xor_(words_B >> 32).mul_(multiplier)
-            integers_B = words_B.view(torch.int32)[:, :count].view(len(words_B), *shape)
-        return self._group.wrap(integers_B) if self._group else integers_B[0]
-
-    def _get_keys(self, device: torch.device) -> Tensor:
-        if device not in self._keys:
-            keys_B1 = self._seeds
-            if not isinstance(keys_B1, Tensor):
-                keys_B1 = encode_seeds(keys_B1)
-            self._keys[device] = keys_B1.to(device, non_blocking=True)
-        return self._keys[device]
+            seed_1 = self._seed_1.to(device, non_blocking=True)
+            (words_1N,) = call_on_rows(_hash_positions, [seed_1], start, count * dtype.itemsize // 8 + 1)
+            return words_1N.view(dtype)[0, :count].view(shape)
 
     def _draw_uniform(self, like: Tensor) -> Tensor:
         """Return float32 values strictly between 0 and 1."""
@@ -109,9 +116,11 @@ class ExampleRandomness(TorchFunctionMode):
         if not training or not 0 < p < 1 or dims not in (None, input.dim()):
             return None
         shape = input.shape if dims is None else (*input.shape[:2], *[1] * (dims - 2))
-        is_kept = self._draw_integers(shape, input.device) >= int(p * 2**32) - 2**31
-        factors = is_kept.to(input.dtype).div_(1 - p)
-        return input.mul_(factors) if inplace else input * factors
+        num_dropped = min(round(p * 2**16), 2**16 - 1)
+        is_kept = self._draw_integers(shape, input.device, torch.int16) >= num_dropped - 2**15
+        scale = 2**16 / (2**16 - num_dropped)
+        output: Tensor = torch.ops.aten.native_dropout_backward(input, is_kept.expand_as(input), scale)  # one kernel
+        return input.copy_(output) if inplace else output
 
     def uniform(self, input: Tensor, low: float = 0.0, high: float = 1.0, **bounds: float) -> Tensor | None:
         """Fill a tensor like ``uniform_``."""
@@ -148,15 +157,18 @@ class ExampleRandomness(TorchFunctionMode):
             key, value = (one.repeat_interleave(query.shape[-3] // one.shape[-3], -3) for one in (key, value))
         if scale is None:
             scale = query.shape[-1] ** -0.5
-        dtype = torch.promote_types(query.dtype, torch.float32)
-        with torch.autocast(query.device.type, enabled=False):  # the scores may overflow float16
+        kind = query.device.type
+        dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype
+        dtype = torch.float32 if dtype == torch.float16 else dtype  # the scores may overflow
+        with torch.autocast(kind, enabled=False):
             scores = (query.to(dtype) * scale) @ key.to(dtype).mT
         if is_causal:
             rows, columns = (torch.arange(length, device=query.device) for length in scores.shape[-2:])
-            scores = scores.masked_fill(rows[:, None] < columns, -math.inf)
+            scores = scores + scores.new_zeros(scores.shape[-2:]).masked_fill_(rows[:, None] < columns, -math.inf)
         if attn_mask is not None:
             scores = scores.where(attn_mask, -math.inf) if attn_mask.dtype == torch.bool else scores + attn_mask
-        weights = torch._safe_softmax(scores, -1).to(value.dtype)  # a row that is masked throughout gives zeros
+        with torch.autocast(kind, enabled=False):  # a row that is masked throughout gives zeros
+            weights = (torch.softmax if attn_mask is None else torch._safe_softmax)(scores, -1).to(value.dtype)
         dropped = self.dropout(weights, dropout_p)
         return (weights if dropped is None else dropped) @ value
 

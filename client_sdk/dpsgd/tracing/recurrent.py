@@ -1,38 +1,41 @@
-"""Recurrent layers and packed sequences under ``vmap``.
+"""Recurrent layers and packed sequences in a graph.
 
-``vmap`` does not support the fused recurrent kernels. They therefore run outside it, on the sequences of all examples
-and without a gradient. With all hidden states known, each weight acts in one linear layer over all time steps, which
-has a rule for ghost clipping. Only the backward pass loops over time.
+The fused recurrent kernels would add up the gradients of all slots, so they run without a gradient. With all hidden
+states known, each weight acts in one linear layer over all time steps. Only the backward pass loops over time.
 
-Shape suffixes: T time steps, N sequences of one example, S sequences of the group, F features, H hidden units, G gates.
+Shape suffixes: T time steps, N sequences of one example, S sequences of all slots, F features, H hidden units, G gates.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+import warnings
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from ...training.batch_types import map_batch
+from ..gradients.products import protect_rows
 from ..gradients.provenance import list_tensors
-from .group import ExampleGroup, get_group, get_mapping_group, is_batched, is_dense
-from .products import protect_rows
+from ..loading.stacks import is_dense
+from .nodes import EXAMPLE
+from .recording import call_on_rows, get_recorder
 
 LAYERS = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
+
+_aten: Any = torch.ops.aten
 
 Dropout = Callable[[Tensor, float], Tensor | None]
 
 
 class RecurrentLayers(TorchFunctionMode):
-    """Runs recurrent layers on a whole group, even if its examples pack sequences of different lengths.
+    """Lets packed sequences of different lengths share a graph.
 
-    The tensors of a ``PackedSequence`` keep their padding while only recurrent layers use them. Any other use divides
-    the group by length, and gets the tensors that PyTorch would have made.
+    The tensors of a ``PackedSequence`` keep their padding while only recurrent layers use them. Any other use makes
+    the length a condition, and gets the tensors that PyTorch would have made.
     """
 
     def __init__(self) -> None:
@@ -41,8 +44,6 @@ class RecurrentLayers(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, result = kwargs or {}, None
-        if get_mapping_group() is None:
-            return func(*args, **kwargs)
         if func in LAYERS and not kwargs:
             result = self._recur(func, args)
         if result is None and self._is_padded([*args, *kwargs.values()]) and not self._ignores_length(func, args):
@@ -71,7 +72,7 @@ class RecurrentLayers(TorchFunctionMode):
         return name == "dim"
 
     def _pack(self, values: Tensor, length_1: Tensor, batch_first: bool) -> tuple[Tensor, Tensor] | None:
-        if not is_batched(length_1) or length_1.shape != (1,) or not length_1.is_cpu or values.dim() != 3:
+        if length_1.shape != (1,) or not length_1.is_cpu or values.dim() != 3:
             return None
         values_TNF = values.transpose(0, 1) if batch_first else values
         if values_TNF.shape[1] != 1 or not (length_1 > 0) & (length_1 <= len(values_TNF)):
@@ -108,9 +109,10 @@ def run_recurrent(
     per_layer = directions * (4 if has_biases else 2)
     if len(weights) != num_layers * per_layer or (is_packed and states[0].shape[1] != 1) or p == 1:
         return None
-    # A weight that the pass has computed, as with weight dropout, is batched.
-    is_shared = all(type(weight) in (Tensor, nn.Parameter) and not is_batched(weight) for weight in weights)
-    is_joined = get_group() is not None and is_shared and all(map(is_dense, (values, *states)))
+    recorder = get_recorder()
+    is_joined = recorder is not None and all(is_dense(one.data) for one in (values, *states, *weights))
+    if recorder is not None and is_joined:  # with weight dropout, each example has its own weights
+        is_joined = not any(recorder.find_sources(weight) & EXAMPLE for weight in weights)
     if length_1 is not None and not is_joined:
         return None
     values_TNF = values.transpose(0, 1) if batch_first else values
@@ -131,8 +133,8 @@ def run_recurrent(
 
 
 def run_cell(values: Tensor, state: Any, *weights: Any, activation: Any = None) -> Any:
-    """Compute the cell of an LSTM, a GRU, or a plain network with an ``activation``. Return None outside a group."""
-    if get_group() is None:
+    """Compute the cell of an LSTM, a GRU, or a plain network with an ``activation``. Return None outside a trace."""
+    if get_recorder() is None:
         return None
     states = [state] if isinstance(state, Tensor) else state
     by_input, by_hidden = functional.linear(values, *weights[::2]), functional.linear(states[0], *weights[1::2])
@@ -146,8 +148,6 @@ def _run_layer(
     func: Any, values_TNF: Tensor, states: Sequence[Tensor], weights: Sequence[Tensor], length_1: Tensor | None
 ) -> tuple[Tensor, ...]:
     """Return the output and the final states of one layer."""
-    group = get_group()
-    assert group is not None  # noqa: S101  (the caller has checked it)
     steps_T = torch.arange(len(values_TNF), device=values_TNF.device)
     last_1 = steps_T[-1:] if length_1 is None else length_1 - 1
     is_valid_T11 = None if length_1 is None else (steps_T < length_1)[:, None, None]
@@ -160,9 +160,9 @@ def _run_layer(
     for direction in range(len(states[0])):
         own = weights[direction * count : (direction + 1) * count]
         initial = [state[direction : direction + 1] for state in states]
-        steps = run_steps(group, func, orient(values_TNF, direction), initial, own, is_valid_T11)
+        steps = _run_steps(func, orient(values_TNF, direction), initial, own, is_valid_T11)
         outputs.append(orient(steps[0], direction))
-        finals.append([sequence[last_1] for sequence in steps])
+        finals.append([sequence[-1:] if length_1 is None else sequence[last_1] for sequence in steps])
     return torch.cat(outputs, 2), *map(torch.cat, zip(*finals, strict=True))
 
 
@@ -177,117 +177,108 @@ def _step(by_input: Tensor, by_hidden: Tensor, hidden: Tensor, cell: Tensor | No
     return emit * cell.tanh(), cell
 
 
-def run_steps(
-    group: ExampleGroup,
-    func: Any,
-    values_TNF: Tensor,
-    initial: Sequence[Tensor],
-    weights: Sequence[Tensor],
-    is_valid_T11: Tensor | None,
+def _run_steps(
+    func: Any, values_TNF: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor], is_valid_T11: Tensor | None
 ) -> list[Tensor]:
     """Return the hidden states of all steps, and an LSTM's cell states. Steps that are not valid must come last.
 
     ``initial`` has tensors of shape [1, N, H]. ``weights`` are those of the input and the state, then their biases.
     """
-    dtype = weights[0].dtype
-
-    def join(tensor_TNX: Tensor) -> Tensor:
-        return group.unwrap(tensor_TNX).transpose(0, 1).flatten(1, 2).to(dtype).contiguous()
-
-    def separate(tensor_TSX: Tensor) -> Tensor:
-        return group.wrap(tensor_TSX.view(len(tensor_TSX), group.size, -1, tensor_TSX.shape[2]).transpose(0, 1))
-
-    with _leave_vmap(group, weights[0].device):
-        first = [join(state) for state in initial]
-        with torch.no_grad():
-            state = first if func is torch.lstm else first[0]
-            recur = protect_rows(func, weights, {})
-            hidden_TSH = recur(join(values_TNF), state, weights, len(weights) == 4, 1, 0.0, False, False, False)[0]
-            if is_valid_T11 is not None:  # a zero gradient would not cancel an overflow in the padding
-                hidden_TSH = hidden_TSH.where(join(is_valid_T11).bool(), 0)
-            previous_TSH = torch.cat([first[0], hidden_TSH[:-1]])
-        previous_TNH = separate(previous_TSH)
-    by_input, by_hidden = functional.linear(values_TNF, *weights[::2]), functional.linear(previous_TNH, *weights[1::2])
-    with _leave_vmap(group, weights[0].device):
-        known = func, weights[1].detach().clone(), hidden_TSH, previous_TSH
-        states = _TimeSteps.apply(known, join(by_input), join(by_hidden), *first)  # type: ignore[no-untyped-call]
-        return list(map(separate, states))
-
-
-@contextmanager
-def _leave_vmap(group: ExampleGroup, device: torch.device) -> Iterator[None]:
-    try:
-        with group.suspend(), torch._C.DisableTorchFunction(), torch.autocast(device.type, enabled=False):
-            yield
-    except Exception as error:  # noqa: BLE001  (the task must not see an error that another example has caused)
-        group.abandon(error)
+    dtype, values_NTF = weights[0].dtype, values_TNF.transpose(0, 1)
+    first = [state[0].to(dtype) for state in initial]
+    with torch.no_grad():
+        (hidden_NTH,) = call_on_rows(_recur, [values_NTF.to(dtype), *first], func, weights)
+        if is_valid_T11 is not None:  # a zero gradient would not cancel an overflow in the padding
+            hidden_NTH = hidden_NTH.where(is_valid_T11.transpose(0, 1), 0)
+        previous_NTH = torch.cat([first[0][:, None], hidden_NTH[:, :-1]], 1)
+    terms = functional.linear(values_NTF, *weights[::2]), functional.linear(previous_NTH, *weights[1::2])
+    known = func, weights[1].detach(), hidden_NTH, previous_NTH
+    states = _TimeSteps.apply(known, *(term.to(dtype) for term in terms), *first)  # type: ignore[no-untyped-call]
+    return [state.transpose(0, 1) for state in states]
 
 
 class _TimeSteps(torch.autograd.Function):
-    """The states as a function of the gates' two linear terms, and of the initial states."""
+    """The states as a function of the gates' two linear terms, and of the initial states. All start with N."""
 
     @staticmethod
     def forward(ctx: Any, known: Any, by_input: Tensor, by_hidden: Tensor, *first: Tensor) -> tuple[Tensor, ...]:
-        func, ctx.weight, hidden, previous = known
-        if func is torch.lstm:
-            cells, ctx.slopes, ctx.kept, ctx.to_cell = _differentiate_lstm(by_input + by_hidden, first[1])
-            ctx.input_slopes = None
-            return hidden.clone(), cells
-        ctx.to_cell = ctx.input_slopes = None
-        if func is torch.gru:
-            ctx.slopes, ctx.input_slopes, ctx.kept = _differentiate_gru(by_input, by_hidden, previous)
-        else:
-            slopes = 1 - hidden.square() if func is torch.rnn_tanh else hidden.sign()
-            ctx.slopes, ctx.kept = slopes[:, :, None], torch.zeros_like(hidden)
-        return (hidden.clone(),)
+        ctx.func, ctx.weight, hidden, previous = known
+        cells = call_on_rows(_find_cells, [by_input, by_hidden, first[1]]) if ctx.func is torch.lstm else []
+        ctx.rows = [by_input.detach(), by_hidden.detach(), hidden, previous, *cells]
+        return hidden.clone(), *(one[:, 1:].clone() for one in cells)
 
     @staticmethod
     def backward(ctx: Any, *grads: Any) -> Any:
-        # Each row ends as the whole gradient of a state. Row 0 belongs to the initial state.
-        totals = [functional.pad(grad, (0, 0, 0, 0, 1, 0)).contiguous() for grad in grads]
-        hidden, cells = totals[0].unbind(), totals[-1].unbind()
-        gates_TSGH = ctx.slopes.clone()
-        gates, kept = gates_TSGH.unbind(), ctx.kept.unbind()
-        add_product = protect_rows(Tensor.addmm_, totals, {})
-        for step in reversed(range(len(gates))):
-            if ctx.to_cell is None:
-                gates[step].mul_(hidden[step + 1][:, None])
-            else:
-                cells[step + 1].addcmul_(hidden[step + 1], ctx.to_cell[step])
-                gates[step][:, :3].mul_(cells[step + 1][:, None])
-                gates[step][:, 3].mul_(hidden[step + 1])
-            cells[step].addcmul_(cells[step + 1], kept[step])  # without cells, these are the hidden states
-            add_product(hidden[step], gates[step].flatten(1), ctx.weight)
-        by_input = gates_TSGH if ctx.input_slopes is None else ctx.input_slopes * totals[0][1:, :, None]
-        return None, by_input.flatten(2), gates_TSGH.flatten(2), *(total[:1] for total in totals)
+        rows, ctx.rows = [*ctx.rows, *grads], None
+        by_hidden, *others = call_on_rows(_backpropagate, rows, ctx.func, ctx.weight)
+        return None, others.pop() if ctx.func is torch.gru else by_hidden, by_hidden, *others
+
+
+def _recur(rows: Sequence[Tensor], func: Any, weights: Sequence[Tensor]) -> list[Tensor]:
+    values_STF, first = rows[0].contiguous(), [state_SH[None].contiguous() for state_SH in rows[1:]]
+    options = weights, len(weights) == 4, 1, 0.0, False, False, True
+    with torch.autocast(values_STF.device.type, enabled=False), warnings.catch_warnings(action="ignore"):
+        return [protect_rows(func, weights, {})(values_STF, first if func is torch.lstm else first[0], *options)[0]]
+
+
+def _find_cells(rows: Sequence[Tensor]) -> list[Tensor]:
+    """Return an LSTM's cell states, beginning with the initial one, [S, T + 1, H]."""
+    admit, forget, new, _ = (rows[0] + rows[1]).chunk(4, 2)
+    cells = torch.cat([rows[2][:, None], admit.sigmoid() * new.tanh()], 1)
+    steps = cells.unbind(1)
+    for step, kept in enumerate(forget.sigmoid().unbind(1)):
+        steps[step + 1].addcmul_(kept, steps[step])
+    return [cells]
+
+
+def _backpropagate(rows: Sequence[Tensor], func: Any, weight: Tensor) -> list[Tensor]:
+    """Return the gradients of the hidden term and the initial states, and for a GRU that of the input term."""
+    by_input, by_hidden, states, previous, *grads = rows
+    input_slopes = to_cell = None
+    if func is torch.lstm:
+        gates_STGH, kept_STH, to_cell = _differentiate_lstm(by_input + by_hidden, grads.pop(0))
+    elif func is torch.gru:
+        gates_STGH, input_slopes, kept_STH = _differentiate_gru(by_input, by_hidden, previous)
+    else:
+        slopes = 1 - states.square() if func is torch.rnn_tanh else states.sign()
+        gates_STGH, kept_STH = slopes[:, :, None], torch.zeros_like(states)
+    # Each step ends as the whole gradient of a state. Step 0 belongs to the initial state.
+    totals = [functional.pad(grad.transpose(0, 1), (0, 0, 0, 0, 1, 0)).contiguous() for grad in grads]
+    hidden, cells, gates, kept = totals[0].unbind(), totals[-1].unbind(), gates_STGH.unbind(1), kept_STH.unbind(1)
+    add_product = protect_rows(Tensor.addmm_, totals, {})
+    for step in reversed(range(len(gates))):
+        if to_cell is None:
+            gates[step].mul_(hidden[step + 1][:, None])
+        else:
+            cells[step + 1].addcmul_(hidden[step + 1], to_cell[:, step])
+            gates[step][:, :3].mul_(cells[step + 1][:, None])
+            gates[step][:, 3].mul_(hidden[step + 1])
+        cells[step].addcmul_(cells[step + 1], kept[step])  # without cells, these are the hidden states
+        add_product(hidden[step], gates[step].flatten(1), weight)
+    results = [gates_STGH.flatten(2), *(total[0].clone() for total in totals)]
+    if input_slopes is not None:
+        results.append((input_slopes * totals[0][1:, :, None].transpose(0, 1)).flatten(2))
+    return results
 
 
 def _differentiate_gru(by_input: Tensor, by_hidden: Tensor, previous: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return a state's derivatives by the hidden and the input term, [T, S, G, H], and directly by the last state."""
+    """Return a state's derivatives by the hidden and the input term, [S, T, G, H], and directly by the last state."""
     inputs, hiddens = by_input.chunk(3, 2), by_hidden.chunk(3, 2)
     reset, update = (inputs[0] + hiddens[0]).sigmoid_(), (inputs[1] + hiddens[1]).sigmoid_()
     new = inputs[2].addcmul(reset, hiddens[2]).tanh_()
-    by_new = torch.ops.aten.tanh_backward(1 - update, new)
-    by_reset = torch.ops.aten.sigmoid_backward(by_new * hiddens[2], reset)
-    by_update = torch.ops.aten.sigmoid_backward(previous - new, update)
+    by_new = _aten.tanh_backward(1 - update, new)
+    by_reset = _aten.sigmoid_backward(by_new * hiddens[2], reset)
+    by_update = _aten.sigmoid_backward(previous - new, update)
     return torch.stack([by_reset, by_update, by_new * reset], 2), torch.stack([by_reset, by_update, by_new], 2), update
 
 
-def _differentiate_lstm(gates: Tensor, first: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Return the cells and three derivatives: by the gates, of a cell by the last one, and of a state by its cell.
+def _differentiate_lstm(gates: Tensor, cells: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Return three derivatives: by the gates, of a cell by the last one, and of a state by its cell.
 
     The first three gates change the cell, and the fourth changes the hidden state.
     """
     (admit, forget, _, emit), new = gates.sigmoid().chunk(4, 2), gates.chunk(4, 2)[2].tanh()
-    cells = torch.cat([first, admit * new])
-    rows = cells.unbind()
-    for step, kept in enumerate(forget.unbind()):
-        rows[step + 1].addcmul_(kept, rows[step])
-    squashed, through_tanh, through_sigmoid = (
-        cells[1:].tanh(),
-        torch.ops.aten.tanh_backward,
-        torch.ops.aten.sigmoid_backward,
-    )
-    slopes = [through_sigmoid(new, admit), through_sigmoid(cells[:-1], forget), through_tanh(admit, new)]
+    squashed, through_tanh, through_sigmoid = cells[:, 1:].tanh(), _aten.tanh_backward, _aten.sigmoid_backward
+    slopes = [through_sigmoid(new, admit), through_sigmoid(cells[:, :-1], forget), through_tanh(admit, new)]
     slopes.append(through_sigmoid(squashed, emit))
-    return cells[1:].clone(), torch.stack(slopes, 2), forget, through_tanh(emit, squashed)
+    return torch.stack(slopes, 2), forget, through_tanh(emit, squashed)

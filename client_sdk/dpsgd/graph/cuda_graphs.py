@@ -1,0 +1,88 @@
+"""Capture a pass as a CUDA graph, so that the GPU does not wait for Python between its kernels."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from ....core.logs import log_event
+from ..loading.failures import release_frames
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_PATIENCE = 2  # ordinary runs; they also let cuBLAS and cuDNN prepare their kernels
+
+
+@dataclass(slots=True)
+class _Capture:
+    state: Hashable
+    num_runs: int = 0
+    graph: torch.cuda.CUDAGraph | None = None
+    inputs: Sequence[Tensor] = ()
+    result: Any = None
+    num_bytes: int = 0
+
+
+@dataclass(slots=True)
+class CudaGraphs:
+    """The captured passes of one model. They share their memory, so each result is valid only until the next call.
+
+    Attributes:
+        max_bytes: No more passes are captured once their inputs and results take this much.
+    """
+
+    max_bytes: float
+    _captures: dict[Hashable, _Capture] = field(default_factory=dict)
+    _has_failed: bool = False
+
+    def run(self, key: Hashable, state: Hashable, function: Callable[[list[Tensor]], T], inputs: list[Tensor]) -> T:
+        """Return ``function(inputs)``, which must not wait for the device.
+
+        ``key`` identifies the function, and ``state`` all else that it reads, such as the addresses of the weights.
+        """
+        capture = self._captures.get(key)
+        if capture is None or capture.state != state:
+            capture = self._captures[key] = _Capture(state)
+        capture.num_runs += 1
+        has_room = sum(one.num_bytes for one in self._captures.values()) < self.max_bytes
+        if capture.num_runs == _PATIENCE + 1 and has_room and not self._has_failed:
+            self._capture(capture, function, inputs)
+        if capture.graph is None:
+            return function(inputs)
+        torch._foreach_copy_(list(capture.inputs), inputs, non_blocking=True)
+        capture.graph.replay()  # type: ignore[no-untyped-call]
+        result: T = capture.result
+        return result
+
+    def clear(self) -> None:
+        """Free the memory of all captured passes."""
+        self._captures.clear()
+
+    def _capture(self, capture: _Capture, function: Callable[[list[Tensor]], Any], inputs: list[Tensor]) -> None:
+        device = inputs[0].device
+        pool = next((one.graph.pool() for one in self._captures.values() if one.graph is not None), None)
+        before, stream = torch.cuda.memory_allocated(device), torch.cuda.current_stream(device)
+        graph, static = torch.cuda.CUDAGraph(), [tensor.clone() for tensor in inputs]
+        try:
+            with torch.cuda.device(device), torch.cuda.graph(graph, pool, torch.cuda.Stream(), "thread_local"):  # type: ignore[no-untyped-call]
+                capture.result = function(static)
+        except Exception as error:  # noqa: BLE001  (the ordinary pass gives the same result)
+            torch.cuda.set_stream(stream)
+            release_frames(error)
+            self._has_failed, capture.result = True, None
+            log_event(log, "dp_sgd_cuda_graph_failed", logging.INFO, error)
+            return
+        capture.graph, capture.inputs = graph, static
+        capture.num_bytes = torch.cuda.memory_allocated(device) - before
+
+
+def can_capture(device: torch.device) -> bool:
+    """Return whether this build of PyTorch has CUDA graphs for the device."""
+    return device.type == "cuda" and torch.backends.cuda.is_built()  # type: ignore[no-untyped-call]

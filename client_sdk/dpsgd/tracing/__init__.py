@@ -1,0 +1,1 @@
+"""Record the operators that the code of one example runs."""
