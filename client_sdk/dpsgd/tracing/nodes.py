@@ -83,7 +83,8 @@ class Node(NamedTuple):
     def name_arguments(self) -> dict[str, Any]:
         """Return all arguments of an operator by name, in their order."""
         given = dict(zip((one.name for one in self.func._schema.arguments), self.args, strict=False)) | self.kwargs
-        return {one.name: given.get(one.name, one.default_value) for one in self.func._schema.arguments}
+        named = {one.name: given.get(one.name, one.default_value) for one in self.func._schema.arguments}
+        return {name: tuple(value) if type(value) is list else value for name, value in named.items()}
 
 
 class Condition(NamedTuple):

@@ -118,9 +118,8 @@ class ExampleRandomness(TorchFunctionMode):
         shape = input.shape if dims is None else (*input.shape[:2], *[1] * (dims - 2))
         num_dropped = min(round(p * 2**16), 2**16 - 1)
         is_kept = self._draw_integers(shape, input.device, torch.int16) >= num_dropped - 2**15
-        scale = 2**16 / (2**16 - num_dropped)
-        output: Tensor = torch.ops.aten.native_dropout_backward(input, is_kept.expand_as(input), scale)  # one kernel
-        return input.copy_(output) if inplace else output
+        factors = is_kept * input.new_full((), 2**16 / (2**16 - num_dropped))
+        return input.mul_(factors) if inplace else input * factors
 
     def uniform(self, input: Tensor, low: float = 0.0, high: float = 1.0, **bounds: float) -> Tensor | None:
         """Fill a tensor like ``uniform_``."""

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
+from ...training.rng import read_generators
 from ..gradients.bounds_check import RESTRICTED, list_valid_arguments
 from ..gradients.provenance import list_tensors
 from .nodes import EXAMPLE, OTHER, TRAINED, WEIGHTS, Condition, Node, Number, Outer, Trace, View
@@ -253,7 +254,12 @@ class Recorder(TorchDispatchMode):
                 device = kwargs.get("device") or max((one.device for one in tensors), key=lambda one: one.type != "cpu")
                 empty = [_allocate(view, device) for view in earlier.results if view]
                 return empty[0] if _returns_tensor(node.func) else empty
-        return node.func(*args, **kwargs)
+        if self.expected is not None or getattr(node.func, "namespace", "aten") == "aten":
+            return node.func(*args, **kwargs)
+        before, result = read_generators(), node.func(*args, **kwargs)
+        if read_generators() != before:
+            self.refuse(f"{node.func} draws random numbers")
+        return result
 
     def _find_expected(self) -> Node:
         if self.expected is None or len(self.trace.nodes) >= len(self.expected.nodes):

@@ -1,4 +1,4 @@
-"""Under ``vmap``, each example gets the gradient that it gets alone, whatever else is in its group."""
+"""In a graph, each example gets the gradient that it gets alone, whatever else is in its pass."""
 
 import random
 from dataclasses import replace
@@ -9,9 +9,8 @@ import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
 from foedus.client_sdk.data.people.identifiers import group_by_person
-from foedus.client_sdk.dpsgd.checks.validation import GRAPH, LOOP, choose_path
 from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
-from foedus.client_sdk.dpsgd.loading.sampling import micro_batches
+from foedus.client_sdk.dpsgd.loading.sampling import LOOP, micro_batches
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.passes.meter import MemoryMeter
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper, SingleExampleClipper
@@ -22,7 +21,7 @@ from foedus.client_sdk.tasks.torch_evaluation import Evaluator, SeparateEvaluati
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.client_sdk.training.rng import isolated_randomness
 from foedus.plan import ExamplePrivacy
-from observed_passes import observe_passes, skip_trials
+from observed_passes import find_plan, observe_passes
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils.rnn import pack_padded_sequence
@@ -105,6 +104,16 @@ def update_statistics(model, hidden):
     return hidden + 9 * model.mean
 
 
+class Reversal(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, values):
+        return values.view_as(values)
+
+    @staticmethod
+    def backward(ctx, grad):
+        return -0.5 * grad
+
+
 def remember_rare(model, x, y):
     if y == 2:
         model.mean += x[0, 0]
@@ -118,6 +127,7 @@ MAPPED = {
     "0 / 0": (with_term(lambda out, y: (out[:, 0] * (y == 1)).sum() / (y == 1).sum()), 1),
     "0 / 0 in place": (with_term(lambda out, y: (out[:, 0] * (y == 1)).sum().div_((y == 1).sum())), 1),
     "ignored label": (with_term(lambda out, y: F.cross_entropy(out, y, ignore_index=1, label_smoothing=0.1)), 1),
+    "labels of a sequence": (with_hidden(lambda _, h: h * F.cross_entropy(h[0], torch.tensor([0, -100, 1, 1, 3]))), 1),
     "empty selection": (with_term(lambda out, y: out[y == 1].square().mean()), 3),
     "not finite": (lambda m, x, y: plain(m, x / y, y), 1),
     "class weights": (lambda m, x, y: F.cross_entropy(m(x), y, WEIGHTS), 1),
@@ -129,8 +139,10 @@ MAPPED = {
     "tied weight": (with_hidden(lambda m, h: h @ m.first.weight.T), 1),
     "new tensor": (with_hidden(fill_new_tensor), 1),
     "squeeze": (lambda m, x, y: F.binary_cross_entropy_with_logits(m(x)[:, :1].squeeze(), y / 2), 2),
+    "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), 1),
+    "reversed gradient": (with_hidden(lambda _, h: Reversal.apply(h)), 1),
     "branch": (lambda m, x, y: plain(m, x, y) * [1, -1, 0.1][y.item()], 4),
-    "caught error": (catch_everything, 3),
+    "caught error": (catch_everything, 4),
     "dropout": (with_hidden(lambda _, h: F.dropout1d(F.dropout(h, inplace=True))), 1),
     "noise": (with_hidden(lambda _, h: torch.distributions.Normal(h, 1).rsample() + torch.randn_like(h)), 1),
     "random branch": (with_hidden(lambda _, h: F.dropout(h) if torch.rand([]) < 0.5 else -h), 3),
@@ -146,18 +158,15 @@ FAILING = {
     "writes a buffer for one class": remember_rare,
     "random for one class": lambda m, x, y: plain(m, x * (random.random() if y else 1), y),
 }
-# Older versions of PyTorch save a checkpoint's inputs with a custom autograd function, which is met first.
-CHECKPOINT_REASON = "autograd" if hasattr(torch.utils.checkpoint, "_NoopSaveInputs") else "checkpointing"
 # Each loss with a part of the reason.
 LOOPED = {
     "random": (with_hidden(lambda _, h: h * random.random()), "random"),
     "numpy": (with_hidden(lambda _, h: h * np.random.rand()), "numpy.random"),
     "permutation": (with_hidden(lambda _, h: h[..., torch.randperm(4)]), "randperm"),
     "buffer": (with_hidden(lambda m, h: h + m.mean.add_(h.detach()[0, 0])), "buffer"),
-    "statistics": (with_hidden(update_statistics), "buffer"),
+    "statistics": (with_hidden(update_statistics), "statistics"),
     "logging": (with_term(lambda out, _: 0 * out.sum().item()), "item()"),
     "text": (lambda m, x, y: plain(m, x, y) * (-1) ** len(str(x)), "prints"),
-    "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), CHECKPOINT_REASON),
 }
 
 
@@ -170,20 +179,15 @@ def test_a_group_takes_few_passes_and_matches_the_loop(name):
 @pytest.mark.parametrize("name", FAILING)
 def test_an_example_that_leaves_its_group_changes_no_other(name):
     compare_with_loop(Network(), FAILING[name])
-    with skip_trials():
-        compare_with_loop(Network(), FAILING[name])
 
 
 @pytest.mark.parametrize("name", LOOPED)
-def test_the_loop_is_explained_and_does_not_depend_on_the_trial(name):
+def test_the_loop_is_explained(name):
     loss, reason = LOOPED[name]
     assert {one.path for one in compare_with_loop(Network(), loss)} == {LOOP}
-    with skip_trials():
-        passes = compare_with_loop(Network(), loss)
-    assert (passes[0].path, passes.paths) == (GRAPH, {LOOP})
     data = Batches(draw_records(), 1, default_collate, CPU)
-    path = choose_path(Network(), data, Losses(lambda model, batch: loss(model, *batch), None), None)
-    assert (path.name, reason in path.reason) == (LOOP, True), path.reason
+    path = find_plan(Network(), data, Losses(lambda model, batch: loss(model, *batch), None))
+    assert (path.path, reason in path.reason) == (LOOP, True), path.reason
 
 
 def run_packed(model, hidden):
@@ -244,11 +248,9 @@ def test_common_layers_do_not_run_once_per_example(name):
     assert not looped
 
 
-def test_other_bags_run_once_per_example():
-    with watch_loops() as looped:
-        compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4)), embed(5, torch.arange(5)))
-        compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4, mode="max")), embed((1, 5)))
-    assert list(looped) == ["embedding_bag"]
+def test_other_bags_match_the_loop():
+    compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4)), embed(5, torch.arange(5)))
+    compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4, mode="max")), embed((1, 5)))
 
 
 @pytest.mark.parametrize("name", ["class weights", "random branch"])
@@ -293,7 +295,7 @@ def test_augmentation_does_not_depend_on_the_group(draw):
 def test_random_numbers_have_their_distributions_and_are_uncorrelated():
     draws = []
     for seed in (1, 2):
-        with ExampleRandomness([seed]):
+        with ExampleRandomness(torch.tensor([seed])):
             ones = torch.ones(100_000)
             draws += [(F.dropout(ones, 0.2) - 1) / 0.5, torch.randn(100_000), (torch.rand_like(ones) - 0.5) * 12**0.5]
             draws.append((ones.clone().bernoulli_(0.1) - 0.1) / 0.3)
@@ -312,13 +314,13 @@ def test_replaced_layers_equal_those_of_pytorch():
         grouped = attend(key[:, :2], value[:, :2], is_causal=True, scale=0.2, enable_gqa=True)
         return attend(key, value, mask), attend(key, value, mask.float()), grouped, lstm(inputs)
 
-    with ExampleRandomness([1]):
+    with ExampleRandomness(torch.tensor([1])):
         found = run(1e-12)
     torch.testing.assert_close(found, run(0.0))
 
 
 def test_a_task_can_repeat_or_seed_its_draws():
-    with isolated_randomness(0, CPU), ExampleRandomness([1]):
+    with isolated_randomness(0, CPU), ExampleRandomness(torch.tensor([1])):
         with torch.random.fork_rng(devices=[]):
             first = torch.rand(5)
         assert torch.equal(torch.rand(5), first)
@@ -329,7 +331,7 @@ def test_a_task_can_repeat_or_seed_its_draws():
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_a_checkpoint_recomputes_the_same_dropout_mask(reentrant):
     ones = torch.ones(50, requires_grad=True)
-    with ExampleRandomness([1]):
+    with ExampleRandomness(torch.tensor([1])):
         dropped = checkpoint(F.dropout, ones, use_reentrant=reentrant)
     dropped.sum().backward()
     assert torch.equal(ones.grad, dropped)

@@ -1,4 +1,4 @@
-"""Unusual programs cannot make one example's gradient depend on another under ``vmap``."""
+"""Unusual programs cannot make one example's gradient depend on another in a graph."""
 
 import warnings
 from contextlib import suppress
@@ -7,19 +7,17 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.validation import GRAPH, LOOP, choose_path
+from foedus.client_sdk.dpsgd.gradients.fallback import watch_loops
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.paths.clipping import ClipBound
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap.allow_list import LISTED
-from foedus.client_sdk.dpsgd.vmap.group import get_mapping_group
-from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.mapped_evaluation import EvaluationPasses, MappedEvaluation
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.plan import ExamplePrivacy
-from observed_passes import observe_passes, skip_trials
+from observed_passes import find_plan, observe_passes
 from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -68,17 +66,16 @@ def sum_clipped(change, clipper):
 
 
 def compare_with_loop(change):
-    """Start with all examples in one pass, whatever a trial would say. Return the number of passes."""
+    """Return the number of passes."""
     expected = sum_clipped(change, SingleExampleClipper)
     assert expected.norm() > 0.05
-    with skip_trials(), observe_passes(collisions=False) as passes:
+    with observe_passes(collisions=False) as passes:
         torch.testing.assert_close(sum_clipped(change, GraphClipper), expected, atol=1e-5, rtol=0)
-    assert len(passes[0].members) == COUNT
     return len(passes)
 
 
 def find_path(change):
-    return choose_path(Model(), DATA, Losses(partial(compute_loss, change), None), None)
+    return find_plan(Model(), DATA, Losses(partial(compute_loss, change), None))
 
 
 def overwrite_defaults(write):
@@ -162,37 +159,47 @@ def look_up_in_closure(function):
     return call
 
 
-# Programs that cannot run on a group, each with a part of the reason.
+def keep_own_statistics(model, x, _index):
+    mean, variance = torch.zeros(4), torch.ones(4)
+    F.batch_norm(x.reshape(2, 4), mean, variance, training=True)
+    return model.first(x) + 9 * mean.repeat(2)
+
+
+# Programs that cannot be traced, each with a part of the reason.
 REFUSED = {
-    "assignment to a weight": (overwrite_defaults(lambda w, x: w.__setitem__(x > 0, x[x > 0])), "share"),
-    "listed write to a weight": (overwrite_defaults(lambda w, x: w.masked_fill_(x > 0, 0.0)), "share"),
-    "other write to a weight": (overwrite_defaults(lambda w, x: w.masked_scatter_(x > 0, x)), "share"),
-    "result in a weight": (overwrite_defaults(lambda w, x: torch.add(w, x, out=w)), "share"),
-    "script": (lambda _, x, index: SCRIPTS.blank(x, index), "TorchScript"),
-    "script that writes": (blank_in_script, "TorchScript"),
-    "script that raises": (catch_script_error, "TorchScript"),
-    "modes disabled": (hide_from_modes, "TorchScript"),
-    "closure": (lambda _, x, index: look_up_in_closure(lambda: x.index_fill(1, index, 0.0))(), "among its arguments"),
-    "inner vmap": (lambda _, x, index: torch.vmap(lambda row: row.roll(1))(x) * index, "torch.func"),
-    "strided slice": (lambda _, x, _index: x[:, 1:].as_strided((4, 4), (1, 1), 0).reshape(2, 8), "around a slice"),
-    "write to a copied view": (write_to_view, "copied"),
-    "write to its base": (write_to_base, "copied"),
-    "new storage": (replace_data, "in place"),
-    "saved tensor hooks": (compress_activations, "hooks"),
-    "dispatch mode": (rescale, "TorchDispatchMode"),
+    "assignment to a weight": (overwrite_defaults(lambda w, x: w.__setitem__(x > 0, x[x > 0])), "writes"),
+    "listed write to a weight": (overwrite_defaults(lambda w, x: w.masked_fill_(x > 0, 0.0)), "writes"),
+    "other write to a weight": (overwrite_defaults(lambda w, x: w.masked_scatter_(x > 0, x)), "writes"),
+    "result in a weight": (overwrite_defaults(lambda w, x: torch.add(w, x, out=w)), "writes"),
+}
+# Programs whose calls would reach a whole pass if they ran on one.
+TRACED = {
+    "script": lambda _, x, index: SCRIPTS.blank(x, index),
+    "script that writes": blank_in_script,
+    "script that raises": catch_script_error,
+    "modes disabled": hide_from_modes,
+    "closure": lambda _, x, index: look_up_in_closure(lambda: x.index_fill(1, index, 0.0))(),
+    "inner vmap": lambda _, x, index: torch.vmap(lambda row: row.roll(1))(x) * index,
+    "strided slice": lambda _, x, _index: x[:, 1:].as_strided((4, 4), (1, 1), 0).reshape(2, 8),
+    "write to a copied view": write_to_view,
+    "write to its base": write_to_base,
+    "write without a version": keep_own_statistics,
+    "new storage": replace_data,
+    "saved tensor hooks": compress_activations,
+    "dispatch mode": rescale,
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", [*REFUSED, *TRACED])
 def test_a_program_that_could_mix_examples_gets_the_result_of_the_loop(name):
-    compare_with_loop(REFUSED[name][0])
+    compare_with_loop(TRACED.get(name) or REFUSED[name][0])
 
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_the_trial_names_what_could_mix_examples(name):
     change, reason = REFUSED[name]
     path = find_path(change)
-    assert (path.name, reason in path.reason) == (LOOP, True), path.reason
+    assert (path.path, reason in path.reason) == (LOOP, True), path.reason
 
 
 class Blanking(torch.Tensor):
@@ -215,12 +222,6 @@ def write_unlisted(model, x, index):
     return hidden.atan_()
 
 
-def keep_own_statistics(model, x, _index):
-    mean, variance = torch.zeros(4), torch.ones(4)
-    F.batch_norm(x.reshape(2, 4), mean, variance, training=True)
-    return model.first(x) + 9 * mean.repeat(2)
-
-
 def use_shared_tensors(model, x, _index):
     scale = SCRIPTS.scale(x, torch.arange(8)) + torch.vmap(torch.sin)(torch.arange(8.0)) + torch.Tensor([1.0])
     return model.first(torch.autograd.Variable(x)) * scale.atan_() * torch.from_numpy(np.ones(8, np.float32))
@@ -229,28 +230,28 @@ def use_shared_tensors(model, x, _index):
 # Programs that take one pass, each with the calls that run once per example.
 ACCEPTED = {
     "negative index": (lambda m, x, index: m.first(x).index_fill(1, index.clamp(max=7), 0.0), ["index_fill"]),
-    "windows": (lambda m, x, _: m.first(x).as_strided((4, 4), (1, 1), 0).reshape(2, 8), ["as_strided"]),
-    "writes": (write_unlisted, ["index_fill_", "atan_"]),
-    "write without a version": (keep_own_statistics, ["batch_norm"]),
+    "windows": (lambda m, x, _: m.first(x).as_strided((4, 4), (1, 1), 0).reshape(2, 8), []),
+    "writes": (write_unlisted, ["index_fill", "index_fill_"]),
     "out": (lambda m, x, _: m.first(torch.exp(x, out=torch.empty(1, 8))), ["exp"]),
-    "argument as result": (lambda m, x, _: F.alpha_dropout(m.first(x)).relu_(), ["alpha_dropout"]),
-    "own table": (lambda m, x, index: F.embedding(index.clamp(0, 3), m.first(x).expand(4, 8)), ["embedding"]),
-    "weight": (lambda m, x, _: torch.atan2(m.defaults, x), ["atan2"]),
-    "shared NaN": (lambda m, x, _: m.first(torch.fmax(x, torch.tensor(torch.nan))), ["fmax"]),
-    "subclass": (lambda m, x, _: m.first(torch.mul(x, BLANKING)), ["mul"]),
+    "argument as result": (lambda m, x, _: F.alpha_dropout(m.first(x)).relu_(), []),
+    "own table": (lambda m, x, index: F.embedding(index.clamp(0, 3), m.first(x).expand(4, 8)), []),
+    "weight": (lambda m, x, _: torch.atan2(m.defaults, x), []),
+    "shared NaN": (lambda m, x, _: m.first(torch.fmax(x, torch.tensor(torch.nan))), []),
+    "subclass": (lambda m, x, _: m.first(torch.mul(x, BLANKING)), ["index_fill"]),
     "squeeze in place": (lambda m, x, _: m.first(x).squeeze_().unsqueeze_(0), []),
-    "inference mode": (lambda m, x, _: m.first(torch.inference_mode()(torch.atan)(x).clone()), ["atan"]),
+    "inference mode": (lambda m, x, _: m.first(torch.inference_mode()(torch.atan)(x).clone()), []),
     "distribution": (lambda m, x, _: torch.distributions.Normal(m.first(x), 2.0).log_prob(x), []),
     "shared tensors": (use_shared_tensors, []),
 }
 
 
 @pytest.mark.parametrize("name", ACCEPTED)
-def test_only_calls_that_are_not_listed_run_for_each_example(name, monkeypatch):
-    (change, expected), calls, run_each = ACCEPTED[name], [], MappedOperations._run_each
-    assert find_path(change).name == GRAPH
-    monkeypatch.setattr(MappedOperations, "_run_each", lambda *args: calls.append(args[1]) or run_each(*args))
-    assert (compare_with_loop(change), calls) == (1, expected)
+def test_only_operators_without_a_rule_run_for_each_example(name):
+    change, expected = ACCEPTED[name]
+    assert find_path(change).path == GRAPH
+    with watch_loops() as looped:
+        assert compare_with_loop(change) == 1
+    assert sorted(looped) == expected
 
 
 def read_storage(x):
@@ -293,32 +294,16 @@ def test_an_error_of_a_distribution_stays_with_its_example():
     compare_with_loop(change)
 
 
-def test_the_trial_notices_a_listed_function_that_mixes_different_examples(monkeypatch):
-    def mix(x):
-        if torch.overrides.has_torch_function((x,)):
-            return torch.overrides.handle_torch_function(mix, (x,), x)
-        group = get_mapping_group()
-        if group is None:
-            return x
-        with group.suspend():
-            values = group.unwrap(x)  # the check of the signature has no negative values
-            return group.wrap(values[:1].expand_as(values) if (values < 0).any() else values)
-
-    monkeypatch.setitem(LISTED, mix, "mix")
-    assert "does not give the gradient" in find_path(lambda _, x, _index: mix(x - 0.5)).reason
-
-
 def test_the_trial_accepts_examples_that_never_share_a_pass():
-    assert find_path(lambda _, x, _index: x * (1 + int(1e4 * x.sum()) % 2)).name == GRAPH
+    assert find_path(lambda _, x, _index: x * (1 + int(1e4 * x.sum()) % 2)).path == GRAPH
 
 
 @pytest.mark.parametrize("name", ["script", "script that writes", "negative index", "windows"])
 def test_private_evaluation_keeps_examples_apart(name):
-    model, loss = Model(), partial(compute_loss, (REFUSED | ACCEPTED)[name][0])
-    function = partial(loss, model)
-    with skip_trials(), observe_passes(collisions=False):
-        results = list(MappedEvaluation(EvaluationPasses(function, model, CPU), DATA, lambda: None, {}))
-    if name in REFUSED:
-        assert results == [None] * COUNT  # the caller evaluates each of them without vmap
-    else:
-        torch.testing.assert_close(results, [function(DATA.load([index])) for index in range(COUNT)])
+    model, loss = Model(), partial(compute_loss, TRACED.get(name) or ACCEPTED[name][0])
+    results = MappedEvaluation(EvaluationPasses(lambda batch: (loss(model, batch), None), model, CPU), DATA, {})
+    for index, found in enumerate(results):
+        if RECORDS[index][1] == 8 and name in TRACED:
+            assert found is None  # its index is out of range
+        else:
+            torch.testing.assert_close(found[0], loss(model, DATA.load([index])))

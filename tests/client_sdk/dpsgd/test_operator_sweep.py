@@ -1,30 +1,69 @@
-"""Each function of the allow-list gives an example the same values and gradients alone and among unusual examples."""
+"""A graph gives each example the values and gradients of autograd, also among unusual examples."""
 
 import inspect
 import math
 import subprocess
 import sys
-from collections import Counter
-from contextlib import suppress
 from functools import partial
-from itertools import islice, product
+from itertools import islice
 from pathlib import Path
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
-from foedus.client_sdk.dpsgd.vmap.allow_list import ACTIVATIONS, ELEMENTWISE, LISTED, LOSSES
-from foedus.client_sdk.dpsgd.vmap.group import DivergenceError, open_group, unobserved
-from foedus.client_sdk.dpsgd.vmap.operations import MappedOperations
+from foedus.client_sdk.dpsgd.graph.example_graph import ExampleGraph
+from foedus.client_sdk.dpsgd.graph.program import NUMBERS
+from foedus.client_sdk.dpsgd.graph.tracer import Tracer, differentiate
+from foedus.client_sdk.training.loading import CPU
 from torch import Tensor, nn
+from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the samples include deprecated arguments
 
-NAMES = sorted(set(LISTED.values()) - {"cuda"})  # the same operator as in `to`
-# These take no single real number.
-OTHERS = ("triplet", "addcmul", "bitwise", "glu", "lerp", "masked", "where", "nll", "cross", "__and", "__or", "__i")
-BY_VALUE = sorted({name for name in (ELEMENTWISE + ACTIVATIONS + LOSSES).split() if not name.startswith(OTHERS)})
+# Functions of torch and methods of Tensor.
+ELEMENTWISE = """
+    abs add addcmul asinh clamp clamp_max clamp_min clip cos div erf erfinv exp expm1 floor floor_divide lerp lgamma log
+    log1p log2 logaddexp maximum minimum mul nan_to_num neg pow reciprocal relu remainder round rsqrt sigmoid sign sin
+    sqrt square sub tanh true_divide where xlogy masked_fill eq ge gt le lt ne isfinite isinf isnan logical_and
+    logical_not logical_or bitwise_and bitwise_not bitwise_or __and__ __eq__ __floordiv__ __iand__ __invert__ __ior__
+    __ipow__ __or__ __pow__ __rdiv__ __rpow__ __rsub__
+"""
+REDUCTIONS = """
+    all amax amin any argmax argmin argsort cumprod cumsum log_softmax logcumsumexp logsumexp max mean min norm prod
+    softmax _safe_softmax sort std sum topk var
+"""
+PRODUCTS = "addmm baddbmm bmm dot einsum matmul mm mv vdot"
+SHAPES = """
+    broadcast_tensors broadcast_to cat chunk concat diagonal expand expand_as flatten flip movedim narrow permute repeat
+    repeat_interleave reshape reshape_as roll select split squeeze stack t tile transpose tril triu unbind unflatten
+    unfold unsqueeze view view_as
+"""
+INDEXING = "__getitem__ __setitem__ gather index_select scatter scatter_add"
+COPIES = """
+    as_tensor bfloat16 bool clone contiguous copy_ cpu detach double float half int long to type type_as empty_like
+    fill_ full_like new_empty new_full new_ones new_zeros ones_like zero_ zeros_like
+"""
+# Functions of torch.nn.functional.
+ACTIVATIONS = """
+    celu elu gelu glu hardsigmoid hardswish hardtanh leaky_relu log_softmax logsigmoid mish prelu relu relu6 selu silu
+    softmax softplus
+"""
+LAYERS = """
+    adaptive_avg_pool1d adaptive_avg_pool2d adaptive_avg_pool3d adaptive_max_pool1d adaptive_max_pool2d avg_pool1d
+    avg_pool2d avg_pool3d batch_norm conv1d conv2d conv3d conv_transpose1d conv_transpose2d conv_transpose3d
+    cosine_similarity dropout dropout1d dropout2d dropout3d embedding group_norm instance_norm interpolate layer_norm
+    linear max_pool1d max_pool2d max_pool3d multi_head_attention_forward normalize one_hot pad pairwise_distance
+    rms_norm scaled_dot_product_attention unfold
+"""
+LOSSES = """
+    binary_cross_entropy binary_cross_entropy_with_logits cross_entropy huber_loss kl_div l1_loss mse_loss nll_loss
+    smooth_l1_loss triplet_margin_loss
+"""
+OWNERS = {
+    (torch, Tensor): f"{ELEMENTWISE} {REDUCTIONS} {PRODUCTS} {SHAPES} {INDEXING} {COPIES}".split(),
+    (functional,): f"{ACTIVATIONS} {LAYERS} {LOSSES}".split(),
+}
+NAMES = sorted({name for names in OWNERS.values() for name in names})
 NUM_SAMPLES = 4  # of PyTorch's, for each form of a function
 # Functions that take the samples of another.
 ALIKE = {
@@ -97,9 +136,8 @@ class Call(nn.Module):
         if not is_in_place(self.function):
             results = tree_leaves(self.function(*args, **kwargs))
             return [one.zero_() for one in results] if "empty" in self.function.__name__ else results
-        target = args[0][...]  # for a weight, a batched view of the memory that all examples share
-        with torch.set_grad_enabled(0 in self.own):
-            self.function(target, *args[1:], **kwargs)
+        target = args[0].clone()
+        self.function(target, *args[1:], **kwargs)
         return [target]
 
 
@@ -114,52 +152,53 @@ def list_places(leaves):
 
 def list_forms(name):
     """Yield the function, the method and their in-place forms."""
-    for function in (function for function, listed in LISTED.items() if listed == name):
+    owners = [owner for owners, names in OWNERS.items() if name in names for owner in owners]
+    found = (
+        getattr(owner, form, None)
+        for owner in owners
+        for form in (name, f"{name}_")
+        if form != "__eq__" or owner is Tensor
+    )
+    for function in dict.fromkeys(one for one in found if inspect.isroutine(one) and one.__name__ != "detach_"):
         yield function
         if inspect.isfunction(function) and "inplace" in inspect.getfullargspec(function).args:
             yield partial(function, inplace=True)
 
 
-def run_pass(call, examples, *, mapped=True):
-    """Return each example's results, followed by its gradient. A gradient that is not finite counts as zero."""
-    results = []
-
-    def compute_loss(example, group=None):
-        outputs = call(example)
-        with unobserved():
-            results.extend(group.unbind([one.detach() for one in outputs]) if group else [outputs])
-        flat = torch.cat([output.reshape(-1).float() for output in outputs])
-        if "floor" in getattr(call.function, "__name__", ""):  # floor_divide has no derivative
-            flat = flat.detach()
-        return flat @ torch.arange(1.0, 1 + len(flat)).cos()
-
-    clipper, size = GraphClipper(call), len(examples)
-    if mapped:
-        stacks = [torch.stack(column) for column in zip(*examples, strict=True)]
-        with open_group(size) as group:
-            gradients = clipper.capture(lambda: group.map(partial(compute_loss, group=group), stacks), size)
-    else:
-        gradients = clipper.capture(partial(compute_loss, examples[0]), 1)
-    columns = [torch.zeros(size, 0)]
-    for name, weight in call.named_parameters():
-        columns.append(gradients[name].materialise() if name in gradients else torch.zeros(size, *weight.shape))
-    rows = torch.cat([column.reshape(size, column[0].numel()) for column in columns], 1)
-    return [[*own, row.where(row.isfinite().all(), 0)] for own, row in zip(results, rows, strict=True)]
+def compute(call, differentiate, example):
+    """Return the results by their place, and the gradients by name."""
+    outputs = call(example)
+    flat = torch.cat([output.reshape(-1).float() for output in outputs])
+    if "floor" in getattr(call.function, "__name__", ""):  # floor_divide has no derivative
+        flat = flat.detach()
+    gradients = differentiate(flat @ torch.arange(1.0, 1 + len(flat)).cos(), dict(call.named_parameters()))
+    return dict(enumerate(outputs)) | gradients
 
 
-def run_group(build, examples):
-    """Divide a group that raises. An example that fails alone gets None, and would leave ``vmap``."""
+def run_alone(call, example):
+    def use_autograd(loss, weights):
+        grads = torch.autograd.grad(loss, weights.values(), allow_unused=True) if loss.requires_grad else ()
+        return {name: grad for name, grad in zip(weights, grads, strict=False) if grad is not None}
+
     try:
-        return run_pass(build(), examples)
-    except DivergenceError as error:
-        parts = error.parts
-    except Exception:  # noqa: BLE001
-        half = len(examples) // 2
-        parts = [range(half), range(half, len(examples))] if half else []
-    found = {}
-    for part in parts:
-        found.update(zip(part, run_group(build, [examples[row] for row in part]), strict=True))
-    return list(map(found.get, range(len(examples))))
+        return [one.detach() for one in compute(call, use_autograd, example).values()]
+    except (IndexError, RuntimeError, TypeError, ValueError):
+        return None
+
+
+def run_slots(graph, outer, examples):
+    """Return each example's results, or None if it fails a condition or raises. No check of the engine runs."""
+    size, columns = len(examples), (torch.stack(column) for column in zip(*examples, strict=True))
+    memory = dict(zip(graph.trace.inputs[1:], columns, strict=True)) | outer | {NUMBERS: graph.trace.numbers}
+    program = graph.compile(size).program
+    try:
+        results, is_valid, _ = graph.read(program.run(memory), size)
+    except (IndexError, RuntimeError):
+        if not program.looped:
+            raise
+        return [None] if size == 1 else [run_slots(graph, outer, [example])[0] for example in examples]
+    stacks = [one.materialise() for one in results.values()]
+    return [[stack[slot] for stack in stacks] if is_valid[slot] else None for slot in range(size)]
 
 
 def list_unusual(example, sizes):
@@ -179,8 +218,6 @@ def list_unusual(example, sizes):
 
 
 def is_close(found, expected):
-    if found is None or expected is None:
-        return found is expected
     return all(
         one.shape == other.shape
         and torch.allclose(one.double(), other.double(), 1e-3, 1e-4 * (1 + measure_scale(other)), equal_nan=True)
@@ -188,17 +225,16 @@ def is_close(found, expected):
     )
 
 
-def blur(outcome):
-    """Fill a result that is not finite with NaN. How far NaN spreads in it depends on the kernel, as rounding does."""
-    return outcome and [one if one.isfinite().all() else torch.full(one.shape, math.nan) for one in outcome]
+def is_finite(tensors):
+    return all(one.isfinite().all() for one in tensors)
 
 
 def measure_scale(tensor):
     return float(tensor.detach().double().nan_to_num(0, 0, 0).norm())
 
 
-def check_sample(function, sample, fallbacks):
-    """Check each way to divide the arguments between the example and the model. Return whether any ran on a group."""
+def check_sample(function, sample):
+    """Check each way to divide the arguments between the example and the model. Return whether rules covered any."""
     leaves = tree_leaves(sample)
     places = list_places(leaves)
     sizes = {size for place in places for size in (*leaves[place].shape, leaves[place].numel())}
@@ -207,25 +243,25 @@ def check_sample(function, sample, fallbacks):
         divisions += [(places[:1], True), (places[:1], False), (places[1:], True), (places[1:], False)]
     is_mapped = False
     for own, trains in divisions:
-        build = partial(Call, function, sample, own, trains=trains)
-        first = [leaves[place] for place in own]
+        call, first = Call(function, sample, own, trains=trains), [leaves[place].contiguous() for place in own]
         second = [tensor.flatten().roll(1).reshape(tensor.shape) for tensor in first]
-        try:
-            (plain,) = run_pass(build(), [first], mapped=False)
-        except (RuntimeError, TypeError, ValueError):  # as for a weight that has no derivative
+        recording = Tracer(partial(compute, call, differentiate), call, CPU).trace(first, 0, ())
+        if run_alone(call, first) is None or recording.trace.obstacle:
             continue
-        fallbacks.clear()
-        with suppress(Exception):
-            run_pass(build(), [first, first])
-            is_mapped |= not fallbacks
+        graph = ExampleGraph(recording.trace, first, CPU, trains=True, min_frozen=None)
+        is_mapped |= not graph.compile(2).program.looped
         examples = [first, second, *list_unusual(first, sizes)]
-        alone = [run_group(build, [example])[0] for example in examples]
         where = f"{function} on {sample}, with the example's tensors at {own}"
-        assert alone[0] is None or is_close(alone[0], plain), f"vmap differs from plain autograd: {where}"
         # Each unusual example stands between two ordinary ones.
         order = [0, *(row for unusual in range(2, len(examples)) for row in (unusual, 1 - unusual % 2)), 1]
-        for row, found in zip(order, run_group(build, [examples[row] for row in order]), strict=True):
-            assert is_close(blur(found), blur(alone[row])), f"example {row} depends on its group: {where}"
+        alone = [run_alone(call, example) for example in examples]
+        for row, found in zip(order, run_slots(graph, recording.outer, [examples[row] for row in order]), strict=True):
+            if found is None:
+                assert row, f"the traced example fails its own conditions: {where}"
+            elif alone[row] is None:
+                assert 0 in sizes, f"example {row} raises only alone: {where}"
+            elif row < 2 or is_finite(examples[row] + alone[row]):  # how far NaN spreads depends on the kernel
+                assert is_close(found, alone[row]), f"example {row} differs from autograd: {where}"
     return is_mapped
 
 
@@ -240,15 +276,7 @@ def accepts(function, sample):
     return torch.equal(torch.get_rng_state(), before)
 
 
-@pytest.fixture
-def fallbacks(monkeypatch):
-    """The calls that have run once for each example."""
-    calls, run_each = Counter(), MappedOperations._run_each
-    monkeypatch.setattr(MappedOperations, "_run_each", lambda *args: calls.update(args[1:2]) or run_each(*args))
-    return calls
-
-
-def sweep(name, candidates, fallbacks):
+def sweep(name, candidates):
     is_mapped = False
     for number, function in enumerate(list_forms(name)):
         usable = [sample for sample in candidates if accepts(function, sample)]
@@ -257,35 +285,16 @@ def sweep(name, candidates, fallbacks):
         chosen += [(args, {}) for args in OWN_SAMPLES.get(name, ()) if accepts(function, (args, {}))]
         assert chosen, f"{function} has no sample"
         for sample in chosen:
-            is_mapped |= check_sample(function, sample, fallbacks)
-    assert is_mapped, "no sample ran on a group"
+            is_mapped |= check_sample(function, sample)
+    assert is_mapped, "no sample has rules for all its operators"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
-def test_pytorch_s_samples_stay_apart(name, samples, fallbacks):
-    sweep(name, samples[ALIKE.get(name, name)], fallbacks)
+def test_pytorch_s_samples_stay_apart(name, samples):
+    sweep(name, samples[ALIKE.get(name, name)])
 
 
 @pytest.mark.parametrize("name", ["__getitem__", "__setitem__", "cross_entropy", "embedding", "gather", "one_hot"])
-def test_an_index_out_of_range_reaches_no_other_example(name, fallbacks):
-    sweep(name, [], fallbacks)
-
-
-@pytest.mark.slow
-@pytest.mark.sample("elu", "relu6")
-@pytest.mark.parametrize("name", BY_VALUE)
-def test_a_special_value_has_one_result_at_every_place(name):
-    """CPU kernels have one loop for whole vectors and another for the rest, which may disagree at a kink or on NaN."""
-    one, checked = torch.ones(1), 0
-    for function, args in product(list_forms(name), [(one,), (one, one), (one, 1.0), (one, 2.0)]):
-        if accepts(function, (args, {})):
-            own = list_places(args)
-            for special in ([math.nan], [math.inf, -math.inf, 0, 0.5, -0.5, 1, -1, 3, -3, 6, 20]):
-                values = torch.tensor([*special, *[0.25] * (64 - len(special)), *special])[:, None]
-                build = partial(Call, function, (args, {}), own, trains=True)
-                found = run_group(build, [[value] * len(own) for value in values])
-                for value, first, last in zip(special, found, found[64:], strict=False):
-                    assert is_close(first, last), f"{function} at {value}"
-                checked += 1
-    assert checked
+def test_an_index_out_of_range_reaches_no_other_example(name):
+    sweep(name, [])

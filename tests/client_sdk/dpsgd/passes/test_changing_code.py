@@ -1,4 +1,4 @@
-"""A replayed pass gives the gradients of plain autograd, and follows whatever the task's Python code changes."""
+"""A graph gives the gradients of plain autograd, and follows whatever the task's Python code changes."""
 
 import math
 from types import SimpleNamespace
@@ -6,33 +6,28 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.passes.replay import Replayer
+from foedus.client_sdk.dpsgd.graph.engine import GraphEngine
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import default_collate
 
-COUNT, WARM_UP = 24, 7
+COUNT = 24
 TERMS = DpSgdParameters(ExamplePrivacy(noise_multiplier=1e-9, clip_norm=0.5), 4 * COUNT, COUNT, 1, 1e-9)
 
 
 @pytest.fixture
-def replays(monkeypatch):
-    """Whether each pass was replayed."""
-    outcomes, replay = [], Replayer.replay
-
-    def note(replayer, part):
-        outcomes.append(False)
-        gradients = replay(replayer, part)
-        outcomes[-1] = gradients is not None
-        return gradients
-
-    monkeypatch.setattr(Replayer, "replay", note)
-    return outcomes
+def checks(monkeypatch):
+    """The graphs that have been compared with autograd."""
+    checked, check = [], GraphEngine._find_obstacle
+    monkeypatch.setattr(GraphEngine, "_find_obstacle", lambda *args: checked.append(args[1]) or check(*args))
+    return checked
 
 
 def start(loss, dropout=0.0, plans=None):
@@ -63,6 +58,19 @@ def sum_alone(method):
     return total
 
 
+class Scaling(torch.autograd.Function):
+    """Only its backward pass reads a value, as in gradient reversal."""
+
+    @staticmethod
+    def forward(ctx, values, settings):
+        ctx.settings = settings
+        return values.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * ctx.settings.slope, None
+
+
 def build_loss(settings):
     def loss(model, batch):
         values, labels = batch
@@ -70,6 +78,7 @@ def build_loss(settings):
             values = values / 100
         scores = model(values) * model.scale / model.temperature * settings.table[0] * float(settings.shared)
         scores = scores * torch.from_numpy(settings.array) * torch.FloatTensor([settings.factor])
+        scores = Scaling.apply(scores, settings) if settings.slope else scores
         if settings.is_late:
             scores = scores.flip(1)
         return functional.cross_entropy(scores, labels, label_smoothing=settings.smoothing)
@@ -88,6 +97,8 @@ CHANGES = {
     "new buffer": lambda method, _: setattr(method.module, "scale", torch.tensor(4.0)),
     "hook": lambda method, _: method.module[1].register_forward_hook(lambda _m, _i, output: -output),
     "argument": lambda _, settings: setattr(settings, "smoothing", 0.5),
+    "backward pass": lambda _, settings: setattr(settings, "slope", -0.5),
+    "hook of a weight": lambda method, _: method.module[0].weight.register_hook(torch.neg),
     "branch": lambda _, settings: setattr(settings, "is_late", True),
     "array": lambda _, settings: settings.table.fill(3),
     "tensor from an array": lambda _, settings: settings.array.fill(3),
@@ -100,45 +111,70 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_replay_freezes_nothing(replays, change):
+def test_a_graph_freezes_nothing(change):
     settings = SimpleNamespace(is_late=False, smoothing=0.0, table=np.ones(1), shared=torch.tensor(1.0))
-    settings.array, settings.factor = np.ones(1, np.float32), 1.0
+    settings.array, settings.factor, settings.slope = np.ones(1, np.float32), 1.0, float(change == "backward pass")
     method = start(build_loss(settings))
-    before = [take_step(method, step) for step in range(WARM_UP)][-1]
-    assert replays[-1]
+    before = take_step(method, 0)
     torch.testing.assert_close(before, sum_alone(method), atol=1e-5, rtol=0)
     CHANGES[change](method, settings)
-    after = take_step(method, WARM_UP)
+    with observe_passes() as passes:
+        after = take_step(method, 1)
+    assert passes.paths == {GRAPH}
     torch.testing.assert_close(after, sum_alone(method), atol=1e-5, rtol=0)
     assert (after - before).norm() > 0.01
 
 
 def classify(model, batch):
-    return functional.cross_entropy(model(batch[0]), batch[1])
+    return functional.cross_entropy(model(batch[0]) / model.temperature, batch[1])
 
 
-def test_a_replay_draws_the_dropout_masks_of_an_ordinary_pass(replays):
+def test_an_annealed_number_needs_no_new_check(checks):
+    method = start(classify)
+    for step in range(3):
+        method.module.temperature = 1 / (1 + step)
+        torch.testing.assert_close(take_step(method, step), sum_alone(method), atol=1e-5, rtol=0)
+    assert len(checks) == 1
+
+
+def test_dropout_masks_follow_from_the_step():
     method = start(classify, dropout=0.5)
-    sums = [take_step(method, step) for step in range(WARM_UP + 1)]
-    assert (replays[0], replays[-1]) == (False, True)
-    assert (sums[-1] - sums[-2]).norm() > 0.1
-    torch.testing.assert_close(take_step(method, 0), sums[0], atol=1e-5, rtol=0)
+    sums = [take_step(method, step) for step in (0, 1, 0)]
+    assert (sums[1] - sums[0]).norm() > 0.1
+    torch.testing.assert_close(sums[2], sums[0], atol=1e-5, rtol=0)
 
 
-def test_a_later_round_replays_at_once_with_its_own_model(replays):
+def test_a_later_round_uses_the_checked_graph_with_its_own_model(checks):
     plans = {}
-    first = start(classify, plans=plans)
-    for step in range(WARM_UP):
-        take_step(first, step)
+    take_step(start(classify, plans=plans), 0)
     second = start(classify, plans=plans)
     second.module[3].weight.data.mul_(-2)
-    replays.clear()
     torch.testing.assert_close(take_step(second, 0), sum_alone(second), atol=1e-5, rtol=0)
-    assert replays == [True] * len(replays)
+    assert len(checks) == 1
 
 
-def test_a_function_that_runs_once_per_example_is_not_replayed(replays):
-    method = start(lambda model, batch: classify(model, batch) * (1 + batch[0].unique()[0].abs()))
-    sums = [take_step(method, step) for step in range(WARM_UP)]
-    assert not any(replays)
-    torch.testing.assert_close(sums[-1], sum_alone(method), atol=1e-5, rtol=0)
+def test_a_table_that_the_task_caches_outside_the_model_is_computed_in_full():
+    tables = {}
+
+    def loss(model, batch):
+        if not tables:
+            tables[0] = torch.arange(5.0).cos()
+        return classify(model, (batch[0] * tables[0], batch[1]))
+
+    method = start(loss)
+    with observe_passes() as passes:
+        torch.testing.assert_close(take_step(method, 0), sum_alone(method), atol=1e-5, rtol=0)
+    assert passes.paths == {GRAPH}
+    assert torch.equal(tables[0], torch.arange(5.0).cos())
+
+
+def test_a_forward_pass_that_replaces_a_weight_leaves_the_model_unchanged():
+    def loss(model, batch):
+        model[0].weight.data = model[0].weight.data.renorm(2, 0, 100.0)
+        return classify(model, batch)
+
+    method = start(loss)
+    before = method.module[0].weight.detach().clone()
+    for step in range(2):
+        torch.testing.assert_close(take_step(method, step), sum_alone(method), atol=1e-5, rtol=0)
+    assert torch.equal(method.module[0].weight, before)
