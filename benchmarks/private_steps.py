@@ -3,7 +3,7 @@
     python benchmarks/private_steps.py [--only weibull minilm] [--series FOLDER] [--device cuda] [--page FILE]
 
 A step collates, clips, adds noise and updates the weights. The sizes of its samples vary as those of Poisson samples
-do. Timing starts after 20 steps, in which foedus tries, checks and records its passes.
+do. Timing starts after 20 steps, in which foedus traces and checks its graphs.
 
 "default" is a task with only a loss, and "declared" adds ``example_losses`` where the program allows it. Times are
 medians of interleaved steps: CPU time on one thread, or wall time on a GPU. Operators are those that are dispatched and
@@ -27,7 +27,8 @@ from typing import Any
 
 import numpy as np
 import torch
-from foedus.client_sdk.dpsgd.checks.validation import LOOP, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.loading.sampling import LOOP
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
@@ -71,8 +72,8 @@ def draw_sizes(data: Batches) -> Iterator[int]:
     return itertools.cycle(poisson.ppf((np.arange(NUM_SIZES) + 0.5) / NUM_SIZES, data.batch_size).astype(int).tolist())
 
 
-def make_foedus_step(program: Program, data: Batches, *, declared: bool) -> tuple[Workload, str]:
-    """Return a step and the name of its path."""
+def make_foedus_step(program: Program, data: Batches, *, declared: bool) -> tuple[Workload, DpSgd]:
+    """Return a step and its method."""
     model, size = program.model().train().to(data.device), data.batch_size
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     each = program.example_losses if declared and program.separable else None
@@ -89,7 +90,7 @@ def make_foedus_step(program: Program, data: Batches, *, declared: bool) -> tupl
         method.differentiate(next(numbers), np.arange(next(sizes)))
         optimizer.step()
 
-    return step, path.name
+    return step, method
 
 
 def make_opacus_step(program: Program, data: Batches, mode: str) -> Workload:
@@ -130,7 +131,7 @@ def measure(program: Program, device: torch.device, repeats: int, padded: Progra
     name = program.name
     size = LARGE_BATCH_SIZE if name in LARGE else BATCH_SIZE
     data = Batches(program.draw(2 * size, 0), size, program.collate, device)
-    default, path = make_foedus_step(program, data, declared=False)
+    default, method = make_foedus_step(program, data, declared=False)
     steps = {"default": default, "declared": make_foedus_step(program, data, declared=True)[0]}
     if padded is not None:
         padded_data = Batches(padded.draw(2 * size, 0), size, padded.collate, device)
@@ -145,6 +146,8 @@ def measure(program: Program, device: torch.device, repeats: int, padded: Progra
         way: (timing.cpu if device.type == "cpu" else timing.wall) / NUM_SIZES for way, timing in timings.items()
     }
     peer = min(seconds.keys() & MODES, key=seconds.__getitem__, default=None)
+    shapes = (shape for findings in method.plans.values() for shape in findings.shapes.values())
+    path = max((plan.path for shape in shapes for plan in shape.plans.values()), default=LOOP)  # LOOP sorts last
     row = make_row(name, seconds["default"], path=path, peer=peer, declared_seconds=seconds["declared"])
     if padded is not None:
         row["padding_time"] = seconds["default"] / seconds["padded"]
