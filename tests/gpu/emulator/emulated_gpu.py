@@ -79,6 +79,7 @@ vars(torch.cuda).update(
     set_per_process_memory_fraction=lambda *_args: None,
     mem_get_info=lambda *_args: (MEMORY_BYTES, MEMORY_BYTES),
     max_memory_allocated=lambda *_args: 0,
+    memory_reserved=lambda *_args: 0,
     Stream=_Stream,
     Event=_Event,
     current_stream=lambda device=None: _Stream(),
