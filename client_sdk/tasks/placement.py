@@ -12,6 +12,7 @@ from ...core.logs import log_event
 from ...errors import ConfigError
 from ..config.devices.choice import Devices, choose_device, is_left_to_site
 from ..config.devices.survey import Advice, find_obstacle, survey_gpus
+from ..trainer.gpu_memory import release_gpu_memory
 
 if TYPE_CHECKING:
     from .torch_task import TorchTask
@@ -74,6 +75,17 @@ def set_device(task: TorchTask, device: str) -> None:
     if device is not task.device:
         object.__setattr__(task, "device", device)
         vars(task).pop("checked_device", None)
+
+
+def holds_cache(task: object) -> bool:
+    """Return whether a task keeps a module or the outputs of frozen layers for its next round."""
+    return (found := find_torch_task(task)) is not None and found._keeper.holds_cache
+
+
+def release_device(task: object) -> None:
+    """Free the module and the graphs that a task keeps on a GPU between rounds."""
+    if (found := find_torch_task(task)) is not None and found._keeper.release_gpu():
+        release_gpu_memory()
 
 
 def report_device(task: object, devices: Devices | None, *, has_layout: bool, may_initialise: bool) -> DeviceReport:

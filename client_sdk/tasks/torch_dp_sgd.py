@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING
@@ -26,9 +26,9 @@ from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.checks.weighting import describe_weights
-from ..dpsgd.encoder_cache.resident import MODULE_KEY, borrow_module
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.loss.losses import Losses
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.ranks import Ranks
 from ..dpsgd.rehearsal import rehearse
@@ -91,18 +91,20 @@ class TaskDpSgd:
         parts = [sums[tensor.name].flatten().float() for tensor in received.layout.of(Role.TRAINABLE)]
         return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
 
-    def borrow_module(self, received: Model, job: TrainingJob) -> AbstractContextManager[tuple[nn.Module, bytes]]:
-        """Load a module for one round; see ``borrow_module``."""
-        if job.run != self.task._cached.run or job.round == 1:  # a script may give all its runs the same name
+    def borrow_module(self, model: Model, job: TrainingJob | None) -> AbstractContextManager[tuple[nn.Module, bytes]]:
+        """Load a module for one round, or without a ``job`` for an evaluation. See ``ModuleKeeper``."""
+        task, is_alone = self.task, get_data_rules().one_example_at_a_time
+        if job and (job.run != task._cached.run or job.round == 1):  # a script may give all its runs the same name
             self.begin_run(job.run)
-        if get_data_rules().one_example_at_a_time:
-            return nullcontext((self.task.load_module(received), b""))
-        return borrow_module(self.task._cached.encoder_outputs, received, self.task.load_module)
+        store, may_keep = task._cached.encoder_outputs, job is not None and not is_alone
+        if is_alone:
+            task._keeper.release(store)
+        return task._keeper.borrow(store, model, task.load_module, may_keep=may_keep)
 
     def begin_run(self, run: str) -> None:
         """Forget the last run's module, clipping path and padding, since the task may read changed settings."""
         self.task._cached.run = run
-        self.task._cached.encoder_outputs.pop(MODULE_KEY)
+        self.task._keeper.release(self.task._cached.encoder_outputs)
         self.task.private_losses.verdicts.clear()
         self.task.private_losses.paddings.clear()
         self.task.private_losses.plans.clear()
@@ -117,7 +119,7 @@ class TaskDpSgd:
             data = self.task.training_batches(job, self.task.checked_device, private=True)
         data, layout = replace(data, device=self.task.checked_device), self.task.layout()
         module = self.task.fresh().to(data.device)
-        runner, losses = AutocastRunner(module, self.task.precision, data.device), self.task.private_losses
+        runner, losses = AutocastRunner(module, self.task.precision, data.device), self._copy_losses()
         typical = keep_typical(data)
         observe = cache(partial(observe_structure, runner, losses, typical, job, layout, self.task.head))
         batched = infer_example_losses(losses, lambda: module)
@@ -128,8 +130,7 @@ class TaskDpSgd:
         def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
             self.task.rehearsals.note_batch_size(job, search.size)
             observed = layout.with_structure(observe())  # before DP-SGD adds its hooks
-            uncharged, store = replace(job, charged_rate=None), OutputStore(self.task.encoder_cache_bytes)
-            method = self.build(terms, uncharged, module, synthetic, people, store=store)
+            method = self.build(terms, replace(job, charged_rate=None), module, synthetic, people, is_trial=True)
             return take_step(method, observed, job)
 
         state = ModelState(module, parameters=False)  # the model function may return the same module every time
@@ -140,11 +141,15 @@ class TaskDpSgd:
         finally:
             state.restore()
 
+    def _copy_losses(self) -> Losses:
+        """Return the losses without what the run has cached in them, for a trial with another module."""
+        return Losses(self.task.loss, self.task.example_losses, self.task.private_losses.weights)
+
     def describe_class_weights(self) -> DataNotes:
         device = self.task.checked_device
         runner = AutocastRunner(self.task.fresh().to(device), self.task.precision, device)
         data = for_poisson_sampling(self.task.batches(self.task.train_data(), 1, device))
-        return describe_weights(runner, self.task.private_losses, data)
+        return describe_weights(runner, self._copy_losses(), data)
 
     def read_tuning(self, terms: DpSgdParameters, job: TrainingJob) -> RoundTuning | None:
         """Return the round's automatic settings, or None if the plan fixes them."""
@@ -160,16 +165,20 @@ class TaskDpSgd:
         data: Batches,
         people: People | None,
         tuning: RoundTuning | None = None,
-        store: OutputStore | None = None,
         base: bytes = b"",
+        *,
+        is_trial: bool = False,
     ) -> DpSgd:
-        """Build the gradient method, after checking that the ledger was charged for ``terms``."""
+        """Build the gradient method, after checking that the ledger was charged for ``terms``.
+
+        A trial neither reads nor changes the run's caches.
+        """
         require_charged(terms, job, len(data.examples if people is None else people))
         return build_dp_sgd(
             AutocastRunner(module, self.task.precision, data.device),
             Ranks(),
             data,
-            infer_example_losses(self.task.private_losses, lambda: module),
+            infer_example_losses(self._copy_losses() if is_trial else self.task.private_losses, lambda: module),
             terms,
             seed=job.seed,
             at_once=self.task.examples_at_once or self.task.micro_batch_size,
@@ -177,6 +186,6 @@ class TaskDpSgd:
             scales_loss=needs_loss_scale(self.task.precision, module),
             people=people,
             tuning=tuning,
-            store=store or self.task._cached.encoder_outputs,
+            store=OutputStore(self.task.encoder_cache_bytes) if is_trial else self.task._cached.encoder_outputs,
             base=base,
         )

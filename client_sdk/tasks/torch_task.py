@@ -35,6 +35,7 @@ from ..data.held_out.seed import SPLIT_SEED, seed_data, split_seed
 from ..data.people.columns import Person, find_people
 from ..data.people.identifiers import People
 from ..dpsgd.calibration import repeat_measurement
+from ..dpsgd.encoder_cache.resident import ModuleKeeper
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.loss.losses import Losses
 from ..dpsgd.loss.weight_rules import WeightRules
@@ -125,9 +126,9 @@ class TorchTask:
             returns the number of examples and the metrics. It calls ``job.report(steps)``, whose last value is the step
             count, and must itself follow ``job.training``, ``job.should_stop`` and ``job.checkpoints``. For
             ``proximal_mu`` and ``[algorithm]``, it calls ``job.correct_module(model)`` before each optimizer step.
-        device: Training device, such as "cpu" or "cuda:0". If unset, the ``devices`` of ``site.toml`` decide; without
-            that key, as in a simulation, the task runs on the CPU. "auto" also follows that key, but otherwise uses a
-            GPU if there is one. A ``train_function`` gets a GPU only if ``device`` is set.
+        device: Training device, such as "cpu" or "cuda:0". If unset, the ``devices`` of ``site.toml`` decide, and a
+            simulation uses a GPU if there is one. A site without that key, or a direct call, uses the CPU unless this
+            is "auto". A ``train_function`` gets a GPU only if ``device`` is set.
         evaluation_batch_size: Examples per evaluation batch, unless ``test_data`` returns a ``DataLoader``.
         checkpoint_seconds: Interval between checkpoints within a round, if the job has a checkpoint folder.
         blocks: Names of the submodules that form the whole forward pass, in order, as the units of pipeline stages and
@@ -147,7 +148,7 @@ class TorchTask:
             example and returns its ID. False protects single examples. If it is unset and people visibly repeat,
             private work is refused; see docs/guides/records.md.
         encoder_cache_bytes: Host memory for what the frozen layers compute for each record, and for the model between
-            the rounds of DP-SGD; 0 disables the cache. See docs/guides/fine-tuning.md.
+            the rounds of DP-SGD. 0 keeps neither, also on a GPU. See docs/guides/fine-tuning.md.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
         labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
             ``id2label`` or from the dataset. A site compares them with the run's; ``labels=()`` turns that off.
@@ -397,6 +398,10 @@ class TorchTask:
         """The losses that DP-SGD trains on."""
         weights = WeightRules(self.public_class_weights, self.clip_by_class)
         return Losses(self.loss, self.example_losses, weights)
+
+    @cached_property
+    def _keeper(self) -> ModuleKeeper:
+        return ModuleKeeper(self.private_losses.plans)
 
     def describe_class_weights(self) -> DataNotes:
         """Return what DP-SGD does with class weights. Raise ConfigError if it cannot read the training set."""

@@ -18,7 +18,6 @@ from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.synthetic import stack_copies
 from ..dpsgd.encoder_cache.augmentation import is_augmented
-from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.loading.stacking import substitute_collate
 from ..dpsgd.precision import AutocastRunner
@@ -103,9 +102,8 @@ def _time_steps(task: TorchTask, job: TrainingJob, runner: AutocastRunner, copie
     assert job.privacy is not None  # noqa: S101  (the caller has calibrated it)
     size = copies.batch_size
     terms = DpSgdParameters(job.privacy, 4 * size, size, steps=1, noise_multiplier=1.0)
-    store = OutputStore(task.encoder_cache_bytes)
     start = time.perf_counter()
-    method = TaskDpSgd(task).build(terms, replace(job, charged_rate=None), runner.model, copies, None, store=store)
+    method = TaskDpSgd(task).build(terms, replace(job, charged_rate=None), runner.model, copies, None, is_trial=True)
     setup = time.perf_counter() - start
     method.differentiate(0, np.arange(1))  # a run tries each shape only once
     few = _time(partial(method.differentiate, 1, np.arange(1)), copies.device)

@@ -24,7 +24,6 @@ from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.encoder_cache.augmentation import is_augmented
 from ..dpsgd.encoder_cache.encoders import can_cache
-from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.loading.failures import LoadError, collect_failures
 from ..dpsgd.loading.sampling import micro_batches
@@ -152,7 +151,7 @@ def scan_training_set(
     state = ModelState(module.to(data.device), parameters=False)  # the model function may return one module every time
     try:
         with collect_failures():  # a study's own step logs the warnings
-            step = TaskDpSgd(task).build(terms, job, module, data, None, store=OutputStore(task.encoder_cache_bytes))
+            step = TaskDpSgd(task).build(terms, job, module, data, None, is_trial=True)
 
         def differentiate(scan: ExampleScan, indices: Indices) -> None:
             with collect_failures() as errors:
@@ -163,7 +162,6 @@ def scan_training_set(
         return _scan(data, differentiate, seconds, limit)
     finally:
         state.restore()
-        TaskDpSgd(task).begin_run("")
 
 
 def scan_held_out_set(task: TorchTask, module: nn.Module | None, seconds: float) -> ExampleScan | None:
