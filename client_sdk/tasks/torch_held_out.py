@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -35,11 +35,14 @@ from .means.torch_means import find_means, find_predictions, find_weight_obstacl
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
+from .torch_dp_sgd import TaskDpSgd
 from .torch_evaluation import Evaluator, SeparateEvaluation, log_first_errors
 from .torch_rehearsal import rehearse_evaluation
 
 if TYPE_CHECKING:
     from .torch_task import TorchTask
+
+_Unit = Sequence[Mapping[str, float]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +56,21 @@ class TaskEvaluation:
         examples = self.task.test_data()
         if examples is None or length_of(examples) == 0:
             return Measurement(num_examples=0, metrics={})
-        module = self.task.load_module(model)
-        with module_mode(module, training=False), torch.no_grad(), use_labels(model.layout.labels):
+        with self._borrow(model) as module, module_mode(module, training=False), torch.no_grad():
             cache = self._open_cache(module, model)
             with cache.attach("evaluation") if cache else nullcontext():
                 return self.task.measured(module, examples, self.task.checked_device, check)
 
+<<<<<<< HEAD
     def _open_cache(self, module: nn.Module, model: Model) -> FrozenOutputs | None:
+=======
+    @contextmanager
+    def _borrow(self, model: Model) -> Iterator[nn.Module]:
+        with use_labels(model.layout.labels), TaskDpSgd(self.task).borrow_module(model, None) as (module, _):
+            yield module
+
+    def _open_cache(self, module: nn.Module, model: Model) -> EncoderCache | None:
+>>>>>>> 3a24f2f0 (Evaluate with the module that the rounds keep)
         if get_data_rules().one_example_at_a_time:
             return None
         return open_cache(module, self.task._cached.encoder_outputs, hash_base(model))
@@ -100,13 +111,13 @@ class TaskEvaluation:
         """Yield the metrics of each example, grouped by privacy unit."""
         require_separate_records(self.task.recipe)
         self.task.rehearse_evaluation()
-        module = self.task.load_module(model)
-        outage = OutageWait()
-        with use_labels(model.layout.labels):
+        outage, plans = OutageWait(), self.task.private_losses.plans
+        with ExitStack() as lent, use_labels(model.layout.labels):
+            module, _ = lent.enter_context(TaskDpSgd(self.task).borrow_module(model, None))
             data, units = self._await_units(outage, share, by_person=by_person)
             cache = self._open_cache(module, model)
-        plans = self.task.private_losses.plans
-        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage, plans), units)
+            results = Evaluator.for_task(self.task).evaluate_separately(module, data, cache, outage, plans)
+            return _exit_after(regroup(results, units), lent.pop_all())
 
     def read_losses(self, model: Model, share: slice, check: Callable[[], None]) -> ExampleLosses:
         module = self.task.load_module(model)
@@ -135,3 +146,8 @@ class TaskEvaluation:
             units = order_by_person(cast("People", self.task.find_units(examples)))
         ordered = Subset(examples, list(chain.from_iterable(units[share])))
         return replace(data, examples=ordered, order=None), units[share]
+
+
+def _exit_after(units: Iterator[_Unit], stack: ExitStack) -> Iterator[_Unit]:
+    with stack:
+        yield from units
