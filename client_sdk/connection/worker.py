@@ -50,7 +50,15 @@ from ..rounds.gossip.peer import Peer
 from ..rounds.gossip.private_evaluation import has_evaluation_left
 from ..rounds.gossip.trainer import SiteTrainer
 from ..rounds.health import is_fault
-from ..rounds.isolation.site_tasks import SiteTask, call_task, cancel_loads, read_layout, refresh_task, retire_workers
+from ..rounds.isolation.site_tasks import (
+    SiteTask,
+    call_task,
+    cancel_loads,
+    read_layout,
+    refresh_task,
+    release_devices,
+    retire_workers,
+)
 from ..rounds.job import Job, Refused, build_refusal, build_training_job
 from ..rounds.policy_check import check_assignment, get_protection
 from ..rounds.privacy_report import PrivacyReporter
@@ -117,7 +125,7 @@ class SiteWorker(BaseWorker):
         self._evaluations: dict[Work, Evaluation] = {}
         self._failed_evaluations: dict[Work, Refusal] = {}
         self._describing: dict[str, threading.Event] = {}  # by task; set to cancel
-        self._latest_run = ""  # the run whose job may have left idle ranks
+        self._latest_run = ""  # the run whose job may have left idle ranks, or a module on a GPU
         self.is_queued = False
         self.last_rejected = ""
 
@@ -166,9 +174,9 @@ class SiteWorker(BaseWorker):
             self._states.expire(time.time())
             self._residuals.remove(work.run)
         if release.run_ended and work.run == self._latest_run:
-            self._spawn(self._end_ranks())
+            self._spawn(self._free_devices())
         if release.outcome is Outcome.CANCELLED:
-            retire_workers(self._tasks)
+            retire_workers(self._tasks, keeps_reserved=work.run != self._latest_run)
         if work.phase.trains:
             try:
                 for round in self._outbox.list_unreleased(work.run, work.round):
@@ -189,7 +197,7 @@ class SiteWorker(BaseWorker):
         try:
             await super().run()
         finally:
-            await self._end_ranks()
+            await self._free_devices()
 
     @property
     def faults(self) -> Mapping[str, str]:
@@ -268,12 +276,13 @@ class SiteWorker(BaseWorker):
                 self._outbox.discard(job.work.run, job.work.round)
 
     async def _enter_run(self, job: Job) -> None:
-        """End the ranks of another run, which hold its frozen base on the GPUs."""
+        """Free the GPUs of another run's module, and end its ranks, which hold its frozen base."""
         if job.work.run != self._latest_run:
             self._latest_run = job.work.run
-            await self._end_ranks(except_run=job.work.run)
+            await self._free_devices(except_run=job.work.run)
 
-    async def _end_ranks(self, except_run: str | None = None) -> None:
+    async def _free_devices(self, except_run: str | None = None) -> None:
+        await asyncio.to_thread(release_devices, self._tasks)
         await asyncio.to_thread(end_idle_ranks, self._home.cluster / "jobs", except_run)
 
     async def _gossip(self, job: Job) -> None:

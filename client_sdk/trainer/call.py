@@ -38,6 +38,7 @@ class Control:
         rules: Likewise, the site's rules for the task's data.
         scope: The calls with which this one shares the task's data. Defaults to the enclosing scope.
         report_setup: Called while a worker computes in silence before its first step, as when it loads the data.
+        is_review: Keeps the call away from the worker that holds a run's cache.
     """
 
     report: Callable[[int], None] = no_report
@@ -49,6 +50,7 @@ class Control:
     rules: DataRules = NO_RULES
     scope: DataScope | None = None
     report_setup: Callable[[], None] = no_check
+    is_review: bool = False
 
 
 class Call(ABC, Generic[R]):

@@ -28,6 +28,7 @@ from ...protos.bounds import MAX_EXAMPLES
 from ..config.data_rules import DataRules, use_data_rules
 from ..data.cache import DataScope, use_data_scope
 from ..task import Task
+from ..tasks.placement import holds_cache, release_device
 from ..training.examples import watch_reads
 from .call import Control, Interrupted, Load, decode_call, encode_result
 from .channel import Channel, Message, Slot, map_slots
@@ -58,10 +59,13 @@ class Host:
         with suppress(EOFError, ConnectionError):
             while not self._terminated:
                 for message in self._channel.receive():
+                    if "release_device" in message:  # it has no reply, so the next call need not wait for one
+                        release_device(self._task)
+                        continue
                     self._log_handler.attach()
                     logging.getLogger("foedus").setLevel(message["log_level"])
                     self._busy = True
-                    reply = self._perform(message)
+                    reply = self._perform(message) | {"holds_cache": holds_cache(self._task)}
                     if os.getpid() != pid:  # a child that the task forked has returned here
                         os._exit(0 if "result" in reply else 1)
                     _release_resources()

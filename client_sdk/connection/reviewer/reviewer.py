@@ -195,7 +195,7 @@ class Reviewer:
             stop.wake.clear()
 
     async def _survey_tasks(self) -> None:
-        control = Control(check=self._closed.check, should_stop=self._closed.is_set)
+        control = Control(check=self._closed.check, should_stop=self._closed.is_set, is_review=True)
         async with self._turn:
             with suppress(Interrupted, FoedusError), read_data_once():  # the first review reports the error
                 await run_task_code(self.assessor.survey_tasks, control)
@@ -212,7 +212,9 @@ class Reviewer:
             async with self._turn:
                 stop.check()
                 with read_data_once():
-                    return await run_task_code(assess, Control(check=stop.check, should_stop=stop.is_set))
+                    return await run_task_code(
+                        assess, Control(check=stop.check, should_stop=stop.is_set, is_review=True)
+                    )
         except Interrupted:
             raise
         except FoedusError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
@@ -23,9 +24,13 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
+SPARE_IDLE_SECONDS = 30.0  # of a worker beside the reserved one; it outlasts the pauses between the calls of a review
+
 
 class WorkerPool:
-    """A thread-safe pool that keeps at most one idle worker. A call never waits for another; it gets a new worker.
+    """A thread-safe pool in which a call never waits for another; it gets a new worker.
+
+    The worker that holds a run's cache is reserved for jobs. At most one other worker stays idle.
 
     Args:
         name: What the workers run, for the log.
@@ -42,7 +47,8 @@ class WorkerPool:
         self._environment = Environment.capture()
         self._patience: defaultdict[type, Patience] = defaultdict(Patience)
         self._changed = threading.Condition()
-        self._idle: tuple[WorkerProcess, LoadTask | None, threading.Timer] | None = None
+        self._idle: dict[WorkerProcess, tuple[LoadTask | None, threading.Timer]] = {}
+        self._reserved: WorkerProcess | None = None
         self._busy: dict[WorkerProcess, Control] = {}
         self._retired: set[WorkerProcess] = set()  # busy workers that are ended after their call
         self._loading: set[WorkerProcess] = set()
@@ -81,10 +87,17 @@ class WorkerPool:
         finally:
             self._release(worker, load)
 
-    def retire(self) -> None:
-        """End the idle worker and those with a cancelled call, without waiting."""
+    def release_device(self) -> None:
+        """End the reservation, and let the idle workers free their GPU memory, without waiting."""
         with self._changed:
-            self._end_idle()
+            self._reserved = None
+            for worker in filter(WorkerProcess.is_ready, self._idle):
+                worker.release_device()
+
+    def retire(self, *, keeps_reserved: bool = False) -> None:
+        """End the idle workers and those with a cancelled call, without waiting."""
+        with self._changed:
+            self._end_idle(lambda worker: not keeps_reserved or worker is not self._reserved)
             self.cancel_loads()
             for worker, control in self._busy.items():
                 if control.should_stop():
@@ -102,7 +115,7 @@ class WorkerPool:
     def cancel(self) -> None:
         """Cancel all calls and end all workers, without waiting. A later call starts a new worker."""
         with self._changed:
-            self._end_idle()
+            self._end_idle(lambda _: True)
             for worker in self._busy:
                 worker.cancelled = True
                 self._retired.add(worker)
@@ -134,38 +147,41 @@ class WorkerPool:
     def _acquire(self, load: LoadTask | None, control: Control) -> tuple[WorkerProcess, bool]:
         """Return a worker, and whether it has already loaded the task."""
         with self._changed:
-            if warm := self._idle is not None and self._idle[1] == load and self._idle[0].is_ready():
-                assert self._idle is not None  # noqa: S101
-                (worker, _, timer), self._idle = self._idle, None
-                timer.cancel()
+            self._end_idle(lambda worker: self._idle[worker][0] != load or not worker.is_ready())
+            usable = [worker for worker in self._idle if not control.is_review or worker is not self._reserved]
+            if usable:
+                worker = self._reserved if self._reserved in usable else usable[0]
+                self._idle.pop(worker)[1].cancel()
             else:
-                self._end_idle()
                 self._changed.wait_for(lambda: not self._num_closing)  # their memory may be needed
                 worker = WorkerProcess(self._name, self._environment, self._grace_seconds)
             self._busy[worker] = control
-            return worker, warm
+            return worker, bool(usable)
 
     def _release(self, worker: WorkerProcess, load: LoadTask | None) -> None:
         with self._changed:
-            del self._busy[worker]
-            if worker.reusable and worker not in self._retired and self._idle is None and self._idle_seconds:
-                timer = threading.Timer(min(self._idle_seconds, threading.TIMEOUT_MAX), self._expire, [worker])
+            is_review = self._busy.pop(worker).is_review
+            may_stay = worker.reusable and worker not in self._retired and self._idle_seconds
+            if may_stay and worker.holds_cache and not is_review and self._reserved is None:
+                self._end_idle(lambda _: True)
+                self._reserved = worker
+            if may_stay and (worker is self._reserved or self._idle.keys() <= {self._reserved}):
+                limit = threading.TIMEOUT_MAX if self._reserved in (None, worker) else SPARE_IDLE_SECONDS
+                timer = threading.Timer(min(self._idle_seconds, limit), self._expire)
                 timer.daemon = True
-                self._idle = worker, load, timer
+                self._idle[worker] = load, timer
                 timer.start()
             else:
                 self._end(worker)
             self._retired.discard(worker)
 
-    def _expire(self, worker: WorkerProcess) -> None:
+    def _expire(self) -> None:
         with self._changed:
-            if self._idle is not None and self._idle[0] is worker and self._idle[2] is threading.current_thread():
-                self._end_idle()
+            self._end_idle(lambda worker: self._idle[worker][1] is threading.current_thread())
 
-    def _end_idle(self) -> None:
-        if self._idle is not None:
-            (worker, _, timer), self._idle = self._idle, None
-            timer.cancel()
+    def _end_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
+        for worker in list(filter(condition, self._idle)):
+            self._idle.pop(worker)[1].cancel()
             self._end(worker)
 
     def _end(self, worker: WorkerProcess) -> None:
@@ -177,5 +193,7 @@ class WorkerPool:
                     self._num_closing -= 1
                     self._changed.notify_all()
 
+        if worker is self._reserved:
+            self._reserved = None
         self._num_closing += 1
         threading.Thread(target=close, name="closing worker", daemon=True).start()

@@ -34,7 +34,7 @@ from ...studies.surveys import read_site_rules
 from ...task import get_layout
 from ...task_source.snapshot import OWN_PACKAGE, read_code
 from ...tasks.entry import code_sha256
-from ...tasks.placement import DeviceReport, place_task, report_device
+from ...tasks.placement import DeviceReport, place_task, release_device, report_device
 from ...trainer.call import NO_CONTROL, Call, Control
 from ...trainer.failures import SEE_LOG
 from ...trainer.gpu_memory import release_gpu_memory
@@ -317,11 +317,20 @@ def read_ported(task: SiteTask, control: Control) -> PortedTraining | None:
     return task.ported.get(task.code_sha256)
 
 
-def retire_workers(tasks: Mapping[str, SiteTask]) -> None:
+def retire_workers(tasks: Mapping[str, SiteTask], *, keeps_reserved: bool = False) -> None:
     """End the workers that are idle or whose job was cancelled, because a run has ended."""
     for task in tasks.values():
         if isinstance(task, IsolatedTask):
-            task.pool.retire()
+            task.pool.retire(keeps_reserved=keeps_reserved)
+
+
+def release_devices(tasks: Mapping[str, SiteTask]) -> None:
+    """Free what the tasks keep on a GPU, because its run has ended or another one needs the device."""
+    for task in tasks.values():
+        if isinstance(task, IsolatedTask):
+            task.pool.release_device()
+        else:
+            release_device(task.task)
 
 
 def cancel_loads(tasks: Mapping[str, SiteTask]) -> None:

@@ -60,6 +60,7 @@ class WorkerProcess:
     Attributes:
         cancelled: Set by any thread to cancel the current call.
         reusable: False once the process must be closed.
+        holds_cache: Whether the task kept something for its next round after the latest call.
 
     Raises:
         StoreError: The process cannot be started.
@@ -67,7 +68,7 @@ class WorkerProcess:
 
     def __init__(self, name: str, environment: Environment, grace_seconds: float = GRACE_SECONDS) -> None:
         self.name, self.grace_seconds = name, grace_seconds
-        self.cancelled, self.reusable = False, True
+        self.cancelled, self.reusable, self.holds_cache = False, True, False
         self._busy, self._owner = False, os.getpid()
         self._initial, self._environment = environment, Environment(environment.variables, Environment.capture().folder)
         with storage_errors("starting a worker process"), ExitStack() as resources:
@@ -130,7 +131,7 @@ class WorkerProcess:
             self._channel.send(encode_call(call) | context)
         hangs = HangDetector(patience.limit(control.hang_seconds), time.monotonic())
         reply = self._await_reply(call.activity, control, hangs, patience)
-        self._busy = False
+        self._busy, self.holds_cache = False, reply.get("holds_cache", False)
         if "result" in reply:
             self.reusable = True
             patience.record_success(hangs.longest_wait)
@@ -142,6 +143,11 @@ class WorkerProcess:
             self.reusable = not reply["terminated"]
             raise Interrupted
         raise self._report("terminated", "the task's process was stopped by SIGTERM")
+
+    def release_device(self) -> None:
+        """Tell an idle worker to free what it keeps on a GPU."""
+        with suppress(ConnectionError):
+            self._channel.send({"release_device": True})
 
     def close(self) -> None:
         """End the process and its descendants. An idle process first runs its exit handlers."""

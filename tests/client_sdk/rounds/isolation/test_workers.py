@@ -306,6 +306,27 @@ def test_a_call_does_not_wait_for_another(bench, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_review_neither_takes_nor_ends_the_worker_that_holds_a_cache(bench, tmp_path):
+    cache = "sys.modules['foedus.client_sdk.trainer.host'].holds_cache = lambda task: True\n"
+    wait = f"while not os.path.exists({str(tmp_path / 'go')!r}): job.should_stop(); time.sleep(0.01)"
+    with ThreadPoolExecutor() as threads:
+        started = threading.Event()
+        round_1 = threads.submit(bench.train, cache + wait, Control(check=started.set))
+        started.wait(60)
+        during = bench.train(control=Control(is_review=True)).metrics["pid"]
+        (tmp_path / "go").touch()
+        trainer = round_1.result().metrics["pid"]
+    assert bench.pid() == trainer != during
+    between = bench.train(control=Control(is_review=True)).metrics["pid"]
+    assert bench.train(control=Control(is_review=True)).metrics["pid"] == between != trainer
+    assert bench.pid() == trainer
+    site_tasks.retire_workers({"toy": bench.task}, keeps_reserved=True)
+    until(lambda: not psutil.pid_exists(int(between)))
+    site_tasks.release_devices({"toy": bench.task})
+    assert bench.train(control=Control(is_review=True)).metrics["pid"] == trainer
+
+
+@pytest.mark.slow
 def test_an_idle_worker_exits_through_its_exit_handlers(new_bench, tmp_path, monkeypatch):
     monkeypatch.setattr(SiteConfig, "worker_idle_seconds", 0.5)
     bench = new_bench()
