@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import copy
 import itertools
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
@@ -15,7 +16,7 @@ import torch
 
 from ...algorithms.auto_schedule import AutomaticTraining
 from ..task import TrainingJob, no_check
-from .batch_types import to_device
+from .batch_types import batch_leaves, to_device
 from .examples import BatchedReads, read_examples
 from .order import Draw, Order, ReadyBatch, StepPlan, Steps, length_of, plan_own_order
 from .rng import HostRandomState, isolated_randomness, seed_everything
@@ -164,7 +165,7 @@ Load = Callable[[Batches], T]
 
 
 class Prefetcher(Generic[T]):
-    """Runs the loads of the coming steps in ``DataLoader`` workers. Without workers, each runs when it is needed.
+    """Runs the loads of the coming steps in ``DataLoader`` workers. Without workers, see ``load_ahead``.
 
     Args:
         data: The argument of every load.
@@ -176,6 +177,7 @@ class Prefetcher(Generic[T]):
         self._data, self._list_loads = data, list_loads
         self._later: Steps | None = None
         self._results: Generator[T, None, None] | None = None
+        self._ahead: deque[T] = deque()  # the first results of the next step
 
     def follow(self, steps: Steps) -> Generator[tuple[int, Draw], None, None]:
         """Yield ``steps``, for each of which the caller exhausts ``take`` once. Closing this stops the workers."""
@@ -191,15 +193,38 @@ class Prefetcher(Generic[T]):
         """Yield the results of a step's loads."""
         data, loads = self._data, self._list_loads(step, draw)
         if self._later is None or not data.workers.num_workers or data.is_stream:  # a stream has its own worker
-            return (load(data) for load in loads)
+            ahead, self._ahead = self._ahead, deque()
+            return (ahead.popleft() if ahead else load(data) for load in loads)
         if self._results is None:
-            self._later, ahead = itertools.tee(self._later)
-            calls: Iterable[Load[T]] = itertools.chain(loads, (c for later in ahead for c in self._list_loads(*later)))
+            self._later, steps = itertools.tee(self._later)
+            calls: Iterable[Load[T]] = itertools.chain(loads, (c for later in steps for c in self._list_loads(*later)))
             self._results = map_in_workers(calls, data.for_workers(), data.examples, data.workers)
         return itertools.islice(self._results, len(loads))
 
+    def load_ahead(self, max_bytes: int) -> None:
+        """Run the next step's first loads now, while a GPU works on this one. With workers or on a CPU, do nothing.
+
+        Call this after launching a step's last pass, and before waiting for it. A thread would draw from the step's
+        generators, and break datasets that are bound to their own thread, as an SQLite connection is.
+
+        Args:
+            max_bytes: No further load runs once the results' tensors have this size, or if their size is unknown.
+        """
+        data = self._data
+        if self._later is None or self._ahead or data.device.type == "cpu" or data.workers.num_workers:
+            return
+        self._later, steps = itertools.tee(self._later)
+        following = next(steps, None)
+        with isolated_randomness(0, data.device), suppress(Exception):  # ``take`` repeats a load that raises
+            for load in self._list_loads(*following) if following else ():
+                self._ahead.append(result := load(data))
+                size = sum(leaf.numel() * leaf.itemsize for leaf in batch_leaves(result) if torch.is_tensor(leaf))
+                if not size or (max_bytes := max_bytes - size) <= 0:
+                    return
+
     def discard(self) -> None:
         """Stop the workers and drop their results. Call this between steps when ``list_loads`` has changed."""
+        self._ahead.clear()
         if self._results is not None:
             self._results.close()
             self._results = None
