@@ -117,6 +117,7 @@ class Feed:
                 self._data.check()
                 checked = time.monotonic()
             yield part
+        self._prefetcher.load_ahead(LOADED_BYTES if self._share.planner else 0)
 
     def retry(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
         """Yield the passes that replace one that has raised. An example that raises alone is logged and dropped."""
