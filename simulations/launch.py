@@ -10,6 +10,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -28,7 +29,7 @@ from ..errors import ConfigError, ConnectionFailed
 from .local import LocalFederation
 from .partitions.partitioners import Indices
 from .site_files import SiteFile, SiteFiles, resolve_files
-from .site_tasks import assign_tasks
+from .site_tasks import assign_tasks, use_gpu
 
 CONNECT_SECONDS = 600.0  # a site may load a large model before it connects
 POLL_SECONDS = 0.25
@@ -42,7 +43,9 @@ class RunningFederation(LocalFederation):
     It stops on ``close``, at the end of a ``with`` block, or when Python exits.
     """
 
+    _devices = "auto"
     _temporary: bool = False
+    _placement: ExitStack = field(default_factory=ExitStack)
     _threads: dict[str, BackgroundCall[None]] = field(default_factory=dict)
 
     def __repr__(self) -> str:
@@ -65,6 +68,7 @@ class RunningFederation(LocalFederation):
             for thread in self._threads.values():
                 thread.join()
         finally:
+            self._placement.close()
             LocalFederation.__exit__(self, None, None, None)
             if self._temporary:
                 shutil.rmtree(self.folder, ignore_errors=True)
@@ -79,6 +83,7 @@ class RunningFederation(LocalFederation):
             signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
     def _start_in_threads(self, tasks: Mapping[str, Task]) -> None:
+        self._placement.enter_context(use_gpu(tasks.values()))
         homes = {name: self.add_host(name) for name in tasks}
         for name, task in tasks.items():
             with homes[name].policy.open("a") as file:
@@ -140,7 +145,7 @@ def local_federation(
     Unlike a simulation, this runs the deployed code: mutual TLS, site policies, privacy ledgers and the cryptography of
     secure aggregation. Each site has the default policy, so it requires secure aggregation and has a budget of ε = 8.
     It approves every study by itself, and accepts the exposures that its administrator would be asked about. Ctrl-C
-    does not stop the federation. ::
+    does not stop the federation. Torch tasks that name no ``device`` share the first GPU, if there is one. ::
 
         with foedus.local_federation(task, sites=4) as federation:
             run = federation.client.wait(federation.client.submit("plan.toml", task))

@@ -18,10 +18,11 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, ClassVar
 
 from ..client_sdk.config import RecordsEntry, SiteConfig, TaskEntry, format_records_toml, format_toml_value
 from ..client_sdk.config.cluster import ParallelLayout
+from ..client_sdk.config.devices.choice import Devices
 from ..client_sdk.connection.enrolment import join, mark_split_worker
 from ..client_sdk.rounds.gossip.model_store import GossipStore
 from ..client_sdk.storage.home import SiteHome
@@ -94,6 +95,7 @@ class LocalFederation:
     other_addresses: Sequence[str] = field(default=(), kw_only=True)
     policy: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     approves: bool = field(default=False, kw_only=True)
+    _devices: ClassVar[Devices | None] = None  # the task's own ``device`` decides
     _ports: ExitStack = field(default_factory=ExitStack, init=False, repr=False, compare=False)
     _approver: Approver | None = field(default=None, init=False, repr=False, compare=False)
 
@@ -377,8 +379,7 @@ class LocalFederation:
         roster_key = read_roster_key(self.roster_key).public_key().public_bytes_raw()
         invitation, _ = ask(self.operator, lambda stub: invite(stub, request, roster_key))
         home = SiteHome(self.folder / site)
-        # As in a simulation, the task's own ``device`` decides.
-        run_blocking(join(invitation, home, clock=SystemClock(), tasks=tasks, devices=None))
+        run_blocking(join(invitation, home, clock=SystemClock(), tasks=tasks, devices=self._devices))
         keys = {**self.policy, **(policy or {})}
         home.policy.write_text(_format_toml(keys) + home.policy.read_text())
         if self._approver is not None and "approve_studies" not in keys:

@@ -31,6 +31,7 @@ from .history import History, Round
 from .inprocess.executors import TaskExecutor, evaluate_site
 from .ledger import SimulatedLedger, describe_spent_privacy
 from .progress import show_round, show_stage
+from .site_tasks import use_gpu
 
 
 class Reporter:
@@ -55,6 +56,7 @@ class Reporter:
                 use_labels(history.model.layout.labels),
                 use_parameters(self._plan.training.parameters),
                 use_form(history.model.layout),
+                use_gpu(ledger.task for ledger in self._ledgers.values()),
             ):
                 self._reported = add_labels(self._evaluate(history), history.model.layout.labels)
             self._ledgers = {}

@@ -60,7 +60,7 @@ from .site_checks import (
     require_private_tasks,
     require_sound_tasks,
 )
-from .site_tasks import assign_tasks, require_sites
+from .site_tasks import assign_tasks, require_sites, use_gpu
 from .virtual.fleet import INSTANT_FLEET, Fleet
 from .virtual.timed_run import count_bytes
 
@@ -101,6 +101,8 @@ def simulate(
     ``local_federation``, which takes longer. ``History.notices`` says which happened. A terminal shows the
     current round.
 
+    A ``TorchTask`` that names no ``device`` runs on the GPU if there is one, as at a site.
+
     Args:
         task: A ``TorchTask`` whose examples are split according to ``sites``, or a mapping from site names to tasks.
         plan: A ``Plan``, a dictionary of its keys or a TOML file, as for ``Client.submit``. Arguments that are passed,
@@ -116,8 +118,8 @@ def simulate(
         seed: The seed for all randomness except that of differential privacy. By default, the plan's or 0.
         fleet: The sites' compute speeds, network links and failure rates, simulated on a virtual clock. By default
             neither time nor failures are simulated.
-        vectorised: Train small torch models together with vmap. This is several times faster and changes results only
-            by rounding. Where unsupported, as on a virtual clock, sites are trained one by one.
+        vectorised: Train small torch models together with vmap, on the CPU. This is several times faster and changes
+            results only by rounding. Where unsupported, as on a virtual clock, sites are trained one by one.
         model: The initial model, or a checkpoint for ``foedus.import_model``. By default it is the plan's ``model``,
             or else the task builds one.
         accept_columns: Run even if a site's columns differ grossly from the others', as ``--accept-columns`` does.
@@ -144,7 +146,7 @@ def simulate(
     first = next(iter(tasks.values()))
     initial = model if isinstance(model, Model) else import_model(model, first, seed=validated.seed) if model else None
     validated = adopt_best_metric(validated, describe_ported(first))
-    with show_stage("simulating"):
+    with show_stage("simulating"), use_gpu(() if vectorised else tasks.values()):
         return run(validated, tasks, fleet, vectorised=vectorised, initial=initial, accept_columns=accept_columns)
 
 

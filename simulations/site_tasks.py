@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
 
+from ..client_sdk.config.devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from ..client_sdk.task import Task
+from ..client_sdk.tasks.placement import find_torch_task, place_task, release_device, set_device
 from ..errors import ConfigError
 from .partitions.partitioners import Indices, name_sites
 
@@ -20,6 +23,24 @@ def assign_tasks(
     tasks = task if isinstance(task, Mapping) else _partition_task(task, sites, seed)
     require_sites(tasks, None)
     return tasks
+
+
+@contextmanager
+def use_gpu(tasks: Iterable[Task]) -> Iterator[None]:
+    """Place the tasks as a site with ``devices = "auto"`` does. Afterwards, restore their devices and free the GPU."""
+    sites = list(tasks)
+    with ExitStack() as stack:
+        # The sites' parts of a task evaluate through the whole, whose functions may also read its ``device``.
+        for task in filter(None, map(find_torch_task, [*sites, *(getattr(one, "evaluator", None) for one in sites)])):
+            stack.callback(set_device, task, task.device)
+            stack.callback(release_device, task)
+            place_task(task, "auto")
+        try:
+            yield
+        except (RuntimeError, TypeError) as error:
+            if is_device_mismatch(error):
+                error.add_note(f"{MISMATCH}: {MISMATCH_FIX}")
+            raise
 
 
 def require_sites(task: Task | Mapping[str, Task], sites: object) -> None:

@@ -233,12 +233,14 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
     from ..storage.home import SiteHome
     from ..studies.surveys import read_site_rules
     from ..tasks.entry import load_task
+    from ..tasks.placement import place_task
     from .site import parse_parameter
 
     given = dict(map(parse_parameter, parameters))
     if home is None:
         avoid_missing_compiler(os.environ)
-        return load_task(entry, given, Path.cwd())
+        place_task(found := load_task(entry, given, Path.cwd()), "auto")
+        return found
     path = SiteHome(home).config
     config = load(SiteConfig, path)
     if entry not in config.tasks:
