@@ -12,7 +12,7 @@ from ...core.logs import log_event
 from ...errors import ConfigError
 from ..config.devices.choice import Devices, choose_device, is_left_to_site
 from ..config.devices.survey import Advice, find_obstacle, survey_gpus
-from ..trainer.gpu_memory import release_gpu_memory
+from ..training.gpu_memory import release_gpu_memory
 
 if TYPE_CHECKING:
     from .torch_task import TorchTask

@@ -30,11 +30,11 @@ from ..data.cache import DataScope, use_data_scope
 from ..task import Task
 from ..tasks.placement import holds_cache, release_device
 from ..training.examples import watch_reads
+from ..training.gpu_memory import release_gpu_memory
 from .call import Control, Interrupted, Load, decode_call, encode_result
 from .channel import Channel, Message, Slot, map_slots
 from .environment import apply_changes
 from .failures import encode_error, redact_error
-from .gpu_memory import release_gpu_memory
 from .log_forwarding import ForwardingHandler
 
 OOM_SCORE = "500"  # makes the kernel's out-of-memory killer prefer the worker to the site

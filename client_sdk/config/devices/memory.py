@@ -9,8 +9,6 @@ from pathlib import Path
 import psutil
 import torch
 
-from ...trainer.gpu_memory import release_gpu_memory
-
 # The files of a cgroup's limit and usage, and the prefix of the statistics that include its descendants.
 _VERSION_1 = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _VERSION_2 = ("memory.max", "memory.current", "")
@@ -22,17 +20,6 @@ def free_bytes(device: torch.device) -> float:
         return float(torch.cuda.mem_get_info(device)[0])
     available = psutil.virtual_memory().available  # includes the page cache that the kernel can reclaim
     return float(min(available, cgroup_free_bytes()))
-
-
-def can_hold_gpu_memory(device: torch.device) -> bool:
-    """Return whether a job may keep its tensors: as much memory as the process has needed must stay free for others.
-
-    Call this at the end of the job, while PyTorch's allocator still holds the peak.
-    """
-    needed = torch.cuda.memory_reserved(device)
-    if free_bytes(device) < needed:
-        release_gpu_memory()
-    return free_bytes(device) >= needed
 
 
 def cgroup_free_bytes(root: Path = Path("/")) -> float:

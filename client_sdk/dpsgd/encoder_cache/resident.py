@@ -7,13 +7,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import torch
 from torch import nn
 
 from ....errors import FoedusError
 from ....models.frozen_base import FrozenBase
 from ....models.modelfile import Model
-from ...config.devices.memory import can_hold_gpu_memory
+from ...config.devices.memory import free_bytes
 from ...training.conversion import load_trained
+from ...training.gpu_memory import release_gpu_memory
 from ..checks.digests import describe_settings
 from ..gradients.model_state import ModelState
 from .encoders import can_cache, hash_base
@@ -55,7 +57,7 @@ class ModuleKeeper:
     """Lends a task's module to one job at a time.
 
     On a CPU, it keeps a module with frozen layers while the process's stores stay below half of their limit. On a GPU,
-    it keeps any module while ``can_hold_gpu_memory`` allows it. A job that raises loses the module.
+    it keeps any module that leaves room for others. A job that raises loses the module.
 
     Attributes:
         plans: The task's ``Losses.plans``. On a GPU they refer to the module's memory, and are cleared with it.
@@ -106,7 +108,7 @@ class ModuleKeeper:
                 store.add(_KEY, resident, tensors)
             elif resident and gpu:
                 resident.restore()
-                if can_hold_gpu_memory(gpu):
+                if _leaves_room(gpu):
                     self._on_gpu[_KEY] = resident
         finally:
             if gpu and not self._on_gpu:
@@ -128,3 +130,11 @@ def _watch_files(model: Model, rechecks: list[Callable[[], None]]) -> Model:
     if isinstance(model.frozen, FrozenBase):
         return replace(model, frozen=replace(model.frozen, rechecks=rechecks))
     return model
+
+
+def _leaves_room(device: torch.device) -> bool:
+    """Return whether as much memory stays free as the job has needed. PyTorch's allocator still holds its peak."""
+    needed = torch.cuda.memory_reserved(device)
+    if free_bytes(device) < needed:
+        release_gpu_memory()
+    return free_bytes(device) >= needed

@@ -37,8 +37,8 @@ from ...tasks.entry import code_sha256
 from ...tasks.placement import DeviceReport, place_task, release_device, report_device
 from ...trainer.call import NO_CONTROL, Call, Control
 from ...trainer.failures import SEE_LOG
-from ...trainer.gpu_memory import release_gpu_memory
 from ...trainer.review_calls import DescribePorted, ReadLayout
+from ...training.gpu_memory import release_gpu_memory
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from .pool import WorkerPool
 from .task_spec import LoadTask, SiteFile

@@ -6,7 +6,7 @@ import gc
 import sys
 from contextlib import suppress
 
-from ..training.generators import GENERATOR_LOCK
+from .generators import GENERATOR_LOCK
 
 
 def release_gpu_memory() -> None:
