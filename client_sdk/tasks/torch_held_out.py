@@ -61,16 +61,12 @@ class TaskEvaluation:
             with cache.attach("evaluation") if cache else nullcontext():
                 return self.task.measured(module, examples, self.task.checked_device, check)
 
-<<<<<<< HEAD
-    def _open_cache(self, module: nn.Module, model: Model) -> FrozenOutputs | None:
-=======
     @contextmanager
     def _borrow(self, model: Model) -> Iterator[nn.Module]:
         with use_labels(model.layout.labels), TaskDpSgd(self.task).borrow_module(model, None) as (module, _):
             yield module
 
-    def _open_cache(self, module: nn.Module, model: Model) -> EncoderCache | None:
->>>>>>> 3a24f2f0 (Evaluate with the module that the rounds keep)
+    def _open_cache(self, module: nn.Module, model: Model) -> FrozenOutputs | None:
         if get_data_rules().one_example_at_a_time:
             return None
         return open_cache(module, self.task._cached.encoder_outputs, hash_base(model))
