@@ -55,7 +55,7 @@ class EvaluationPasses:
         seed_everything(SEED, self.device)
         return keep_attention_masks(anywhere=True)
 
-    def compute(self, single: Any) -> Any:
+    def compute(self, single: Any, wrap: object) -> Any:  # noqa: ARG002
         return self.function(single)
 
     def try_batches(self, _single: Any) -> None:

@@ -24,7 +24,7 @@ def keep_attention_masks(*, anywhere: bool = False) -> Iterator[None]:
     for name in ("sdpa", "eager"):
         if name in functions and not isinstance(functions[name], _MaskFunction):
             functions[name] = _MaskFunction(functions[name])
-    token = _KEEP_MASKS.set(anywhere)
+    token = _KEEP_MASKS.set(anywhere or bool(_KEEP_MASKS.get()))
     try:
         yield
     finally:

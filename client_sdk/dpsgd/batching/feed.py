@@ -19,7 +19,7 @@ from ..checks.metadata import strip_metadata
 from ..checks.synthetic import describe_shapes
 from ..loading.failures import FailureLog
 from ..loading.outline import Outline
-from ..loading.sampling import BATCHED, LOOP, MicroBatch, PoissonSampler, list_loads
+from ..loading.sampling import BATCHED, LOOP, MicroBatch, PoissonSampler, list_loads, split_batch
 from ..loading.stacks import is_dense
 from ..passes.fixed import FixedPass, Stack, divide_pass
 from ..passes.planning import Planner
@@ -95,6 +95,7 @@ class Feed:
         self._shared_errors: list[Exception] | None = None  # of the pass that all replicas run on one example
         self._alone: dict[int, Callable[[], MicroBatch]] = {}  # the examples that wait for a pass of their own
         self._stripped: set[int] = set()  # the examples that have given up their metadata to share a pass
+        self._num_loads = 0  # the physical batches of this sample that are left
         self.data_seconds = 0.0
 
     def draw_samples(self, num_units: int, rate: float, steps: range) -> Iterator[tuple[int, Indices]]:
@@ -107,6 +108,7 @@ class Feed:
         self.data_seconds, checked = 0.0, time.monotonic()
         groups = self.units.list_groups(self._share.select(sample))
         groups += [EMPTY_GROUP] * (self._ranks.max_in_lockstep(len(groups)) - len(groups))
+        self._num_loads = sum(len(split_batch(group.examples, self.units.limit)) for group in groups)
         loaded = self._join_pieces(self._prefetcher.take(step, sample))
 
         def arrange(batches: Iterator[list[MicroBatch]]) -> Iterator[MicroBatch]:
@@ -117,7 +119,7 @@ class Feed:
                 self._data.check()
                 checked = time.monotonic()
             yield part
-        self._prefetcher.load_ahead(LOADED_BYTES if self._share.planner else 0)
+        self._load_ahead()
 
     def retry(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
         """Yield the passes that replace one that has raised. An example that raises alone is logged and dropped."""
@@ -139,6 +141,7 @@ class Feed:
             self.data_seconds += time.perf_counter() - began
             if not pieces:
                 return
+            self._num_loads -= 1
             yield list(chain.from_iterable(pieces))
 
     def _list_passes(self, step: int, batches: Iterator[list[MicroBatch]]) -> Iterator[MicroBatch]:
@@ -184,7 +187,13 @@ class Feed:
                 yield from share.planner.fill(plan, stack, set_aside)
             else:
                 set_aside(stack, range(len(stack.members)))
+        self._load_ahead()
         yield from share.planner.redirect(set_aside) if share.planner else ()
+
+    def _load_ahead(self) -> None:
+        """Load the next sample while a GPU works, unless this one is still loading."""
+        if self._num_loads == 0:
+            self._prefetcher.load_ahead(LOADED_BYTES if self._share.planner else 0)
 
     def _strip(self, planner: Planner, part: MicroBatch) -> MicroBatch:
         single = part.batch if part.size == 1 else select_rows(part.batch, 0)

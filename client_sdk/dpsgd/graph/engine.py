@@ -33,6 +33,7 @@ from ..paths.clipping import full_precision
 from ..tracing.nodes import WEIGHTS, Outer, Trace
 from ..tracing.randomness import encode_seeds
 from . import checks
+from .call_log import CallLog, Wrap
 from .cuda_graphs import CudaGraphs, can_capture
 from .example_graph import Courses, ExampleGraph, Outcomes
 from .frozen_outputs import FrozenOutputs
@@ -64,8 +65,8 @@ class Traced(Protocol):
     def open_trace(self) -> AbstractContextManager[None]:
         """Seed the generators for a call of ``compute``."""
 
-    def compute(self, single: Any) -> Any:
-        """Return the results for a batch of one. In training, they are gradients by name."""
+    def compute(self, single: Any, wrap: Wrap) -> Any:
+        """Return the results for a batch of one. In training, they are gradients by name, of the wrapped loss."""
 
 
 class Finish(NamedTuple):
@@ -93,11 +94,12 @@ class GraphEngine:
 
     def __init__(self, traced: Traced, cuda_graphs: CudaGraphs) -> None:
         self._traced, self._device, self._cuda_graphs = traced, traced.device, cuda_graphs
-        self._tracer = Tracer(traced.compute, traced.model, traced.device)
+        self._tracer = Tracer(traced.model, traced.device)
+        self._traces: dict[ExampleGraph, tuple[CallLog, Outer]] = {}
         self._bindings: dict[ExampleGraph, _Binding] = {}
 
     def begin_step(self) -> None:
-        """Trace each graph again before its next pass, because the task's Python values may have changed."""
+        """Compare each graph with the task's code before its next pass, since Python values may have changed."""
         self._bindings.clear()
 
     def find(self, courses: Courses, outcomes: Outcomes) -> list[ExampleGraph]:
@@ -128,25 +130,16 @@ class GraphEngine:
 
     def bind(self, graph: ExampleGraph) -> bool:
         """Find the tensors and numbers that a graph reads now. Return False if the task's code has changed its calls."""
-        if graph in self._bindings:
-            return True
-        expected = graph.trace
-        state = self._traced.save_state() if expected.writes_state else None
-        recording = self._trace(graph.single, 0, expected.outcomes, state, expected)
-        trace = recording.trace
-        is_partial = trace.forward is not None
-        if expected.obstacle:  # only its conditions count
-            is_partial, is_same = True, trace.conditions[: len(expected.conditions)] == expected.conditions
-        else:
-            is_same = not trace.obstacle and (is_partial or _has_same_end(recording, graph))
-        if not is_same:
-            return False
-        if not is_partial:
-            expected.numbers = trace.numbers
-        outer = {buffer: whole.to(self._device, non_blocking=True) for buffer, whole in recording.outer.items()}
-        cache, numbers = self._traced.cache, tuple(expected.numbers)
-        scope = cache and graph.frozen and cache.identify(graph.frozen, recording.outer, numbers)
-        self._bindings[graph] = _Binding(outer, numbers, scope or None)
+        if graph not in self._bindings:
+            calls, found = self._traces.get(graph, (None, None))
+            if calls is None or not calls.matches(partial(self._traced.compute, None)):
+                found = self._trace_again(graph)
+            if found is None:
+                return False
+            cache, numbers = self._traced.cache, tuple(graph.trace.numbers)
+            scope = cache and graph.frozen and cache.identify(graph.frozen, found, numbers)
+            outer = {buffer: whole.to(self._device, non_blocking=True) for buffer, whole in found.items()}
+            self._bindings[graph] = _Binding(outer, numbers, scope or None)
         return True
 
     def run(
@@ -187,9 +180,22 @@ class GraphEngine:
             trials = (partial(prepare, seed) for seed in range(NUM_SLOT_TRIALS))
             return checks.find_slot_classes(graph.compile(size).program, trials)
 
-    def free_memory(self) -> None:
-        """Drop the captured passes."""
-        self._cuda_graphs.clear()
+    def _trace_again(self, graph: ExampleGraph) -> Outer | None:
+        """Update a graph's real numbers and return its outer tensors, unless its operators have changed."""
+        expected, calls = graph.trace, CallLog()
+        self._traces.pop(graph, None)
+        state = self._traced.save_state() if expected.writes_state else None
+        recording = self._trace(graph.single, 0, expected.outcomes, state, expected, calls.record)
+        trace = recording.trace
+        if expected.obstacle:  # only its conditions count
+            return recording.outer if trace.conditions[: len(expected.conditions)] == expected.conditions else None
+        if trace.obstacle or not (trace.forward or _has_same_end(recording, graph)):
+            return None
+        if not trace.forward:
+            expected.numbers = trace.numbers
+        if expected.forward and not (expected.writes_state or trace.reads_state):  # the calls then tell the rest
+            self._traces[graph] = calls, recording.outer
+        return recording.outer
 
     def _launch(
         self,
@@ -291,11 +297,19 @@ class GraphEngine:
         return ""
 
     def _trace(
-        self, single: Any, seed: int, outcomes: Outcomes, state: ModelState | None, expected: Trace | None = None
+        self,
+        single: Any,
+        seed: int,
+        outcomes: Outcomes,
+        state: ModelState | None,
+        expected: Trace | None = None,
+        wrap: Wrap = lambda loss: loss,
     ) -> Recording:
         try:
             with self._traced.open_trace():
-                recording = self._tracer.trace(single, seed, outcomes, expected)
+                recording = self._tracer.trace(
+                    partial(self._traced.compute, wrap=wrap), single, seed, outcomes, expected
+                )
             if expected is None and state is not None:
                 recording.trace.writes_state |= not state.is_intact()
             return recording

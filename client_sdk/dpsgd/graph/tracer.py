@@ -55,15 +55,22 @@ class Recording:
 
 
 class Tracer:
-    """Traces ``function``, which takes a batch of one, runs ``model`` and returns tensors in any containers."""
+    """Traces functions that take a batch of one, run ``model`` and return tensors in any containers."""
 
-    def __init__(self, function: Callable[[Any], Any], model: nn.Module, device: torch.device) -> None:
-        self._function, self._device = function, device
+    def __init__(self, model: nn.Module, device: torch.device) -> None:
+        self._device = device
         self._is_recurrent = any(isinstance(module, nn.RNNBase) for module in model.modules())
         self._tensors = [(tensor, STATE) for tensor in list_state(model)]
         self._tensors += [(one, TRAINED if one.requires_grad else FROZEN) for one in model.parameters()]
 
-    def trace(self, single: Any, seed: int, outcomes: Sequence[float], expected: Trace | None = None) -> Recording:
+    def trace(
+        self,
+        function: Callable[[Any], Any],
+        single: Any,
+        seed: int,
+        outcomes: Sequence[float],
+        expected: Trace | None = None,
+    ) -> Recording:
         """Record the course with the given first outcomes. See ``Recorder``. The model keeps what the pass writes."""
         sources = {one.untyped_storage()._cdata: source for one, source in self._tensors if _has_storage(one)}
         recorder, values = Recorder(sources, outcomes, expected), None
@@ -82,7 +89,7 @@ class Tracer:
         generators = expected is None and read_python_generators()
         try:
             recorder.add_input(seed_1, EXAMPLE | RANDOM)
-            values = self._run(recorder, map_batch(copy, single), seed_1)
+            values = self._run(function, recorder, map_batch(copy, single), seed_1)
             trace.result = map_batch(describe, values)
         except (Untraceable, Exception) as error:
             if is_out_of_memory(error):
@@ -94,7 +101,7 @@ class Tracer:
             trace.conditions.clear()
         return Recording(trace, recorder.outer, values, recorder.list_example_storages())
 
-    def _run(self, recorder: Recorder, single: Any, seed_1: Tensor) -> Any:
+    def _run(self, function: Callable[[Any], Any], recorder: Recorder, single: Any, seed_1: Tensor) -> Any:
         with ExitStack() as stack:
             stack.enter_context(warnings.catch_warnings(action="ignore"))
             stack.enter_context(force_eager())
@@ -106,15 +113,15 @@ class Tracer:
             stack.enter_context(_PythonReads(recorder))
             stack.enter_context(ExampleRandomness(seed_1))
             if not self._is_recurrent:
-                return self._function(single)
+                return function(single)
             layers = stack.enter_context(RecurrentLayers())
-            return map_batch(layers.remove_padding, self._function(single))
+            return map_batch(layers.remove_padding, function(single))
 
 
-def differentiate(loss: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def differentiate(loss: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
     """Return the gradients of a traced loss, without those of unused parameters.
 
-    A repeated trace skips the backward pass if that follows from the forward pass.
+    A repeated trace returns None instead, if the backward pass follows from the forward pass.
     """
     recorder = get_recorder()
     assert recorder is not None  # noqa: S101  (only traced functions call this)
@@ -125,7 +132,7 @@ def differentiate(loss: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, T
     is_same = expected and expected.forward == forward and expected.numbers[: len(trace.numbers)] == trace.numbers
     if is_same and not any(parameter._backward_hooks for parameter in parameters.values()):
         trace.forward = forward
-        return {}
+        return None
     # Edges instead of tensors keep the function modes active in the backward pass.
     outputs: Any = [get_gradient_edge(loss)]
     inputs = [get_gradient_edge(parameter) for parameter in parameters.values()]
@@ -188,6 +195,8 @@ class _PythonReads(TorchFunctionMode):
                 return self._read(name, func, args[0], sources)
             if recorder.expected is not None:
                 raise Untraceable
+        elif isinstance(args[0], Tensor) and sources:
+            recorder.trace.reads_state = True
         return func(*args, **kwargs)
 
     def _read(self, name: str, func: Any, tensor: Tensor, sources: int) -> Any:

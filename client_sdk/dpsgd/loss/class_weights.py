@@ -87,8 +87,10 @@ class _Targets:
     coefficients: Tensor | None = None
 
     def note_use(self, grad: Tensor) -> None:
-        grad = _to_plain(grad).detach().to(self.weights.dtype)
-        self.coefficients = grad[(..., *[None] * (self.weights.dim() - grad.dim()))] / self.num_averaged
+        grad = _to_plain(grad)
+        with torch._C.DisableTorchFunction():  # a trace need not watch this hook for changes
+            grad = grad.detach().to(self.weights.dtype)
+            self.coefficients = grad[(..., *[None] * (self.weights.dim() - grad.dim()))] / self.num_averaged
 
     def summarise(self, size: int) -> Tensor:
         """Return the squared norms of each example's weights, of a reference and of weights of 1, [3, B].

@@ -13,7 +13,6 @@ from ...training.batch_types import has_subclass
 from ...training.trainer import Loss
 from ..loading.failures import release_frames
 from ..loading.sampling import concatenate, group_by_shape
-from ..tracing.recording import get_recorder
 from .empty_means import skip_empty_means
 from .weight_rules import WeightRules
 
@@ -60,7 +59,7 @@ class Losses:
             UnsupportedLoss: the result has the wrong shape, or a normalization layer needs several examples.
         """
         try:
-            with keep_attention_masks(anywhere=get_recorder() is not None), self.weights.use():
+            with keep_attention_masks(), self.weights.use():
                 losses = self._compute(model, batch, size)
         except ValueError as error:
             if NEEDS_BATCH not in str(error):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from ...training.attention_masks import keep_attention_masks
 from ...training.batch_types import to_device
 from ...training.loading import Batches
 from ..checks.batch_trial import find_batchable
@@ -19,6 +20,7 @@ from ..checks.passes import open_passes
 from ..checks.synthetic import stack_copies
 from ..gradients.model_state import ModelState
 from ..gradients.per_sample_gradients import LOSS
+from ..graph.call_log import Wrap
 from ..graph.frozen_outputs import FrozenOutputs
 from ..graph.tracer import differentiate
 from ..loading.sampling import MicroBatch
@@ -76,15 +78,19 @@ class TrainingPasses:
     def open_trace(self) -> AbstractContextManager[None]:
         return self.runner.context(0, self.device)
 
-    def compute(self, single: Any) -> dict[str, Tensor]:
+    def compute(self, single: Any, wrap: Wrap) -> dict[str, Tensor]:
         """Return the loss of a batch of one, followed by its gradients."""
-        with torch.enable_grad():
+        each = self.losses.example_losses
+        losses = replace(self.losses, loss=wrap(self.losses.loss), example_losses=each and wrap(each))
+        with torch.enable_grad(), keep_attention_masks(anywhere=True):
             with ClassWeights() as class_weights:
-                loss = self.runner.forward(self.losses, single, 1).reshape(())
+                loss = self.runner.forward(losses, single, 1).reshape(())
             scaled = loss
             if self.loss_scale != 1:
                 scaled = loss.to(torch.promote_types(loss.dtype, torch.float32)) * self.loss_scale
             gradients = differentiate(scaled, trainable_parameters(self.model))
+        if gradients is None:
+            return {}
         weighting = {name: entry.materialise()[0] for name, entry in class_weights.summarise(1).items()}
         return {LOSS: loss, **gradients, **weighting}
 

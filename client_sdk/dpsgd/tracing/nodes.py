@@ -115,6 +115,7 @@ class Trace:
         result: The function's result, with an ``Output`` for each tensor.
         obstacle: Why the course has ended early, if it has.
         forward: The number of nodes before the backward pass, and the loss, if the rest follows from those.
+        reads_state: Whether the code has read values of an outer tensor into Python, without a condition.
         writes_state: Whether the model has to be restored afterwards.
     """
 
@@ -127,6 +128,7 @@ class Trace:
     result: Any = None
     obstacle: str = ""
     forward: tuple[int, View] | None = None
+    reads_state: bool = False
     writes_state: bool = False
 
     @property

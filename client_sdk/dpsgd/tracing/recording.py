@@ -212,6 +212,7 @@ class Recorder(TorchDispatchMode):
                 if name == "_local_scalar_dense":
                     return self._read(args[0])
                 self.refuse(f"the size of the result of {name or func} depends on the example's values")
+            self.trace.reads_state |= operator.has_value_sizes
         elif "backward" in name and self._known:  # autograd has saved the indices as they were given
             args = tuple(map(self._find_valid, args))
         written = [args[place] if place < len(args) else kwargs.get(key) for place, key in operator.written]

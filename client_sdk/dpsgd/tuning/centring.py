@@ -33,6 +33,7 @@ class CentredLayer:
         self._weight_OI, self.num_weights = linear.weight, linear.weight.numel()
         self.centre_I = torch.tensor(centre_I, dtype=torch.float32, device=linear.weight.device)
         self._channels = (-1, *linear.weight.shape[2:])  # the shape that broadcasts over a convolution's positions
+        self._offset_O = self.centre_I.new_empty(len(linear.weight))
         self.refresh()
 
     @staticmethod
@@ -42,7 +43,7 @@ class CentredLayer:
 
     def refresh(self) -> None:
         """Recompute the constant. Call this whenever the weight has changed."""
-        self._offset_O = self._gather(self._weight_OI.detach()).flatten(1).float() @ self.centre_I
+        self._offset_O.copy_(self._gather(self._weight_OI.detach()).flatten(1).float() @ self.centre_I)
 
     def subtract(self, _linear: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
         """Centre the input, as a forward pre-hook."""
