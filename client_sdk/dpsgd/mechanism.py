@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import math
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import torch
-from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 from torch import Tensor
 
 from ...privacy.mechanisms.adaptive_clipping import adapt_clip_norm, count_deviation, sum_multiplier
-from ...privacy.mechanisms.gaussian import CHUNK, GRID_STEPS, deviation, fresh_secret
+from ...privacy.mechanisms.gaussian import GRID_STEPS, deviation, fresh_secret
 from ..task import DpSgdParameters
-from .noise.buckets import Bucket, Partition, plan_buckets
-from .noise.keystream import MAX_WORDS, KeystreamPrefetcher, read_words
+from .noise.buckets import Partition, plan_buckets
+from .noise.generators import add_on_cpu, add_on_gpu
 from .paths.clipping import ClipBound
 
 
 @dataclass(frozen=True, slots=True)
 class GaussianNoise:
-    """Gaussian noise from a separate AES-256-CTR stream for each step, name and shard.
+    """Gaussian noise from a separate cryptographic stream for each step, name and shard.
 
     Ranks that share the secret can add identical noise to copies of a value. Otherwise each instance needs a fresh
     secret, since all count their steps from 0.
@@ -34,7 +32,7 @@ class GaussianNoise:
     significant bits for differential privacy"). Samples come from 64-bit integers (Box and Muller 1958), so the tails
     are cut off at about 9.4 standard deviations.
 
-    The host produces only the key stream. The transform and the addition run on the device that holds the sums.
+    The device that holds the sums generates the noise. A CPU and a GPU get different noise from the same secret.
     """
 
     secret: bytes = field(default_factory=fresh_secret, repr=False)
@@ -54,44 +52,11 @@ class GaussianNoise:
             )
         return next(self._steps)
 
-    def add(
-        self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0, words: Tensor | None = None
-    ) -> Tensor:
-        """Return ``sums`` plus noise with standard deviation ``deviation``, keeping shape, dtype and device.
-
-        ``words`` is the stream's output for all of ``sums``, if it was prefetched.
-        """
-        grid, flat = deviation / GRID_STEPS, sums.detach().flatten()
-        if words is not None:
-            return _add_on_grid(flat, words, grid).to(sums.dtype).reshape(sums.shape)
-        chunk = CHUNK if sums.is_cpu else MAX_WORDS
-        noised, stream = torch.empty_like(flat), self.open_stream(step, name, shard)
-        for start in range(0, len(flat), chunk):
-            part = flat[start : start + chunk]
-            words = read_words(stream, len(part), flat.device).to(flat.device, non_blocking=True)
-            noised[start : start + chunk] = _add_on_grid(part, words, grid)
-        return noised.reshape(sums.shape)
-
-    def open_stream(self, step: int, name: str, shard: int) -> CipherContext:
-        """Return the key stream with this label, from its start."""
+    def add(self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0) -> Tensor:
+        """Return ``sums`` plus noise with standard deviation ``deviation``, keeping shape, dtype and device."""
         key = hashlib.blake2b(f"{step}/{shard}/{name}".encode(), key=self.secret, digest_size=32).digest()
-        return Cipher(algorithms.AES256(key), modes.CTR(bytes(16))).encryptor()
-
-
-def _add_on_grid(sums: Tensor, words: Tensor, grid: float) -> Tensor:
-    grid_points = sums.to(torch.float64, copy=True).div_(grid).round_()
-    grid_points += _gaussian(words)[: len(sums)].mul_(GRID_STEPS).round_()
-    return grid_points.mul_(grid)
-
-
-def _gaussian(words: Tensor) -> Tensor:
-    """Transform an even number of random 64-bit words into as many standard normal float64 values."""
-    half, values = len(words) // 2, words.to(torch.float64)
-    radii = values[:half].abs().add_(0.5).mul_(2.0**-63).log_().mul_(-2).sqrt_()
-    angles = values[half:].mul_(math.pi * 2.0**-63)
-    torch.cos(angles, out=values[:half]).mul_(radii)
-    angles.sin_().mul_(radii)
-    return values
+        add = add_on_gpu if sums.is_cuda else add_on_cpu
+        return add(sums.detach().flatten(), key, float(deviation) / GRID_STEPS).reshape(sums.shape)
 
 
 COUNT_STREAM = "examples within the bound"  # noise stream label; the spaces set it apart from bucket names
@@ -112,7 +77,6 @@ class DpSgdMechanism:
     noise: GaussianNoise
     partition: Partition = field(default_factory=Partition)
     clip_norm: float = field(init=False)
-    _prefetcher: KeystreamPrefetcher = field(init=False, default_factory=KeystreamPrefetcher)
 
     def __post_init__(self) -> None:
         self.clip_norm = self.terms.privacy.clip_norm
@@ -133,29 +97,21 @@ class DpSgdMechanism:
     def prepare_noise(self, shards: Mapping[str, Tensor]) -> Iterator[Callable[[dict[str, Tensor], float], None]]:
         """Yield ``add_noise(sums, deviation)``, which sums over the replicas and adds one step's noise, in place.
 
-        ``shards`` is this process's part of each trainable parameter, and gives the shapes of the sums. On a GPU, the
-        key stream is generated in the background while the caller clips. A second call raises ValueError.
+        ``shards`` is this process's part of each trainable parameter, and gives the shapes of the sums. A second call
+        raises IndexError.
         """
-        step, buckets = self.noise.claim_step(), plan_buckets(shards, self.partition)
+        unused_steps = [self.noise.claim_step()]
 
         def add_noise(sums: dict[str, Tensor], deviation: float) -> None:
+            step = unused_steps.pop()
             for name in shards:
                 sums[name] = sums[name].contiguous()
-            for bucket, words in zip(buckets, prefetched, strict=True):
+            for bucket in plan_buckets(shards, self.partition):
                 part = self.partition.reduce_scatter(bucket.pack(sums))
-                part = self.noise.add(part, deviation, step=step, name=bucket.name, shard=bucket.shard, words=words)
+                part = self.noise.add(part, deviation, step=step, name=bucket.name, shard=bucket.shard)
                 bucket.unpack(self.partition.all_gather(part), sums)
 
-        with self._prefetch(step, buckets, next(iter(shards.values())).device) as prefetched:
-            yield add_noise
-
-    def _prefetch(
-        self, step: int, buckets: list[Bucket], device: torch.device
-    ) -> AbstractContextManager[Iterator[Tensor | None]]:
-        if device.type != "cuda":  # the threads would take their cores from training
-            return nullcontext(itertools.repeat(None, len(buckets)))
-        reads = [(self.noise.open_stream(step, bucket.name, bucket.shard), bucket.part_size) for bucket in buckets]
-        return self._prefetcher.prefetch(reads, device)
+        yield add_noise
 
     def adapt(self, within: int, drawn: int) -> None:
         """Update an adaptive clip norm, given that ``within`` of the ``drawn`` examples were not clipped."""

@@ -1,8 +1,5 @@
 """Checks of DP-SGD's noise and of replicated training, which ``gpu_worker.run_case`` runs on a device."""
 
-import threading
-import weakref
-from contextlib import suppress
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -13,14 +10,15 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from cluster_shards import to_shard
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
-from foedus.client_sdk.dpsgd.mechanism import DpSgdMechanism, GaussianNoise
-from foedus.client_sdk.dpsgd.noise import buckets, keystream
+from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.noise import buckets, generators
 from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
@@ -28,6 +26,7 @@ from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy, LocalTraining
 from observed_passes import observe_passes
+from scipy import stats
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -42,55 +41,40 @@ def read_counters():
     return read_counters()
 
 
-def prefetch_noise(device, num_buckets, room):
-    """Take a step, a failed step and another step, with host memory for the words of ``room`` buckets."""
-    size, live, facts = 4096, weakref.WeakSet(), {"most_held": 0, "read_in_step": 0, "waits": 0}
-    read_words, has_room = keystream.read_words, threading.Semaphore(0)
+def compare_with_chacha20(device, size, dtype):
+    """Compare the kernel with the cryptography package's key stream, transformed by NumPy."""
+    key, grid, blocks = bytes(range(100, 228, 4)), 0.3 / 2**30, -(-size // 4)  # its words have both signs
+    sums = torch.randn(2 * size + 1, generator=torch.Generator().manual_seed(0)).to(getattr(torch, dtype))
+    stream = Cipher(algorithms.ChaCha20(key, bytes(16)), None).encryptor().update(bytes(64 * blocks))
+    words = np.frombuffer(stream, "<u8").reshape(blocks, 8).T
+    pairs = np.sqrt(-2 * np.log((words[[0, 2]] + 0.5) / 2**64)) * np.exp(2j * np.pi * (words[[1, 3]] / 2**64))
+    noise = np.stack([pairs.real, pairs.imag], 1).flatten()[:size]
+    for part in (slice(size), slice(1, size + 1), slice(1, None, 2)):  # aligned, unaligned and strided
+        given = sums.to(device, copy=True)[part]
+        found = generators.add_on_gpu(given, key, grid).cpu()
+        assert torch.equal(given.cpu(), sums[part])
+        points = np.rint(sums[part].double().numpy() / grid) + np.rint(noise * 2**30)
+        expected = torch.from_numpy(points * grid).to(sums.dtype)
+        # Another library's logarithm or sine moves a rare value to the next point of the grid.
+        torch.testing.assert_close(found, expected, atol=1.5 * grid, rtol=torch.finfo(sums.dtype).eps)
+        assert (found != expected).sum() <= size / 10_000
 
-    def watch(*arguments):
-        words = read_words(*arguments)
-        live.add(words)
-        facts["most_held"] = max(facts["most_held"], len(live))
-        facts["read_in_step"] += threading.current_thread() is threading.main_thread()
-        has_room.release()
-        return words
 
-    class Event(torch.cuda.Event):
-        def synchronize(self):
-            facts["waits"] += 1
+def describe_noise(device, size):
+    """Return statistics of the noise of several streams, each of which differs from the first in one respect."""
+    noise, zeros = GaussianNoise(b"s" * 32), torch.zeros(size, dtype=torch.float64, device=device)
 
-    def clip():
-        assert all(has_room.acquire(timeout=60) for _ in range(room)), "the words are not read during clipping"
+    def draw(source=noise, step=0, name="w", shard=0):
+        return source.add(zeros, 2.0, step=step, name=name, shard=shard).cpu().numpy() / 2
 
-    def fail():
-        raise MemoryError
-
-    def draw(mechanism, clip):
-        sums = {"w": zeros.clone()}
-        with mechanism.prepare_noise(sums) as add_noise:
-            clip()
-            add_noise(sums, mechanism.deviation(len(zeros)))
-        return sums["w"].cpu() / TERMS.batch_size
-
-    zeros = torch.zeros(num_buckets * (size - keystream.SPARE_WORDS), dtype=torch.float64, device=device)
-    mechanism = DpSgdMechanism(TERMS, GaussianNoise())
-    with patch.object(buckets, "BUCKET_VALUES", size), patch.object(keystream, "PREFETCH_BYTES", room * 8 * size):
-        with patch.object(keystream, "read_words", watch):
-            with patch.object(torch.cuda, "Event", Event):
-                first = draw(mechanism, clip)
-            facts["first_waits"] = facts["waits"]
-            with suppress(MemoryError):
-                draw(mechanism, fail)
-            facts["threads"] = [thread.name for thread in threading.enumerate() if "foedus-noise" in thread.name]
-            second = draw(mechanism, clip)
-        on_cpu, zeros = DpSgdMechanism(TERMS, GaussianNoise(mechanism.noise.secret)), zeros.cpu()
-        expected = draw(on_cpu, lambda: None)
-    noise = TERMS.batch_size * torch.cat([first, second])
-    return facts | {
-        "held_after": len(live),
-        "distance_from_cpu": float((first - expected).abs().max()),
-        "deviation": float(noise.std()),
-        "repeats": len(noise) - len(noise.unique()),
+    values = np.stack([draw(), draw(step=1), draw(name="v"), draw(shard=1), draw(GaussianNoise(b"t" * 32))])
+    quarters = values.reshape(20, -1)
+    return {
+        "p_value": stats.kstest(values.flatten(), "norm").pvalue,
+        "deviation": values.std(),
+        "beyond_four": (np.abs(values) > 4).mean(),
+        "correlation": max(np.abs(np.corrcoef(one) - np.eye(20)).max() for one in (quarters, quarters**2)),
+        "repeatable": np.array_equal(draw(GaussianNoise(noise.secret)), values[0]),
     }
 
 
@@ -111,12 +95,15 @@ def divide_noise(device, layout):
     noise = {f"{name}@{to_shard(name, value).region.offsets}": [] for name, value in parameters.items()}
     for step in range(10):
         read_counters()
-        with patch.object(buckets, "BUCKET_VALUES", 2000):
+        with (
+            patch.object(buckets, "BUCKET_VALUES", 2000),
+            patch("foedus.client_sdk.dpsgd.mechanism.add_on_gpu", wraps=generators.add_on_gpu) as add,
+        ):
             method.differentiate(step, np.array([], dtype=np.int64))
         counters = read_counters()
         for values, parameter in zip(noise.values(), parameters.values(), strict=True):
             values += (TERMS.batch_size * to_local(parameter.grad)).flatten().tolist()
-    return {"counters": counters, "noise": noise}
+    return {"counters": counters, "noise": noise, "generated": sum(len(call.args[0]) for call in add.mock_calls)}
 
 
 class Residual(nn.Module):

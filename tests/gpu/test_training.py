@@ -34,7 +34,7 @@ CASES = {
     "pp-constant": {"layout": PP, "variant": "constant"},
     "tp-constant": {"layout": TP, "variant": "constant"},
     "one-workers": {"variant": "workers"},
-    "one-private-workers": {"variant": "workers", "private": True},  # forked while the key stream is read
+    "one-private-workers": {"variant": "workers", "private": True},
     "one-fp16": {"variant": "fp16", "exact": False},
     **{
         f"{model}-private": {"model": model, "variant": "huggingface", "private": True}

@@ -8,17 +8,6 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test also compiles the emulated GPU
 
 
-def test_the_key_stream_is_read_during_clipping_into_bounded_memory(worker):
-    worker.require_emulator()
-    facts = worker.call("run_case", name="prefetch_noise", num_buckets=12, room=3)
-    assert (facts["read_in_step"], facts["most_held"]) == (0, 3)
-    assert facts["first_waits"] == 12 - 3  # each further read waits until the device has copied an earlier one
-    assert (facts["threads"], facts["held_after"]) == ([], 0)
-    assert facts["distance_from_cpu"] < 1e-9
-    assert facts["deviation"] == pytest.approx(1, rel=0.015)
-    assert facts["repeats"] < 15  # about one pair is equal by chance
-
-
 @pytest.mark.parametrize("layout", [{"dp": 2}, {"dp": 3}, {"dp": 2, "shard": True}, {"dp": 2, "tp": 2}], ids=str)
 def test_ranks_divide_the_noise_and_add_it_once(worker, layout):
     worker.require_emulator()
@@ -30,8 +19,8 @@ def test_ranks_divide_the_noise_and_add_it_once(worker, layout):
     assert len(noise) - len(np.unique(noise)) < 15
     for rank in ranks:
         held = sum(map(len, rank["noise"].values())) / 10
-        share = held if layout.get("shard") else held / layout["dp"]
-        assert rank["counters"]["bytes_to_device"] == pytest.approx(8 * share, rel=0.01)
+        assert rank["generated"] == pytest.approx(held if layout.get("shard") else held / layout["dp"], rel=0.01)
+        assert rank["counters"]["bytes_to_device"] == 0
         assert (rank["counters"]["synchronisations"], rank["counters"]["bytes_to_host"]) == (0, 0)
 
 

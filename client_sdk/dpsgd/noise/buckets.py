@@ -9,8 +9,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from .keystream import SPARE_WORDS
-
 BUCKET_VALUES = 1 << 22
 
 
@@ -81,7 +79,7 @@ def plan_buckets(tensors: Mapping[str, Tensor], partition: Partition) -> list[Bu
     for name, tensor in tensors.items():
         groups[tensor.dtype, name in partition.split][name] = tensor.numel()
     parts, buckets = partition.num_parts, []
-    capacity = (BUCKET_VALUES // parts - SPARE_WORDS) * parts
+    capacity = BUCKET_VALUES // parts * parts
     for (dtype, is_split), sizes in groups.items():
         shard = partition.split_shard if is_split else partition.shard
         for number, ranges in enumerate(_fill(sizes, capacity)):

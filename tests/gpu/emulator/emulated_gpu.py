@@ -8,8 +8,11 @@ A real device type makes both foedus and torch take their CUDA branches. A Priva
 
 import contextlib
 import ctypes
+import functools
 import os
+import subprocess
 import sys
+import tempfile
 from types import SimpleNamespace
 
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
@@ -129,6 +132,38 @@ def _lstm_cell(by_input, by_hidden, cell, input_bias=None, hidden_bias=None):
     cell = forget * cell + admit * gates.chunk(4, 1)[2].tanh()
     return emit * cell.tanh(), cell, gates
 
+
+@functools.cache
+def _compile(code, name, num_inputs, scalar_types, num_outputs):
+    """Compile a jiterator function into a loop over the rows of two float64 matrices."""
+    scalars = "".join(f", {kind} s{n}" for n, kind in enumerate(scalar_types))
+    arguments = [f"in[{n} * size + i]" for n in range(num_inputs)] + [f"s{n}" for n in range(len(scalar_types))]
+    arguments += [f"out[{n} * size + i]" for n in range(num_outputs)]
+    source = f"""#include <math.h>
+        {code}
+        extern "C" void run(long size, double* in, double* out{scalars}) {{
+            for (long i = 0; i < size; i++) {name}<double>({", ".join(arguments)});
+        }}"""
+    with tempfile.TemporaryDirectory() as folder:
+        command = ["g++", "-std=c++17", "-O1", "-shared", "-fPIC", "-xc++", "-", "-o", f"{folder}/kernel.so"]
+        subprocess.run(command, input=source, text=True, check=True)
+        return ctypes.CDLL(f"{folder}/kernel.so").run
+
+
+def _launch(code, name, by_reference, num_outputs, tensors, scalars):
+    assert by_reference
+    assert {tensor.device for tensor in tensors} == {torch.device("cuda", torch.cuda.current_device())}
+    inputs = torch.stack(tensors)
+    assert inputs.dtype == torch.float64
+    outputs = inputs.new_empty(num_outputs, *inputs.shape[1:])
+    types = tuple("long" if isinstance(value, int) else "double" for value in scalars.values())
+    values = [getattr(ctypes, f"c_{kind}")(value) for kind, value in zip(types, scalars.values(), strict=True)]
+    pointers = (ctypes.c_void_p(tensor.data_ptr()) for tensor in (inputs, outputs))
+    _compile(code, name, len(tensors), types, num_outputs)(ctypes.c_long(tensors[0].numel()), *pointers, *values)
+    return outputs.unbind()
+
+
+torch._C._cuda_jiterator_compile_and_launch_kernel = _launch
 
 # Without cuDNN, recurrent layers call these kernels, which a CPU lacks.
 _kernels = torch.library.Library("aten", "IMPL")
