@@ -18,6 +18,7 @@ def test_noise_on_a_gpu_is_chacha20_on_the_grid(worker, dtype):
         worker.call("run_case", name="compare_with_chacha20", size=size, dtype=dtype)
 
 
+@pytest.mark.sample
 def test_the_streams_of_a_gpu_are_normal_and_independent(worker):
     found = worker.call("run_case", name="describe_noise", size=1_000_000)
     assert found["p_value"] > 0.001

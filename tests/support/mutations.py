@@ -542,6 +542,12 @@ MUTATIONS = {
         "False",
     ),
     "same-noise-in-each-bucket": Mutation("plan_buckets", "test_every_bucket_has_noise_of_its_own", "/{number}", ""),
+    "same-noise-in-each-gpu-block": Mutation(
+        "add_on_gpu", "test_the_streams_of_a_gpu_are_normal_and_independent", "kernel(blocks,", "kernel(blocks % 512,"
+    ),
+    "gpu-noise-ignores-its-key": Mutation(
+        "add_on_gpu", "test_the_streams_of_a_gpu_are_normal_and_independent", "'<4q', key", "'<4q', bytes(32)"
+    ),
     "same-noise-on-each-replica": Mutation(
         "partition_noise", "test_no_rank_bucket_step_or_resume_repeats_noise", "mesh.dp_rank", "0"
     ),

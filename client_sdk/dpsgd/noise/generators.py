@@ -71,7 +71,7 @@ def add_on_cpu(sums: Tensor, key: bytes, grid: float) -> Tensor:
         memoryview(bytes(8 * size)),
         torch.empty(size + 2, dtype=torch.int64),
     )  # the cipher needs a spare block
-    for part, out in zip(sums.split(CHUNK), noised.split(CHUNK), strict=True):
+    for part, out in zip(torch.split(sums, CHUNK), torch.split(noised, CHUNK), strict=True):
         count = len(part) + len(part) % 2
         stream.update_into(zeros[: 8 * count], words.numpy().data.cast("B"))
         grid_points = part.to(torch.float64, copy=True).div_(grid).round_()
